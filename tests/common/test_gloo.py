@@ -9,6 +9,7 @@ from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
 
 from _scape_common.collectives import gloo, low_latency
+from tests.helpers import assert_bit_equal
 
 
 def over_workers(function, num_workers, *args):
@@ -31,11 +32,6 @@ def values(num_workers, *shape, dtype="float32"):
     return x
 
 
-def assert_same_bits(found, expected):
-    for one, other in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
-        assert one.dtype == other.dtype and one.shape == other.shape and one.tobytes() == other.tobytes()
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("num_workers", [6, 2, 8])
 @pytest.mark.parametrize(("dtype", "shape"), [("uint16", (5,)), ("float32", (3, 2)), ("int8", (7,))])
@@ -43,8 +39,8 @@ def test_all_to_all_matches_lax(monkeypatch, num_workers, dtype, shape):
     monkeypatch.setattr(low_latency, "_DIRECT_BYTES", 0)
     x = values(num_workers, num_workers, *shape, dtype=dtype)
     found = over_workers(lambda x: gloo.all_to_all(x, "w", num_workers), num_workers, x)
-    assert_same_bits(found, over_workers(lambda x: lax.all_to_all(x, "w", 0, 0), num_workers, x))
-    assert_same_bits(found, np.swapaxes(x, 0, 1))
+    assert_bit_equal(found, over_workers(lambda x: lax.all_to_all(x, "w", 0, 0), num_workers, x))
+    assert_bit_equal(found, np.swapaxes(x, 0, 1))
 
 
 @pytest.mark.parametrize("num_workers", [2, 4, 6, 10, 64])
@@ -69,7 +65,7 @@ def test_sequential_permutes_match_lax(messages):
     plain = lambda tree: tuple(  # noqa: E731
         jax.tree.map(lambda x, m=m: lax.ppermute(x, "w", m), tree) for m in messages
     )
-    assert_same_bits(found, over_workers(plain, 3, tree))
+    assert_bit_equal(found, over_workers(plain, 3, tree))
 
 
 def test_sequential_swaps_match_permutes():
@@ -78,7 +74,7 @@ def test_sequential_swaps_match_permutes():
     messages = (tuple(ring), tuple((b, a) for a, b in ring))
     matchings, brought = (((0, 2), (1, 3)), ((1, 2), (0, 3))), np.array([[1, 1, 0, 0], [0, 0, 1, 1]])
     found = over_workers(lambda tree: gloo.swap_sequentially(tree, "w", matchings, brought), 4, tree)
-    assert_same_bits(
+    assert_bit_equal(
         found, over_workers(lambda tree: gloo.permute_sequentially(tree, "w", messages), 4, tree)
     )
 

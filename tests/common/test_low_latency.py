@@ -9,7 +9,8 @@ from jax.sharding import PartitionSpec as P
 import scape_jax
 from _scape_common.collectives import gloo, low_latency
 from scape_jax._core.collectives import all_gather
-from tests.common.test_gloo import assert_same_bits, over_workers, values
+from tests.common.test_gloo import over_workers, values
+from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 
@@ -48,7 +49,7 @@ def test_psum_and_all_gather_match_lax(between_processes, monkeypatch, shape, ex
         lambda x: (low_latency.psum(x, axes), low_latency.all_gather(x["matrix"], axes)), mesh, tree
     )
     sums = jax.tree.map(lambda x: np.asarray(x.sum(0, dtype=x.dtype)), tree)
-    assert_same_bits(jax.device_get(program(tree)), (sums, tree["matrix"]))
+    assert_bit_equal(jax.device_get(program(tree)), (sums, tree["matrix"]))
     assert collectives(program) == expected
 
 
@@ -70,7 +71,7 @@ def test_two_processes_gather_large_arrays_by_a_swap(
         lambda x: all_gather(x[0], "w"), mesh=mesh, in_specs=P("w"), out_specs=P(), check_vma=check_vma
     )
     program = jax.jit(mapped).lower(x).compile()
-    assert_same_bits([np.asarray(shard.data) for shard in program(x).addressable_shards], [x, x])
+    assert_bit_equal([np.asarray(shard.data) for shard in program(x).addressable_shards], [x, x])
     assert collectives(program) == [0, is_swapped, not is_swapped]
 
 
@@ -78,7 +79,7 @@ def test_two_processes_gather_large_arrays_by_a_swap(
 def test_a_swap_of_joined_arrays_keeps_every_bit(between_processes):
     tree = [values(4, 5), values(4, 7, dtype="int8"), values(4, 3, 2)]
     found = over_workers(lambda x: gloo.swap(x, "w", ((0, 2), (1, 3))), 4, tree)
-    assert_same_bits(found, [x[[2, 3, 0, 1]] for x in tree])
+    assert_bit_equal(found, [x[[2, 3, 0, 1]] for x in tree])
 
 
 @pytest.mark.long

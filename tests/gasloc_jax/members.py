@@ -67,6 +67,11 @@ class Member:
     def exchange(self) -> None:
         self.state = self.round.exchange(self.state)
 
+    def finish(self, rounds: int = 0) -> None:
+        """Trains until round `rounds`, if it is not there yet, and takes the last mean."""
+        self.train(rounds - self.swarm.round)
+        self.state = self.round.finish(self.state)
+
     def sees(self, *others: "Member") -> None:
         """Waits until it has heard how these stand now, and of nobody else."""
         gist = lambda x: (x.id, x.slot, x.round, x.phase, x.origin)  # noqa: E731

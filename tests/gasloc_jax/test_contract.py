@@ -17,6 +17,7 @@ from tests.gasloc_jax.side_by_side import make_mesh
 from tests.helpers import assert_bit_equal, assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import Run, avals, make_grads, make_params, three_steps
+from tests.scape_jax.test_contract import Contract, in_wrappers
 
 # The defaults of nesterov_gossip are unstable for most numbers of workers.
 pytestmark = pytest.mark.filterwarnings("ignore:the outer step is unstable")
@@ -46,40 +47,13 @@ def run(name: str) -> Run:
 
 
 @every_optimizer
-def test_takes_unknown_extra_arguments_and_traces_once(name):
-    assert run(name).num_traces == 1
+class TestContract(Contract):
+    table, run = TABLE, staticmethod(run)
 
 
 @every_optimizer
-def test_state_is_arrays_whose_types_and_places_never_change(name):
-    """Shapes, dtypes and weak types (all False) of the state stay: else the second round recompiles."""
-    first, *others = run(name).states
-    assert not any(weak for *_, weak in avals(first))
-    assert all(isinstance(x, jax.Array) for x in jax.tree.leaves(first))
-    for state in others:
-        assert jax.tree.structure(state) == jax.tree.structure(first)
-        assert avals(state) == avals(first)
-        for a, b in zip(jax.tree.leaves(first), jax.tree.leaves(state), strict=True):
-            assert a.sharding.is_equivalent_to(b.sharding, a.ndim) and a.committed == b.committed
-
-
-@every_optimizer
-def test_every_buffer_can_be_donated(name):
-    assert run(name).old_state_deleted
-
-
-@every_optimizer
-def test_states_are_equal_on_init_under_jit_and_outside(name):
-    assert_bit_equal(TABLE[name](None).init(make_params()), run(name).states[0])
-
-
-@every_optimizer
-def test_updates_are_like_the_parameters(name):
-    r = run(name)
-    for updates, params in zip(r.updates, r.params, strict=False):
-        assert jax.tree.structure(updates) == jax.tree.structure(params)
-        assert avals(updates) == avals(params)
-        assert all(bool(jnp.isfinite(u).all() & (u != 0).all()) for u in jax.tree.leaves(updates))
+def test_every_entry_moves_in_every_round(name):
+    assert all(bool(u.all()) for u in jax.tree.leaves(run(name).updates))
 
 
 @every_optimizer
@@ -92,12 +66,10 @@ def test_bfloat16_parameters_get_bfloat16_updates(name):
 
 
 @every_optimizer
-def test_runs_in_a_conditional_and_under_vmap(name):
-    """lax.cond compares the types of both branches, weak types too; vmap is two runs at once."""
+def test_update_works_under_vmap(name):
+    """Two runs at once."""
     tx, params = TABLE[name](None), make_params()
     state = tx.init(params)
-    cond = lambda take: jax.lax.cond(take, lambda: tx.update(params, state, params), lambda: (params, state))  # noqa: E731
-    assert jax.tree.structure(jax.eval_shape(cond, True)[1]) == jax.tree.structure(state)
     grads = [make_grads(params, seed) for seed in range(2)]
     stacked = jax.tree.map(lambda *x: jnp.stack(x), *grads)
     updates, _ = jax.jit(jax.vmap(lambda g: tx.update(g, state, params)))(stacked)
@@ -118,13 +90,7 @@ def test_optax_tree_utilities_work_on_the_state(name):
 def test_composes_with_optax_wrappers(name):
     """chain, masked, partition, MultiSteps and apply_if_finite hand over params and keep a state of arrays."""
     tx, params = TABLE[name](None), make_params()
-    nested = optax.chain(
-        optax.masked(tx, {"layer": True, "odd": False, "temp": True}),
-        optax.MultiSteps(optax.apply_if_finite(tx, 3), 2).gradient_transformation(),
-        optax.partition(
-            {"a": tx, "b": optax.sgd(0.1, momentum=0.9)}, {"layer": "a", "odd": "b", "temp": "a"}
-        ),
-    )
+    nested = in_wrappers(tx)
     state = jax.eval_shape(nested.init, params)
     updates, new_state = jax.eval_shape(nested.update, params, state, params)
     assert avals(updates) == avals(params)

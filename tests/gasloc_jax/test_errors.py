@@ -18,6 +18,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import make_batches, make_mesh, make_params
 from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_jax.test_errors import never_traced
 
 WORKERS, HELD = 4, 3  # and the steps that batches are for
 NAN, INF = float("nan"), float("inf")
@@ -29,10 +30,6 @@ def raises(kind: type[Exception], text: str) -> Any:
 
 def rows(table: dict[str, Callable]) -> Any:
     return pytest.mark.parametrize(("text", "call"), table.items(), ids=[text[:60] for text in table])
-
-
-def never_traced(params: Any, batch: Any) -> jax.Array:
-    pytest.fail("the loss was traced before the error")
 
 
 def round_of(outer: Any = None, num_workers: int = WORKERS, inner: Any = None, **options: Any) -> gj.Round:

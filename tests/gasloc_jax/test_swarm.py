@@ -64,7 +64,7 @@ def test_complete_swarm_matches_make_round(member, case):
         assert_close(m.params, on_host(ordinary.worker_params(state, i)), "params", terms=4)
     assert sum(m.swarm.status.bytes_received for m in members) % members[0].round._codec.form.size == 0
 
-    at_once(*(lambda m=m: setattr(m, "state", m.round.finish(m.state)) for m in members))
+    at_once(*(m.finish for m in members))
     assert_close(members[0].params, on_host(ordinary.mean_params(state)), "params", terms=4)
     assert_close(members[0].params, members[-1].params, "exact")
 
@@ -200,12 +200,7 @@ def test_a_member_whose_model_is_refused_holds_nobody_up(member):
 def test_the_last_mean_waits_for_a_member_that_lags(member):
     a, b = pair(member, patience=0.0)
     b.train(), a.train(4), a.sees(b)
-
-    def end(m):
-        m.train(4 - m.swarm.round)
-        m.state = m.round.finish(m.state)
-
-    at_once(lambda: end(a), lambda: (b.is_asked("final"), end(b)))
+    at_once(lambda: a.finish(4), lambda: (b.is_asked("final"), b.finish(4)))
     assert_close(a.params, b.params, "exact")
     assert a.notes[-1] == b.notes[-1] == "the last model is the mean of a, b"
 
@@ -265,13 +260,9 @@ def test_a_member_that_comes_back_at_once_keeps_its_model(member):
 def test_a_guest_at_the_end_takes_the_others_mean(member, monkeypatch):
     host, guest = guest_of(member, monkeypatch, MEAN(), {"fragments": 3})
     host.sees(guest)
-
-    def end(m):
-        m.train(7 - m.swarm.round)
-        m.state = m.round.finish(m.state)
-
     at_once(
-        lambda: end(host), lambda: (until(lambda: guest.swarm.members()[0].phase == "leaving"), end(guest))
+        lambda: host.finish(7),
+        lambda: (until(lambda: guest.swarm.members()[0].phase == "leaving"), guest.finish(7)),
     )
     assert_close(guest.params, host.params, "exact")
 

@@ -86,7 +86,7 @@ def test_a_broken_member_is_not_in_the_last_mean(member):
     ada.step(), hears_the_steps_of(eve, ada), eve.step()
     own = ada.params
     at_once(ada.exchange, eve.exchange), ada.sees(eve)
-    at_once(*(lambda m=m: setattr(m, "state", m.round.finish(m.state)) for m in (ada, eve)))
+    at_once(ada.finish, eve.finish)
     assert_close([ada.params, eve.params], [own, own], "params")
 
 

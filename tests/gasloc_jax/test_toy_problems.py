@@ -9,7 +9,7 @@ import pytest
 import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
-from tests.scape_jax.test_toy_problems import initial_params, logistic_minimum, problems
+from tests.scape_jax.test_toy_problems import assert_at_the_minimum, initial_params, problems
 
 # The defaults of nesterov_gossip are unstable for most numbers of workers.
 pytestmark = pytest.mark.filterwarnings("ignore:the outer step is unstable")
@@ -56,12 +56,7 @@ def test_finds_the_minimum(name):
         (params, _, _), _ = jax.lax.scan(one_round, carry, length=ROUNDS)
         return params, losses(params)
 
-    params, final = minimise(initial_params())
-    assert float(final["quadratic"]) < 1e-3
-    assert float(final["rosenbrock"]) < 1e-2
-    np.testing.assert_allclose(params["rosenbrock"], [1.0, 1.0], atol=0.1)
-    assert float(final["factors"]) < 1e-2
-    assert float(final["logistic"]) < logistic_minimum(losses) + 1e-3
+    assert_at_the_minimum(*minimise(initial_params()))
 
 
 @pytest.mark.long

@@ -1,6 +1,5 @@
 """`with_gossip` around the steps that people have: the numbers of `make_round`, on every kind of mesh, with checkpoints."""
 
-import contextlib
 import functools
 
 import jax
@@ -51,9 +50,7 @@ def by_steps(step, params, calls=2 * H, batch_of=batch_of):
     return params, opt_state, np.array(losses)
 
 
-@contextlib.contextmanager
-def compiles():
-    """The list of the programs that are lowered inside."""
+def assert_a_round_lowers_nothing(step, params, opt_state):
     seen = []
 
     def note(event, secs, **details):
@@ -62,9 +59,11 @@ def compiles():
 
     jax.monitoring.register_event_duration_secs_listener(note)
     try:
-        yield seen
+        for i in range(H):
+            params, opt_state, _ = step(params, opt_state, batch_of(i))
     finally:
         jax.monitoring.unregister_event_duration_listener(note)
+    assert not seen
 
 
 @pytest.mark.sampled
@@ -79,10 +78,7 @@ def test_calls_give_the_parameters_of_rounds(name):
         assert_close(found.reshape(2, H).mean(1), losses, "params")
         assert opt_state.round.tolist() == [2] * 4
         assert gj.traffic(step.lower(params, opt_state, batch_of(0)))["data"] in range(1, 9), "the loss alone"
-        with compiles() as seen:
-            for i in range(H):
-                params, opt_state, _ = step(params, opt_state, batch_of(i))
-        assert not seen
+        assert_a_round_lowers_nothing(step, params, opt_state)
 
 
 @long
@@ -216,10 +212,7 @@ def test_sharded_parameters_stay_so(explicit):
         assert step.mean(params)["out"].addressable_data(0).shape == (own.HIDDEN // 2, 1)
         sent = gj.traffic(step.lower(params, opt_state, batch_of(0)))
         assert sent["data"] <= 8 and sent["model"] < 4 * own.WIDTH * own.HIDDEN // 8, "nothing is gathered"
-        with compiles() as seen:
-            for i in range(H):
-                params, opt_state, _ = step(params, opt_state, batch_of(i))
-        assert not seen
+        assert_a_round_lowers_nothing(step, params, opt_state)
 
 
 @long

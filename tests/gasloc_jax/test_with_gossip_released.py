@@ -14,7 +14,7 @@ import gasloc_jax as gj
 from _scape_common.arrays.trees import named_leaves
 from tests.gasloc_jax import test_with_gossip_selection as steps
 from tests.gasloc_jax.independent_loop import Script, arrays_of, exchanged
-from tests.gasloc_jax.side_by_side import mesh_of
+from tests.gasloc_jax.test_with_gossip_errors import two_workers  # noqa: F401
 from tests.helpers import assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 
@@ -32,12 +32,6 @@ SCRIPTS = {
     "statistics": steps.statistics_a_teacher_and_moments_beside_the_weights,
     "two": two_models,
 }
-
-
-@pytest.fixture(autouse=True)
-def two_workers():
-    with jax.set_mesh(mesh_of(data=2)):
-        yield
 
 
 def start(script):

@@ -64,3 +64,11 @@ def numpy_columns(mask: np.ndarray, block: int, k: int) -> np.ndarray:
     for row, at in enumerate(kept):
         out[row, : at.size] = at - row * block
     return out
+
+
+def with_garbage(words: np.ndarray, size: int, garbage: int = 0xFFFFFFFF) -> np.ndarray:
+    """The words with the pad bits of each last one set from `garbage`."""
+    words = words.copy()
+    if size % 32:
+        words[..., -1] |= np.uint32(garbage << size % 32 & 0xFFFFFFFF)
+    return words

@@ -12,7 +12,17 @@ from pallas_kernels import apply_pass as op
 from pallas_kernels._rows import Rows
 from tests.helpers import assert_bit_equal, assert_close
 from tests.pallas_kernels.reference_numpy import numpy_pack, numpy_scatter, numpy_unpack
-from tests.pallas_kernels.test_rows import CUTS, B, cut_of, every_form, jitted, leaves, masks, wide
+from tests.pallas_kernels.test_rows import (
+    CUTS,
+    B,
+    cut_of,
+    every_form,
+    exact_mask,
+    jitted,
+    leaves,
+    masks,
+    wide,
+)
 from tests.pallas_kernels.triton_on_cpu import both_kernels
 from tests.quick_compile import quickest_compile  # noqa: F401
 
@@ -99,12 +109,7 @@ def numpy_step(
 def some_masks(rows, seed=0):
     """The last mask with any number of bits, this one with exactly k in each row."""
     rng = np.random.default_rng(seed)
-    last, mask = rng.random(rows.size) < 0.4, np.zeros(rows.size, bool)
-    for row in range(rows.count):
-        part = mask[row * rows.block : (row + 1) * rows.block]
-        keep = rows.keeps_last if row == rows.count - 1 else rows.k
-        part[rng.permutation(part.size)[:keep]] = True
-    return last, mask
+    return rng.random(rows.size) < 0.4, exact_mask(rows, rng)
 
 
 def check(form, rows, static, had_m, mask, seed=0, words=None):

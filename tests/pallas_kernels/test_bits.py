@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from pallas_kernels.bits import bit_at, num_words, ones_mask, pack, popcount, unpack
-from tests.pallas_kernels.reference_numpy import numpy_pack
+from tests.pallas_kernels.reference_numpy import numpy_pack, with_garbage
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 BLOCK = 4096
@@ -37,9 +37,7 @@ def test_pack_is_numpys_little_endian_packing(mask):
 @given(masks(), st.integers(0, 2**32 - 1))
 def test_unpack_inverts_pack_and_ignores_pad_bits(mask, garbage):
     """Catches a reader that lets the bits behind the last entry leak out."""
-    words = numpy_pack(mask)
-    if mask.size % 32:
-        words[-1] |= np.uint32(garbage) & ~np.uint32((1 << mask.size % 32) - 1)
+    words = with_garbage(numpy_pack(mask), mask.size, garbage)
     back = jit_unpack(words, mask.size)
     assert back.dtype == bool and back.shape == mask.shape
     np.testing.assert_array_equal(back, mask)

@@ -52,17 +52,11 @@ def test_payload_against_numpy(form, data, rows, dtype):
     had_m, last = data.draw(masks(rows))
     mask, words = data.draw(masks(rows))
     want = numpy_compact(numpy_taken(h, g, had_m, B1), mask, rows.block, rows.k, rows.keeps_last)
-    assert_close(jitted(taken_only, form, rows=rows)(h, g, last, words, B1), want)
+    assert_close(jitted(payload, form, rows=rows, squares=False)(h, g, last, words, B1)[0], want)
 
 
-def taken_only(h, g, last, words, b1, rows, **options):
-    cut = cut_of(rows)
-    return op.moment_pass(h, g, last, words, cut.pop("k"), b1=b1, squares=False, **cut, **options)[0]
-
-
-def both(h, g, last, words, b1, rows, **options):
-    cut = cut_of(rows)
-    return op.moment_pass(h, g, last, words, cut.pop("k"), b1=b1, dtype=jnp.bfloat16, **cut, **options)
+def payload(h, g, last, words, b1, into=None, *, rows, **options):
+    return op.moment_pass(h, g, last, words, b1=b1, into=into, **cut_of(rows), **options)
 
 
 @pytest.mark.sampled
@@ -72,7 +66,9 @@ def test_squares_of_whole_rows_and_a_bfloat16_payload(form, rows):
     """All entries count, kept or not; the payload is rounded once."""
     h, g = np.random.default_rng(0).standard_normal((2, rows.size)).astype(np.float32)
     last, words = np.arange(rows.size) % 3 == 0, np.arange(rows.size) % 2 == 0
-    kept, squares = jitted(both, form, rows=rows)(h, g, numpy_pack(last), numpy_pack(words), HALF)
+    kept, squares = jitted(payload, form, rows=rows, dtype=jnp.bfloat16)(
+        h, g, numpy_pack(last), numpy_pack(words), HALF
+    )
     cut = (rows.block, rows.k, rows.keeps_last)
     assert kept.dtype == jnp.bfloat16
     assert_bit_equal(
@@ -93,16 +89,11 @@ def test_squares_show_a_non_finite_value(form, value):
     g = np.zeros(rows.size, np.float32)
     g[-1] = value
     nothing = np.zeros(rows.words, np.uint32)
-    _, squares = jitted(both, form, rows=rows)(np.zeros_like(g), g, nothing, nothing, B1)
+    _, squares = jitted(payload, form, rows=rows, dtype=jnp.bfloat16)(
+        np.zeros_like(g), g, nothing, nothing, B1
+    )
     assert np.isfinite(squares[:-1]).all()
     assert not np.isfinite(squares[-1])
-
-
-def written_into(h, g, last, words, b1, buffer, rows, first, **options):
-    cut = cut_of(rows)
-    return op.moment_pass(
-        h, g, last, words, cut.pop("k"), b1=b1, squares=False, into=buffer, first=first, **cut, **options
-    )[0]
 
 
 @pytest.mark.sampled
@@ -118,7 +109,7 @@ def test_the_payload_lies_between_its_neighbours(rows, every, form):
     cut = (rows.block, rows.k, rows.keeps_last)
     want[5 : 5 + rows.kept] = numpy_compact(numpy_taken(h, g, np.zeros_like(mask)), mask, *cut)
     arrays = (h, g, nothing, numpy_pack(mask), HALF, buffer)
-    assert_bit_equal(np.asarray(jitted(written_into, form, rows=rows, first=5)(*arrays)), want)
+    assert_bit_equal(np.asarray(jitted(payload, form, rows=rows, squares=False, first=5)(*arrays)[0]), want)
 
 
 @both_kernels("moment_pass", "payload")

@@ -16,7 +16,13 @@ from pallas_kernels._rows import Rows
 from pallas_kernels.bits import mosaic as bits_kernels
 from pallas_kernels.compact import mosaic as compact_kernels
 from tests.helpers import assert_bit_equal, long, make_mesh
-from tests.pallas_kernels.reference_numpy import numpy_columns, numpy_compact, numpy_pack, numpy_scatter
+from tests.pallas_kernels.reference_numpy import (
+    numpy_columns,
+    numpy_compact,
+    numpy_pack,
+    numpy_scatter,
+    with_garbage,
+)
 
 pytestmark = [long, pytest.mark.skipif(jax.__version_info__ < (0, 12, 2), reason="needs JAX 0.12.2 or later")]
 # One entry, a last row of one, more rows than a program has warps, a short last row that keeps less, all kept.
@@ -31,12 +37,6 @@ def later_jax(monkeypatch):
 
 def run(op, *arrays, **static):
     return np.asarray(jax.jit(functools.partial(op, **static))(*arrays))
-
-
-def with_pad_bits(words, size):
-    words = words.copy()
-    words[..., -1] |= np.uint32(0xFFFFFFFF << size % 32 & 0xFFFFFFFF if size % 32 else 0)
-    return words
 
 
 def test_the_interpreter_finds_a_race():
@@ -61,7 +61,7 @@ def test_pack_and_unpack_against_numpy(shape, dtype):
     words = run(bits.pack_rows, mask, **NAMED)
     assert_bit_equal(words, numpy_pack(mask != 0))
     assert_bit_equal(
-        run(bits.unpack_rows, with_pad_bits(words, shape[-1]), size=shape[-1], **NAMED), mask != 0
+        run(bits.unpack_rows, with_garbage(words, shape[-1]), size=shape[-1], **NAMED), mask != 0
     )
 
 
@@ -72,7 +72,7 @@ def test_compaction_ops_match_numpy(rows, density, dtype):
     rng = np.random.default_rng(1)
     numbers = lambda n: np.frombuffer(rng.bytes(n * np.dtype(dtype).itemsize), dtype)  # noqa: E731
     x, new, mask = numbers(rows.size), numbers(rows.kept), rng.random(rows.size) < density
-    words = with_pad_bits(numpy_pack(mask), rows.size)
+    words = with_garbage(numpy_pack(mask), rows.size)
     kept = rows.block, rows.k, rows.keeps_last
     cut = {"k": rows.k, "k_last": rows.k_last, "block": rows.block, **NAMED}
     assert_bit_equal(run(compact.compact_rows, x, words, **cut), numpy_compact(x, mask, *kept))

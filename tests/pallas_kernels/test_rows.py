@@ -25,6 +25,7 @@ from tests.pallas_kernels.reference_numpy import (
     numpy_scatter,
     numpy_select,
     numpy_unpack,
+    with_garbage,
 )
 from tests.pallas_kernels.triton_on_cpu import both_kernels, needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -99,12 +100,13 @@ def leaves(draw, size, dtype=jnp.float32):
     return as_dtype(bits.view(np.float32), dtype)
 
 
-def with_garbage(words, size, garbage):
-    """The words with the pad bits of each last one set from `garbage`."""
-    words = words.copy()
-    if size % 32:
-        words[..., -1] |= np.uint32(garbage << size % 32 & 0xFFFFFFFF)
-    return words
+def exact_mask(rows, rng):
+    """Random bits, as many in each row as it keeps."""
+    mask = np.zeros(rows.size, bool)
+    for row in range(rows.count):
+        part = mask[row * rows.block : (row + 1) * rows.block]
+        part[rng.permutation(part.size)[: rows.keeps_last if row == rows.count - 1 else rows.k]] = True
+    return mask
 
 
 @st.composite
@@ -113,12 +115,7 @@ def masks(draw, rows):
     if draw(st.booleans()):
         mask = draw(hnp.arrays(bool, rows.size))
     else:
-        order = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
-        mask = np.zeros(rows.size, bool)
-        for start in range(0, rows.size, rows.block):
-            row = mask[start : start + rows.block]
-            last = start + rows.block >= rows.size
-            row[order.permutation(row.size)[: rows.keeps_last if last else rows.k]] = True
+        mask = exact_mask(rows, np.random.default_rng(draw(st.integers(0, 2**32 - 1))))
     return mask, with_garbage(numpy_pack(mask), rows.size, draw(st.integers(0, 2**32 - 1)))
 
 

@@ -16,13 +16,13 @@ from hypothesis.extra import numpy as hnp
 
 from pallas_kernels.select import pallas, select
 from tests.pallas_kernels.reference_numpy import numpy_select
+from tests.pallas_kernels.test_rows import leaves
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 BLOCK = 4096
 ROWS, WIDTHS = 3, (1, 32, 65)
 POSITIVE = np.array([0.0, 1.0, 2.0, np.inf, np.nan, 1e-45, 1e-40, 1.1754944e-38, 3.4e38], np.float32)
 SPECIAL = np.concatenate([POSITIVE, -POSITIVE])
-FEW = np.array([0.0, -0.0, 1.0, -1.0], np.float32)
 
 jit_select = jax.jit(select)
 
@@ -31,12 +31,7 @@ jit_select = jax.jit(select)
 def problems(draw):
     """Rows of any bit patterns, few values (ties) or special values, with a k for each row."""
     shape = (ROWS, draw(st.sampled_from(WIDTHS)))  # few shapes: each is a compilation
-    kind = draw(st.sampled_from(("bits", "ties", "special")))
-    if kind == "bits":
-        x = draw(hnp.arrays(np.uint32, shape)).view(np.float32)
-    else:
-        pool = SPECIAL if kind == "special" else FEW
-        x = pool[draw(hnp.arrays(np.int32, shape, elements=st.integers(0, len(pool) - 1)))]
+    x = draw(leaves(shape))
     k = draw(hnp.arrays(np.int32, ROWS, elements=st.integers(0, shape[1])))
     valid = draw(st.none() | hnp.arrays(bool, shape))
     return x, k, valid

@@ -47,6 +47,11 @@ def tree_step(tx, loss_fn=tree_loss, **options):
     return jax.jit(step, donate_argnums=(0, 1))
 
 
+def traced(tx):
+    with jax.set_mesh(mesh_of()):
+        tree_step(tx).trace(tree(), jax.eval_shape(tx.init, tree()), batch_of(0))
+
+
 def trained(step, params, opt_state, steps):
     """(parameters, state, what each step returned beside them)"""
     others = []

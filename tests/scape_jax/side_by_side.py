@@ -11,7 +11,8 @@ import scape_jax
 from _scape_common.adapters.partition import EMPTY_REST
 from scape_jax import reference
 from scape_jax._core.layout import leaf_layouts
-from tests.helpers import TOLERANCES, make_mesh
+from tests.helpers import TOLERANCES, assert_close, make_mesh
+from tests.pallas_kernels.reference_numpy import numpy_unpack
 
 BLOCK = 64
 
@@ -27,6 +28,10 @@ SHAPES = {
 }
 # Whole rows: more than workers, fewer than workers, exactly one.
 WHOLE_ROWS = {"a": (12, 64), "b": (5, 64), "c": (8, 8)}
+
+
+def schedule(count: Any) -> Any:
+    return 0.01 / (1 + 0.1 * count)
 
 
 def linear_loss(params: Any, batch: Any) -> jax.Array:
@@ -63,6 +68,14 @@ def make_step(tx: Any, num_workers: int, accumulate: int = 1) -> scape_jax.Train
     return scape_jax.make_train_step(linear_loss, tx, make_mesh(num_workers), accumulate=accumulate)
 
 
+def specs_of(tx: Any, params: Any, num_workers: int) -> Any:
+    """The specs of the state in a user's own shard_map."""
+    init = jax.shard_map(
+        tx.init, mesh=make_mesh(num_workers), in_specs=jax.P(), out_specs=jax.P(), check_vma=False
+    )
+    return scape_jax.state_specs(jax.eval_shape(init, params), "data")
+
+
 def one_program(tx: Any) -> Any:
     """Keeps the program that chooses the density by the step count, instead of compiling a second one."""
     tx.final_level = 0
@@ -82,6 +95,13 @@ def run(step: scape_jax.TrainStep, params: dict, batches: list[dict]) -> list[tu
         params, opt_state, metrics = step(params, opt_state, batch)
         out.append(on_host((params, opt_state, metrics)))
     return out
+
+
+def assert_step_matches(ref: Any, params: dict, metrics: dict, kind: str = "params") -> None:
+    """Checks the parameters, gradient norm and clip factor against those of the reference's last step."""
+    assert_close(params, ref.params, kind, dtype=jnp.float32)
+    for name in ("grad_norm", "clip_factor"):
+        assert_close(metrics[name], np.float64(getattr(ref, name)), kind, dtype=jnp.float32)
 
 
 def kernels_in(lowered: jax.stages.Lowered) -> dict[str, set[str]]:
@@ -112,17 +132,12 @@ def state_of(opt_state: Any, kind: type) -> Any:
     return found[0]
 
 
-def bits(words: np.ndarray, size: int) -> np.ndarray:
-    """Packed uint32 words, lowest bit first -> bool (size,)."""
-    return np.unpackbits(np.ascontiguousarray(words).view(np.uint8), bitorder="little")[:size].astype(bool)
-
-
 def mask_in_use(state: scape_jax.ScaleByScapeState, params: dict) -> dict[str, np.ndarray]:
     """M of the last step, whole for dense leaves."""
     return {
         path: np.ones(p.shape, bool)
         if state.mask[path] is None
-        else bits(state.mask[path], p.size).reshape(p.shape)
+        else numpy_unpack(state.mask[path], p.size).reshape(p.shape)
         for path, p in params.items()
     }
 
@@ -135,7 +150,7 @@ def next_mask(state: scape_jax.ScaleByScapeState, params: dict, num_workers: int
     for lay in layouts:
         own = state.next_mask[lay.path]
         whole = np.ones(lay.shape, bool)
-        out[lay.path] = whole if own is None else bits(own.reshape(-1), lay.size).reshape(lay.shape)
+        out[lay.path] = whole if own is None else numpy_unpack(own.reshape(-1), lay.size).reshape(lay.shape)
     return out
 
 

@@ -28,6 +28,7 @@ from tests.scape_jax.side_by_side import (
     make_params,
     mask_in_use,
     on_host,
+    specs_of,
     worker_gradients,
 )
 
@@ -208,9 +209,7 @@ def make_program(tx, row, form):
     """Returns (parameters, state, step), as in a user's own shard_map."""
     params = make_params(shapes=row.shapes)
     mapped = functools.partial(jax.shard_map, mesh=make_mesh(row.workers), check_vma=False)
-    specs = scape_jax.state_specs(
-        jax.eval_shape(mapped(tx.init, in_specs=P(), out_specs=P()), params), "data"
-    )
+    specs = specs_of(tx, params, row.workers)
 
     def init(params):
         return tx.sharded.copy(params) if tx.sharded else params, tx.init(params)

@@ -15,10 +15,10 @@ import pytest
 from jax import lax
 from jax.sharding import PartitionSpec as P
 
-import scape_jax
 from tests.helpers import assert_bit_equal, make_mesh, marked_long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import COMMUNICATING, SCAPE, make_params
+from tests.scape_jax.side_by_side import specs_of
 
 WORKERS = 4
 
@@ -32,10 +32,7 @@ def user_step(tx: Any, params: Any, *, check_vma: bool, local_gradients: bool = 
     """(init, step) as a user writes them, with state_specs as the only help."""
     mesh = make_mesh(WORKERS)
     mapped = functools.partial(jax.shard_map, mesh=mesh, check_vma=check_vma)
-    shapes = jax.eval_shape(
-        jax.shard_map(tx.init, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False), params
-    )
-    specs = scape_jax.state_specs(shapes, "data")
+    specs = specs_of(tx, params, WORKERS)
 
     def step(params, state, batch):
         # Without pcast, gradients of replicated parameters arrive summed over the workers.

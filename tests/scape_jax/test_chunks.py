@@ -13,7 +13,16 @@ from scape_jax._baselines.chunks import leaf_chunks
 from scape_jax._baselines.demo import dct_basis
 from tests.helpers import assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
-from tests.scape_jax.side_by_side import make_batches, make_params, make_step, run, state_of, worker_gradients
+from tests.scape_jax.side_by_side import (
+    assert_step_matches,
+    make_batches,
+    make_params,
+    make_step,
+    run,
+    schedule,
+    state_of,
+    worker_gradients,
+)
 
 # Chunks of 8 x 8; a vector for each of two layers; chunks of 3 x 5, whose waves have zeros; a scalar.
 SHAPES = {"layers/kernel": (2, 16, 8), "layers/scale": (2, 8), "odd": (3, 10), "temperature": ()}
@@ -22,10 +31,6 @@ METHODS: dict[str, Any] = {
     "demo": (scape_jax.demo, reference_chunks.DeMo, scape_jax.DemoState),
     "sparseloco": (scape_jax.sparseloco, reference_chunks.SparseLoCo, scape_jax.SparseLoCoState),
 }
-
-
-def schedule(count: Any) -> Any:
-    return 0.01 / (1 + 0.1 * count)
 
 
 @pytest.mark.parametrize(
@@ -47,9 +52,7 @@ def test_equals_reference(name: str, num_workers: int, options: dict) -> None:
     records = run(make_step(make(**options, axis_name="data"), num_workers), params, batches)
     for (found, opt_state, metrics), batch in zip(records, batches, strict=True):
         ref.step(worker_gradients(batch, num_workers))
-        assert_close(found, ref.params, "params", dtype=jnp.float32)
-        assert_close(metrics["grad_norm"], np.float64(ref.grad_norm), "params", dtype=jnp.float32)
-        assert_close(metrics["clip_factor"], np.float64(ref.clip_factor), "params", dtype=jnp.float32)
+        assert_step_matches(ref, found, metrics)
         for path, residual in state_of(opt_state, kind).residual.items():
             want = np.stack([worker[path] for worker in ref.residual])
             assert_close(residual, want, "params", dtype=jnp.float32)

@@ -15,7 +15,7 @@ import scape_jax
 from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax import own_steps
-from tests.scape_jax.own_steps import batch_of, mesh_of, trained, tree, tree_loss, tree_step
+from tests.scape_jax.own_steps import batch_of, mesh_of, traced, trained, tree, tree_loss, tree_step
 
 STEPS = 30
 ADAMW = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(3e-3))
@@ -193,11 +193,6 @@ def test_pmap_matches_a_jitted_user_step():
     with jax.set_mesh(mesh_of()):
         wanted, *_ = trained(tree_step(tx), tree(), tx.init(tree()), 1)
     assert np.linalg.norm(params["in"][0] - wanted["in"]) < 0.05 * np.linalg.norm(wanted["in"] - tree()["in"])
-
-
-def traced(tx):
-    with jax.set_mesh(mesh_of()):
-        jax.eval_shape(tree_step(tx), tree(), jax.eval_shape(tx.init, tree()), batch_of(0))
 
 
 def test_second_exchange_after_compress_is_reported():

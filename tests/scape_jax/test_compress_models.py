@@ -12,6 +12,7 @@ from jax.sharding import PartitionSpec as P
 import scape_jax
 from tests.helpers import long, make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_jax.own_steps import tree_step
 
 pytestmark = long
 EXCHANGE = scape_jax.compress("data")
@@ -22,13 +23,7 @@ def draw(*shape, seed=0):
 
 
 def make_step(loss_fn, tx):
-    @jax.jit
-    def step(params, state, batch):
-        loss, grads = scape_jax.value_and_grad(loss_fn, axis_name="data")(params, batch)
-        updates, state = tx.update(grads, state, params)
-        return optax.apply_updates(params, updates), state, loss
-
-    return step
+    return jax.jit(tree_step(tx, loss_fn).__wrapped__)  # without donation
 
 
 def train_both(loss_fn, optimizer, start, batches):

@@ -39,52 +39,66 @@ QUICK = (
 every_optimizer = pytest.mark.parametrize("name", marked_long(TABLE, *TABLE.keys() - QUICK))
 
 
+def in_wrappers(tx: optax.GradientTransformation) -> optax.GradientTransformation:
+    return optax.chain(
+        optax.masked(tx, {"layer": True, "odd": False, "temp": True}),
+        optax.MultiSteps(optax.apply_if_finite(tx, 3), 2).gradient_transformation(),
+        optax.partition(
+            {"a": tx, "b": optax.sgd(0.1, momentum=0.9)}, {"layer": "a", "odd": "b", "temp": "a"}
+        ),
+    )
+
+
 @functools.cache
 def run(name: str) -> Run:
     return three_steps(TABLE[name](None))
 
 
-@every_optimizer
-def test_takes_unknown_extra_arguments_and_traces_once(name):
-    assert run(name).num_traces == 1
+class Contract:
+    """What holds for the outer optimizers of gasloc_jax too. A subclass gives `table` and `run`."""
+
+    def test_takes_unknown_extra_arguments_and_traces_once(self, name):
+        assert self.run(name).num_traces == 1
+
+    def test_state_is_arrays_whose_types_and_places_never_change(self, name):
+        """Shapes, dtypes and weak types (all False) of the state stay: else the second step recompiles."""
+        first, *others = self.run(name).states
+        assert not any(weak for *_, weak in avals(first))
+        assert all(isinstance(x, jax.Array) for x in jax.tree.leaves(first))
+        for state in others:
+            assert jax.tree.structure(state) == jax.tree.structure(first)
+            assert avals(state) == avals(first)
+            for a, b in zip(jax.tree.leaves(first), jax.tree.leaves(state), strict=True):
+                assert a.sharding.is_equivalent_to(b.sharding, a.ndim) and a.committed == b.committed
+
+    def test_every_buffer_can_be_donated(self, name):
+        assert self.run(name).old_state_deleted
+
+    def test_states_are_equal_on_init_under_jit_and_outside(self, name):
+        assert_bit_equal(self.table[name](None).init(make_params()), self.run(name).states[0])
+
+    def test_updates_are_like_the_parameters(self, name):
+        r = self.run(name)
+        for updates, params in zip(r.updates, r.params, strict=False):
+            assert jax.tree.structure(updates) == jax.tree.structure(params)
+            assert avals(updates) == avals(params)
+            assert all(bool(jnp.isfinite(u).all()) for u in jax.tree.leaves(updates))
+
+    def test_runs_in_a_conditional(self, name):
+        """lax.cond compares the types of both branches, weak types too."""
+        tx, params = self.table[name](None), make_params()
+
+        def step(params, state, take):
+            return jax.lax.cond(take, lambda: tx.update(params, state, params), lambda: (params, state))
+
+        state = tx.init(params)
+        _, after = jax.eval_shape(step, params, state, True)
+        assert jax.tree.structure(after) == jax.tree.structure(state)
 
 
 @every_optimizer
-def test_state_types_never_change(name):
-    """Shapes, dtypes and weak types (all False) of the state stay: else the second step recompiles."""
-    first, *others = run(name).states
-    assert not any(weak for *_, weak in avals(first))
-    for state in others:
-        assert jax.tree.structure(state) == jax.tree.structure(first)
-        assert avals(state) == avals(first)
-
-
-@every_optimizer
-def test_state_stays_where_it_is(name):
-    first, *others = run(name).states
-    for state in others:
-        for a, b in zip(jax.tree.leaves(first), jax.tree.leaves(state), strict=True):
-            assert a.sharding.is_equivalent_to(b.sharding, a.ndim) and a.committed == b.committed
-
-
-@every_optimizer
-def test_every_buffer_can_be_donated(name):
-    assert run(name).old_state_deleted
-
-
-@every_optimizer
-def test_states_are_equal_on_init_under_jit_and_outside(name):
-    params = make_params()
-    assert_bit_equal(TABLE[name](None).init(params), run(name).states[0])
-
-
-@every_optimizer
-def test_updates_are_like_the_parameters(name):
-    r = run(name)
-    for updates, params in zip(r.updates, r.params, strict=False):
-        assert jax.tree.structure(updates) == jax.tree.structure(params)
-        assert avals(updates) == avals(params)
-        assert all(bool(jnp.isfinite(u).all()) for u in jax.tree.leaves(updates))
+class TestContract(Contract):
+    table, run = TABLE, staticmethod(run)
 
 
 @every_optimizer
@@ -119,19 +133,6 @@ def test_every_entry_moves_in_the_first_step(name):
 
 
 @every_optimizer
-def test_runs_in_a_conditional(name):
-    """lax.cond compares the types of both branches, weak types too."""
-    tx, params = TABLE[name](None), make_params()
-
-    def step(params, state, take):
-        return jax.lax.cond(take, lambda: tx.update(params, state, params), lambda: (params, state))
-
-    state = tx.init(params)
-    _, after = jax.eval_shape(step, params, state, True)
-    assert jax.tree.structure(after) == jax.tree.structure(state)
-
-
-@every_optimizer
 def test_params_may_be_left_out_without_weight_decay(name):
     tx, params = TABLE[name](None), make_params()
     update = functools.partial(jax.eval_shape, tx.update, params, tx.init(params))
@@ -162,13 +163,6 @@ def test_optax_tree_utilities_work_on_the_state(name):
 def test_specs_of_a_nested_state_match_its_structure(name):
     """Through chain, masked, partition and MultiSteps: the same tree, per-worker fields sharded."""
     tx, params = TABLE[name](None), make_params()
-    nested = optax.chain(
-        optax.masked(tx, {"layer": True, "odd": False, "temp": True}),
-        optax.MultiSteps(optax.apply_if_finite(tx, 3), 2).gradient_transformation(),
-        optax.partition(
-            {"a": tx, "b": optax.sgd(0.1, momentum=0.9)}, {"layer": "a", "odd": "b", "temp": "a"}
-        ),
-    )
     kinds = (
         scape_jax.SparseLoCoState,
         scape_jax.ShardedScapeState,
@@ -176,7 +170,7 @@ def test_specs_of_a_nested_state_match_its_structure(name):
         scape_jax.WhitenState,
     )
     per_worker = [field for kind in kinds for field in kind.per_worker]
-    for transformation in (tx, nested):
+    for transformation in (tx, in_wrappers(tx)):
         state = jax.eval_shape(transformation.init, params)
         specs = scape_jax.state_specs(state, "data")
         is_spec = lambda x: isinstance(x, PartitionSpec)  # noqa: E731

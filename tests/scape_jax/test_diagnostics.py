@@ -21,6 +21,7 @@ from tests.scape_jax.own_steps import (
     mesh_of,
     module_loss,
     scape,
+    traced,
     trained,
     tree,
     tree_loss,
@@ -34,11 +35,6 @@ TWO_LINES = r"axis_name='data', and .*scape_jax.value_and_grad\(loss_fn, axis_na
 def dense_step(tx, params, state, batch):
     updates, state = tx.update(jax.grad(tree_loss)(params, batch), state, params)
     return optax.apply_updates(params, updates), state, None
-
-
-def traced(tx, step=None):
-    with jax.set_mesh(mesh_of()):
-        return (step or tree_step(tx)).trace(tree(), jax.eval_shape(tx.init, tree()), batch_of(0))
 
 
 @pytest.mark.parametrize("how", marked_long(["in_shardings", "arrays", "eager"], "arrays", "eager"))

@@ -14,7 +14,7 @@ from pallas_kernels.bits import unpack
 from tests.helpers import assert_bit_equal, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax import side_by_side
-from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, one_program
+from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, next_mask, one_program
 
 SHAPES = {"a": (12, 64), "short": (37, 19), "bias": (70,)}  # each sparse leaf costs a second to compile
 
@@ -66,16 +66,6 @@ def residuals(state):
     return found
 
 
-def bits(state):
-    """Leaf -> bool (entries,): the next mask of all owners."""
-    found = {}
-    for name, own in state.next_mask.items():
-        if own is not None:
-            size = state.h[name][0].size
-            found[name] = np.asarray(unpack(np.asarray(own).reshape(-1), size))
-    return found
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize(("before", "after", "codec"), [(4, 3, "bitmap"), (1, 2, "bitmap"), (2, 4, "index")])
 def test_resizing_loses_no_residual(before, after, codec):
@@ -91,10 +81,7 @@ def test_resizing_loses_no_residual(before, after, codec):
         stay = min(before, after)
         if after >= before:
             np.testing.assert_array_equal(new_e[:stay], old_e[:stay])
-    old_bits, new_bits = bits(state), bits(new)
-    assert {name: x.tolist() for name, x in old_bits.items()} == {
-        name: x.tolist() for name, x in new_bits.items()
-    }
+    assert_bit_equal(next_mask(new, params, after), next_mask(state, params, before))
     losses, *_ = go_on(tx, after, params, new)
     assert np.isfinite(losses).all()
 

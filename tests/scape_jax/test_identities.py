@@ -11,10 +11,10 @@ import pytest
 import scape_jax
 from scape_jax import reference
 from tests.helpers import assert_bit_equal, assert_close
+from tests.pallas_kernels.reference_numpy import numpy_unpack
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
     BLOCK,
-    bits,
     make_batches,
     make_params,
     make_step,
@@ -123,7 +123,7 @@ def test_union_is_exact_and_ties_go_to_the_lower_index(num_workers: int, selecti
     for mask, rows in ((masks[1], want[0]), (masks[2], want[0]), (masks[3], want[1])):
         np.testing.assert_array_equal(mask, rows)
     for state in scape_states(records):
-        assert not bits(state.mask["w"], 256)[size:].any(), "pad bits must be zero"
+        assert not numpy_unpack(state.mask["w"], 256)[size:].any(), "pad bits must be zero"
 
 
 # ---- Dense limits

@@ -20,13 +20,14 @@ from tests.pallas_kernels.triton_on_cpu import needs_pallas
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
     BLOCK,
-    linear_loss,
     make_batches,
     make_params,
+    make_step,
     next_mask,
     on_host,
     one_program,
     run,
+    specs_of,
     state_of,
 )
 
@@ -42,8 +43,7 @@ def on_gpu(monkeypatch):
 
 
 def steps(num_workers, count=3, shapes=LEAVES, **settings):
-    tx = one_program(scape_jax.scape(1e-2, **(SETTINGS | settings)))
-    step = scape_jax.make_train_step(linear_loss, tx, make_mesh(num_workers))
+    step = make_step(one_program(scape_jax.scape(1e-2, **(SETTINGS | settings))), num_workers)
     return run(step, make_params(shapes=shapes), make_batches(8, count, shapes=shapes))
 
 
@@ -70,8 +70,7 @@ def test_bfloat16_parameters_and_gradients_equal_xla(on_gpu):
 
     def some(**settings):
         tx = one_program(scape_jax.scape(1e-1, **(SETTINGS | settings)))
-        step = scape_jax.make_train_step(linear_loss, tx, make_mesh(2))
-        return run(step, params, make_batches(4, 3, shapes=LEAVES))
+        return run(make_step(tx, 2), params, make_batches(4, 3, shapes=LEAVES))
 
     for (got, state, _), (want, want_state, _) in zip(some(), some(implementation="xla"), strict=True):
         assert_close(got, want, "bf16")
@@ -84,10 +83,7 @@ def updates_of(tx, check_vma, workers):
     """(updates, state) of optax' interface in a user's own shard_map."""
     mesh, params = make_mesh(workers), make_params(shapes=LEAVES)
     mapped = functools.partial(jax.shard_map, mesh=mesh, check_vma=check_vma)
-    shapes = jax.eval_shape(
-        jax.shard_map(tx.init, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False), params
-    )
-    specs = scape_jax.state_specs(shapes, "data")
+    specs = specs_of(tx, params, workers)
     state = jax.jit(mapped(tx.init, in_specs=P(), out_specs=specs))(params)
 
     def step(params, state, grads):
@@ -122,7 +118,7 @@ def test_updates_under_check_vma_equal_xla(on_gpu, name, workers):
 @functools.cache
 def kept_check_step(implementation):
     tx = one_program(scape_jax.scape(1e-2, skip_nonfinite="kept", implementation=implementation, **SETTINGS))
-    return scape_jax.make_train_step(linear_loss, tx, make_mesh(2))
+    return make_step(tx, 2)
 
 
 @long

@@ -1,7 +1,5 @@
 """One bit an entry: equal to the NumPy float64 reference over several steps, and nothing is lost on the way."""
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -15,12 +13,14 @@ from tests.helpers import assert_close, long
 from tests.pallas_kernels.triton_on_cpu import needs_pallas, needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
+    assert_step_matches,
     kernels_of,
     make_batches,
     make_params,
     make_step,
     one_program,
     run,
+    schedule,
     state_of,
     worker_gradients,
 )
@@ -29,10 +29,6 @@ from tests.scape_jax.side_by_side import (
 SHAPES = {"a": (6, 180), "b": (16, 16), "bias": (7,), "norm/kernel": (16, 32), "small": (3, 5)}
 ROWS = {"a": 5, "b": 1}
 BLOCK = 256
-
-
-def schedule(count: Any) -> Any:
-    return 0.01 / (1 + 0.1 * count)
 
 
 def in_rows(leaves: dict[str, np.ndarray]) -> np.ndarray:
@@ -91,9 +87,7 @@ def test_equals_reference(num_workers: int, options: dict, implementation: str |
     assert set(kernels_of(step, params, batches[0])) == {language} - {"xla"}
     for (found, opt_state, metrics), batch in zip(records, batches, strict=True):
         ref.step(worker_gradients(batch, num_workers))
-        assert_close(found, ref.params, "params", dtype=jnp.float32)
-        assert_close(metrics["grad_norm"], np.float64(ref.grad_norm), "params", dtype=jnp.float32)
-        assert_close(metrics["clip_factor"], np.float64(ref.clip_factor), "params", dtype=jnp.float32)
+        assert_step_matches(ref, found, metrics)
         state = state_of(opt_state, scape_jax.OneBitState | scape_jax.LingeringOneBitState)
         for path in ROWS:
             want = np.stack([worker[path].reshape(-1) for worker in ref.residual])

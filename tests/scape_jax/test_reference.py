@@ -23,6 +23,7 @@ from tests.scape_jax.side_by_side import (
     SHAPES,
     WHOLE_ROWS,
     assert_near_ties,
+    assert_step_matches,
     kernels_of,
     make_batches,
     make_params,
@@ -31,16 +32,13 @@ from tests.scape_jax.side_by_side import (
     next_mask,
     one_program,
     run,
+    schedule,
     state_of,
     worker_gradients,
 )
 
 STEPS = 20
 FEW = {"bias": (70,), "temperature": (), "w": (37, 19)}
-
-
-def schedule(count: Any) -> Any:
-    return 0.01 / (1 + 0.1 * count)
 
 
 def pair(num_workers: int, **options: Any) -> tuple[dict, reference.Settings]:
@@ -91,11 +89,8 @@ def compare_scape(
             if not np.array_equal(used[t + 1][path], chosen[path]):
                 swapped += assert_near_ties(used[t + 1][path], chosen[path], scores, settings)
         ref.mask = used[t + 1]
-        assert_close(records[t][0], ref.params, "params", dtype=jnp.float32)
+        assert_step_matches(ref, records[t][0], records[t][2])
         compare_buffers(states[t], ref, used[t])
-        metrics = {"grad_norm": ref.grad_norm, "clip_factor": ref.clip_factor}
-        for name, value in metrics.items():
-            assert_close(records[t][2][name], np.float64(value), "params", dtype=jnp.float32)
     assert [int(state.count) for state in states] == list(range(1, STEPS + 1))
     return ref, [metrics for _, _, metrics in records], swapped
 
@@ -189,9 +184,7 @@ def compare_baseline(
     records = run(step, start, batches)
     for (params, _, metrics), batch in zip(records, batches, strict=True):
         ref.step(worker_gradients(batch, num_workers))
-        assert_close(params, ref.params, kind, dtype=jnp.float32)
-        assert_close(metrics["grad_norm"], np.float64(ref.grad_norm), kind, dtype=jnp.float32)
-        assert_close(metrics["clip_factor"], np.float64(ref.clip_factor), kind, dtype=jnp.float32)
+        assert_step_matches(ref, params, metrics, kind)
     return records[-1][1], kernels_of(step, start, batches[0])
 
 

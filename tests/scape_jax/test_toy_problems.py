@@ -82,6 +82,14 @@ def logistic_minimum() -> float:
     return float(f(flat))
 
 
+def assert_at_the_minimum(params: Any, final: dict[str, jax.Array]) -> None:
+    assert float(final["quadratic"]) < 1e-3
+    assert float(final["rosenbrock"]) < 1e-2
+    np.testing.assert_allclose(params["rosenbrock"], [1.0, 1.0], atol=0.1)
+    assert float(final["factors"]) < 1e-2
+    assert float(final["logistic"]) < logistic_minimum() + 1e-3
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_finds_the_minimum(name):
@@ -99,11 +107,7 @@ def test_finds_the_minimum(name):
         return params, losses(params), state
 
     params, final, state = minimise(initial_params())
-    assert float(final["quadratic"]) < 1e-3
-    assert float(final["rosenbrock"]) < 1e-2
-    np.testing.assert_allclose(params["rosenbrock"], [1.0, 1.0], atol=0.1)
-    assert float(final["factors"]) < 1e-2
-    assert float(final["logistic"]) < logistic_minimum() + 1e-3
+    assert_at_the_minimum(params, final)
     if name.startswith("scape"):
         figures = scape_jax.telemetry(state)
         assert float(figures["density"]) < 0.35, "the factors were not sparse: this would test AdamS"

@@ -18,9 +18,10 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 import scape_jax
 from scape_jax._core.density import WARM_UP, DensityLevels
 from tests.helpers import assert_bit_equal, assert_close, make_mesh
+from tests.pallas_kernels.reference_numpy import numpy_unpack
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import SCAPE, avals, make_params
-from tests.scape_jax.side_by_side import bits, on_host
+from tests.scape_jax.side_by_side import on_host
 
 WORKERS, STEPS, WARMUP = 4, 10, 2
 FINAL = WARMUP  # finished steps after which the step no longer asks for the density
@@ -195,12 +196,12 @@ def numpy_telemetry(state: Any) -> dict[str, float]:
     ):
         h = h.reshape(WORKERS, -1).astype(np.float64)
         size = h.shape[1]
-        kept = np.ones(size, bool) if mask is None else bits(mask, size)
+        kept = np.ones(size, bool) if mask is None else numpy_unpack(mask, size)
         total, sent = total + size, sent + kept.sum()
         kept_sq += np.sum(h[0, kept] ** 2)
         residual_sq += np.sum(np.where(kept[None], 0, h) ** 2, axis=1)
         if own is not None:
-            following = bits(own.reshape(-1), size)
+            following = numpy_unpack(own.reshape(-1), size)
             selected, overlap = selected + following.sum(), overlap + (following & kept).sum()
     return {
         "density": sent / total,

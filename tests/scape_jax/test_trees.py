@@ -13,12 +13,11 @@ import scape_jax
 from tests.helpers import assert_close
 from tests.own_models import LinenNet, make_batch
 from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_jax.test_modules import mean, mesh_of, sgd
 
 
 def step_of(loss: Any, workers: int = 1, **options: Any) -> scape_jax.TrainStep:
-    mesh = jax.make_mesh((workers,), ("data",), devices=jax.devices()[:workers])
-    tx = optax.chain(scape_jax.all_reduce_gradients("data"), optax.sgd(0.1))
-    return scape_jax.make_train_step(loss, tx, mesh, **options)
+    return scape_jax.make_train_step(loss, sgd("data"), mesh_of(workers), **options)
 
 
 # flax.linen -------------------------------------------------------------------------------------------------
@@ -44,13 +43,9 @@ def linen_grads(params: Any, model: Any, batch: Any) -> Any:
     return jax.value_and_grad(lambda p: linen_loss(model | {"params": p}, batch), has_aux=True)(params)
 
 
-def mean(trees: list[Any]) -> Any:
-    return jax.tree.map(lambda *x: sum(x) / len(x), *trees)
-
-
 def by_hand(model: Any, workers: int, accumulate: int) -> tuple[Any, dict[str, Any]]:
     """(the model, loss and auxiliary value) after two steps on one device."""
-    tx = optax.chain(scape_jax.all_reduce_gradients(), optax.sgd(0.1))
+    tx = sgd()
     params, opt_state = model["params"], tx.init(model["params"])
     for seed in range(2):
         parts = jax.tree.map(lambda x: x.reshape(workers, accumulate, -1, x.shape[-1]), make_batch(seed))

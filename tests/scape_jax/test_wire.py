@@ -18,7 +18,7 @@ from scape_jax._core.collectives import all_reduce_sum
 from scape_jax._scape.options import ScapeOptions
 from tests.helpers import make_mesh
 from tests.quick_compile import quickest_compile  # noqa: F401
-from tests.scape_jax.side_by_side import SHAPES
+from tests.scape_jax.side_by_side import SHAPES, specs_of
 
 ALL_SHAPES = SHAPES | {"b": (5, 64)}
 PARAMS = {path: jax.ShapeDtypeStruct(shape, jnp.float32) for path, shape in ALL_SHAPES.items()}
@@ -28,8 +28,7 @@ def mapped(tx: Any, num_workers: int, params: dict, **extra: Any) -> tuple[Any, 
     """(the update of all workers under shard_map, the shapes of its arguments)."""
     shard_map = functools.partial(jax.shard_map, mesh=make_mesh(num_workers), check_vma=False)
     whole = PartitionSpec()
-    local = jax.eval_shape(shard_map(tx.init, in_specs=whole, out_specs=whole), params)
-    specs = scape_jax.state_specs(local)
+    specs = specs_of(tx, params, num_workers)
     state = jax.eval_shape(shard_map(tx.init, in_specs=whole, out_specs=specs), params)
     update = functools.partial(tx.update, **extra)
     return shard_map(update, in_specs=(whole, specs, whole), out_specs=(whole, specs)), (
