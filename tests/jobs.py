@@ -4,6 +4,7 @@
 """
 
 import argparse
+import ast
 import collections
 import json
 import shlex
@@ -107,6 +108,8 @@ def outcome_of(case):
     skip, has_failed = case.find("skipped"), any(x.tag in ("failure", "error") for x in case)
     outcome = "failed" if has_failed else "passed" if skip is None else "skipped"
     reason = " ".join(skip.get("message", "").split()) if outcome == "skipped" else ""
+    if reason == "collection skipped":  # the text is the repr of (file, line, reason)
+        reason = ast.literal_eval(skip.text)[2].removeprefix("Skipped: ")
     return [f"{case.get('file')}::{case.get('name')}", outcome, reason, float(case.get("time", 0))]
 
 

@@ -101,7 +101,7 @@ LEFT_TO_LONG = {
     "gpu fallback": ["rates and ages", "warm-up", "bfloat16"],
     "sharded xla": ["one worker", "whole leaves", "float32 copy", "replay", "replay_adam"],
 }
-NEEDS = {"pallas": [needs_pallas], "triton": [needs_triton]}
+NEEDS = {"pallas": [needs_pallas], "gpu fallback": [needs_pallas], "triton": [needs_triton]}
 
 
 def fits_kernels(options):
