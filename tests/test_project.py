@@ -289,7 +289,9 @@ def test_the_version_is_above_those_of_all_released_commits():
     """`pip install -U` keeps an installation of the same version, so its users would never get a fix."""
     sections = [text.split(" ", 1) for text in text_of(ROOT / "CHANGELOG.md").split("\n## ")[1:]]
     assert len(dict(sections)) == len(sections), "a version has one section"
-    headings = [(version, x) for version, text in sections for x in re.findall(r"commit ([0-9a-f]{7,})", text)]
+    headings = [
+        (version, x) for version, text in sections for x in re.findall(r"commit ([0-9a-f]{7,})", text)
+    ]
     archives = {path.name for path in (ROOT / "tests").rglob("released-*.tar.xz")}
     assert archives and archives <= {f"released-{commit}.tar.xz" for _, commit in headings}
     assert Version(__version__) > max(Version(version) for version, _ in headings)
