@@ -157,7 +157,7 @@ test-oldest: .venv-oldest/.complete
 	sed -E '/^(optax|safetensors)==/d' constraints.txt > $(@D)/constraints.txt
 	$(OLDEST_INSTALL) jax "$(call oldest,optax)"
 	$(OLDEST_INSTALL) --no-deps .
-	$(@D)/bin/python tests/alone.py adams
+	$(@D)/bin/python tests/alone.py
 	$(OLDEST_INSTALL) -e ".[test]" "$(call oldest,optax)" "$(call oldest,safetensors)"
 	@touch "$@"
 
