@@ -17,8 +17,9 @@ from scape_jax._core.layout import LeafLayout
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape import backend_xla
-from scape_jax._scape.backend_gpu import gather_packed, make_xla_passes
+from scape_jax._scape.masks import gather_packed
 from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.rule import update_kept
 from scape_jax._scape.selection import owned_rows
 from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, OutputSpec, Passes, Step
 
@@ -47,7 +48,7 @@ def select(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Ar
 def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
     """Gathers the kept entries of every leaf, and returns the step's exchange and write passes."""
     if index == 0:
-        return make_xla_passes(step, index, masks, selected)
+        return backend_xla.make_fallback_passes(step, index, masks, selected)
     opts, control, sparse_masks = step.opts, step.control, iter(masks)
     words = [next(sparse_masks).words if leaf.layout.sparse else None for leaf in step.leaves]
     m_prevs, payload, squares = zip(
@@ -109,7 +110,7 @@ def _update_leaf(
     if words is None:
         return backend_xla.update_dense_leaf(step, i, ghat, clip_factor, ok)
     rule = functools.partial(
-        backend_xla.adams, opts, step.number, ghat, mark_replicated(m_prev, opts.axis_name), clip_factor
+        update_kept, opts, step.number, ghat, mark_replicated(m_prev, opts.axis_name), clip_factor
     )
     rows, age = leaf_rows(step, index, leaf), leaf.age
     m, u = rule(None if age is None else masked.take_bytes(age, words, rows))

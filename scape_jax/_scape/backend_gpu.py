@@ -5,7 +5,6 @@ in the XLA backend, masks stay packed, and the kept entries of all leaves are wr
 read back from it. The dense first step uses the XLA backend.
 """
 
-import dataclasses
 import functools
 import itertools
 import logging
@@ -25,13 +24,13 @@ from pallas_kernels.apply_pass import Scalars, apply_pass, coefficients
 from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from scape_jax._core import collectives
-from scape_jax._core.exchange import Control, make_control
+from scape_jax._core.exchange import Control
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.shared_code import share_trace
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape import backend_xla
-from scape_jax._scape.masks import gather_rows
+from scape_jax._scape.masks import gather_packed
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import next_masks, owned_rows, with_next_masks
 from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
@@ -91,29 +90,6 @@ def gather(step: Step, codec: str) -> list[LeafMask]:
     )
 
 
-def gather_packed(
-    encode: Callable[..., Any], decode: Callable[..., Any], step: Step, codec: str
-) -> list[LeafMask]:
-    """All-gathers the current masks as packed bits. `encode` and `decode` act like `index_rows` and `mask_rows`."""
-    keep = [leaf.layout.kept(step.densities.levels[-1])[0] for leaf in step.sparse]
-    local = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
-    encode, decode = share_trace(encode), share_trace(decode)
-    if codec == "index":
-        local = [
-            encode(words, leaf.layout.owned_entries, k, block=leaf.layout.row).reshape(-1)
-            for leaf, words, k in zip(step.sparse, local, keep, strict=True)
-        ]
-    masks = []
-    for leaf, rows, k in zip(step.sparse, gather_rows(step, local), keep, strict=True):
-        lay = leaf.layout
-        if codec == "bitmap":
-            masks.append(LeafMask(rows[: lay.mask_words]))
-            continue
-        words = decode(rows.reshape(-1, k)[: lay.rows], lay.size, block=lay.row)
-        masks.append(LeafMask(mark_replicated(words, step.opts.axis_name)))
-    return masks
-
-
 def select(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Array]:
     """Selects the next mask in this worker's rows of every sparse leaf."""
     opts, rows, kernel = step.opts, [], share_trace(select_moment)
@@ -151,9 +127,9 @@ def make_passes(
     # In the dense first step, and without sparse leaves, there is nothing to compact.
     if index == 0 or not step.sparse or starts[-1] > MAX_KEPT:
         if not fuse_select:
-            return make_xla_passes(step, index, masks, selected)
+            return backend_xla.make_fallback_passes(step, index, masks, selected)
         rows = next_masks(step, select)
-        plain = make_xla_passes(step, index, masks, rows)
+        plain = backend_xla.make_fallback_passes(step, index, masks, rows)
 
         def with_rows(means: Any, verdict: Decision) -> list[LeafResult]:
             after = backend_xla.sequence_after(
@@ -188,14 +164,6 @@ def make_passes(
     dense = [leaf.g.astype(jnp.float32) for leaf in step.leaves if not leaf.layout.sparse]
     payload, control = _build_payload(step, index, masks, starts, dense)
     return Passes(functools.partial(_all_reduce_payload, step, payload, starts, dense, control), write)
-
-
-def make_xla_passes(step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
-    """Falls back to the XLA backend's passes, after upcasting and checking the gradients as the kernels would."""
-    leaves = [dataclasses.replace(leaf, g=leaf.g.astype(jnp.float32)) for leaf in step.leaves]
-    control = make_control([leaf.g for leaf in leaves], *step.control, step.opts.checks_all)
-    plain = dataclasses.replace(step, leaves=leaves, control=control)
-    return backend_xla.make_passes(plain, index, masks, selected)
 
 
 def _payload_holds_control(opts: ScapeOptions) -> bool:

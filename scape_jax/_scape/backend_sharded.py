@@ -1,6 +1,6 @@
 """Runs a SCAPE step with sharded moments, by a reduce-scatter to the owners and an all-gather of their updates.
 
-Worker n owns the rows of a leaf in which it selects the mask; only it holds their moment q. Two rules use this backend.
+Worker n owns the rows of a leaf in which it selects the mask; only it holds their moment q.
 
 `rule="paper"`, arXiv 2607.01678, Algorithm 2, on the mask M_{t-1}:
 
@@ -11,21 +11,7 @@ Worker n owns the rows of a leaf in which it selects the mask; only it holds the
 c is what a moment leaves behind when its entry drops out of the mask, b1 m: the other backends add it to the residual of
 every worker, here the owner keeps it, in q. The results agree up to rounding.
 
-`rule="replay"`, ours: an entry that waited tau steps takes the tau steps of AdamS that it missed at once, each with the mean
-of the gradients that arrived meanwhile. Its moment is frozen while it waits.
-
-    r = clip(mean_n sum of the gradients since)    reduce-scatter
-    g = r / tau;  m_t = b1^tau m + (1 - b1^tau) g
-    u_t = (r + (m - m_t) b1 / (1-b1)) / (sqrt(b2 m^2 + (1-b2) g^2) + eps), within [-tau, tau] where tau > 1
-
-The numerator is the sum of the moment over these steps. With tau = 1 everywhere it is AdamS.
-
-`rule="replay_adam"` is the same with Adam's second moment. What is known of the tau gradients is their sum, so
-
-    v_t = b2^tau v + (1 - b2^tau) r^2 / tau
-
-whose second part is the mean square of gradients that are mostly noise; where they agree it is tau times that, and the step
-is shorter than tau of Adam's.
+The replay rules of `rule.py` freeze q while an entry waits.
 """
 
 import dataclasses
@@ -37,7 +23,6 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.typing import Scalar
-from pallas_kernels.apply_pass import coefficients, direction
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import in_turn, is_computed, materialize
 from pallas_kernels.moment_pass import semi_updated
@@ -47,9 +32,9 @@ from scape_jax._core.exchange import Control
 from scape_jax._core.leaf_mask import LeafMask, materialize_indices, split_rows
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
-from scape_jax._scape.backend_xla import adams, increment_age, sequence_after
+from scape_jax._scape.backend_xla import increment_age, sequence_after
 from scape_jax._scape.masks import gather_masks, selected_columns
-from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.rule import replay_missed_steps, update_kept
 from scape_jax._scape.selection import make_selector, owned_rows, owned_shard
 from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
 
@@ -223,12 +208,12 @@ def _update_shard(
     new: dict[str, Any] = {"second": None, "master": None}
     if opts.replays:
         second = None if leaf.second is None else entries.take(leaf.second)
-        m, second, u = _replay_missed_steps(opts, step.number, ghat, m_prev, second, clip_factor, age)
+        m, second, u = replay_missed_steps(opts, step.number, ghat, m_prev, second, clip_factor, age)
         new["moment"] = entries.put(leaf.moment, m, write)
         if second is not None:
             new["second"] = entries.put(leaf.second, second, write)
     else:
-        m, u = adams(opts, step.number, ghat, m_prev, clip_factor, age)
+        m, u = update_kept(opts, step.number, ghat, m_prev, clip_factor, age)
         left_behind = jnp.where(write & had_m, opts.b1 * leaf.moment, leaf.moment)
         new["moment"] = entries.put(left_behind, m, write)
     if leaf.master is None:
@@ -263,10 +248,10 @@ def _update_dense(
     opts, leaf = step.opts, step.leaves[i]
     m_prev, second = mark_replicated(leaf.h[0], opts.axis_name), None
     if leaf.second is None:
-        m, u = adams(opts, step.number, ghat, m_prev, clip_factor, None)
+        m, u = update_kept(opts, step.number, ghat, m_prev, clip_factor, None)
     else:
         v_prev, age = mark_replicated(leaf.second[0], opts.axis_name), jnp.zeros((), jnp.uint8)
-        m, v, u = _replay_missed_steps(opts, step.number, ghat, m_prev, v_prev, clip_factor, age)
+        m, v, u = replay_missed_steps(opts, step.number, ghat, m_prev, v_prev, clip_factor, age)
         second = jnp.where(write, v, v_prev)[None]
     out = step.emit.leaf(i, LeafMask(), u, write)
     return out, {"h": jnp.where(write, m, m_prev)[None], "second": second}
@@ -277,30 +262,6 @@ def _replica_counts(step: Step, sparse: bool) -> list[int] | None:
     if step.copies is None:
         return None
     return [n for n, leaf in zip(step.copies, step.leaves, strict=True) if leaf.layout.sparse == sparse]
-
-
-def _replay_missed_steps(
-    opts: ScapeOptions,
-    t: jax.Array,
-    r: jax.Array,
-    m_prev: jax.Array,
-    v_prev: Any,
-    clip_factor: jax.Array,
-    age: Any,
-) -> tuple[jax.Array, Any, jax.Array]:
-    """Computes (m_t, v_t, u_t) for entries that were not sent for `age` steps, from their summed mean gradient `r`."""
-    r, tau = clip_factor * r, age.astype(jnp.float32) + 1
-    g, decay = r / tau, opts.b1**tau
-    m = decay * m_prev + (1 - decay) * g
-    postponed = r + (m_prev - m) * (opts.b1 / (1 - opts.b1))
-    c = coefficients(t, b1=opts.b1, b2=opts.b2, eps=opts.eps)
-    if v_prev is None:
-        v, u = None, direction(postponed, m_prev, g, c, opts.bias_correction)
-    else:
-        decay = opts.b2**tau
-        v = decay * v_prev + (1 - decay) * r * g
-        u = postponed / c.m_part / (jnp.sqrt(v * c.v_scale) + c.eps)
-    return m, v, jnp.where(tau > 1, jnp.clip(u, -tau, tau), u)
 
 
 def score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:

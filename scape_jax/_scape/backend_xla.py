@@ -4,6 +4,7 @@ Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. Only the kep
 work is one pass over h and, in the caller's `emit`, one over the parameters.
 """
 
+import dataclasses
 import functools
 from collections.abc import Sequence
 from typing import Any
@@ -16,13 +17,12 @@ from pallas_kernels.apply_pass import MAX_AGE
 from pallas_kernels.bits import bit_at, unpack
 from pallas_kernels.compact import in_turn, is_computed, materialize
 from pallas_kernels.moment_pass import semi_updated
-from scape_jax._core.adams import adams_rule
-from scape_jax._core.exchange import Control, all_reduce_mean
+from scape_jax._core.exchange import Control, all_reduce_mean, make_control
 from scape_jax._core.leaf_mask import LeafMask, delay_mask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.masks import gather_masks
-from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.rule import update_kept
 from scape_jax._scape.selection import make_selector, owned_shard
 from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
 
@@ -51,6 +51,14 @@ def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[An
     return Passes(exchange, functools.partial(_update_leaves, step, leaf_masks, m_prevs))
 
 
+def make_fallback_passes(step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
+    """Stands in for a backend with kernels, after upcasting and checking the gradients as these would."""
+    leaves = [dataclasses.replace(leaf, g=leaf.g.astype(jnp.float32)) for leaf in step.leaves]
+    control = make_control([leaf.g for leaf in leaves], *step.control, step.opts.checks_all)
+    plain = dataclasses.replace(step, leaves=leaves, control=control)
+    return make_passes(plain, index, masks, selected)
+
+
 def all_reduce_payload(
     step: Step, payload: Sequence[jax.Array], control: Control, bundle: bool
 ) -> tuple[list[jax.Array], jax.Array, Control]:
@@ -69,7 +77,7 @@ def _update_leaves(
     verdict: Decision,
 ) -> list[LeafResult]:
     written, write = [], verdict.write
-    rule = functools.partial(adams, step.opts, step.number)
+    rule = functools.partial(update_kept, step.opts, step.number)
     for i, (leaf, kept, m_prev, ghat) in enumerate(zip(step.leaves, leaf_masks, m_prevs, ghats, strict=True)):
         kept = delay_mask(write, kept, leaf.layout)
         values = ghat, m_prev, verdict.clip_factor, None if leaf.age is None else kept.take(leaf.age)
@@ -88,30 +96,12 @@ def update_dense_leaf(
     """Applies AdamS to the dense leaf `i`, for which there is no kernel."""
     leaf, ghat = step.leaves[i], ghat.reshape(-1)
     m_prev = mark_replicated(leaf.h.reshape(-1), step.opts.axis_name)
-    m, u = adams(step.opts, step.number, ghat, m_prev, clip_factor, None)
+    m, u = update_kept(step.opts, step.number, ghat, m_prev, clip_factor, None)
     return step.emit.leaf(i, LeafMask(), u, ok), {
         "h": LeafMask().put(leaf.h, m, ok),
         "mask": None,
         "age": leaf.age,
     }
-
-
-def adams(
-    opts: ScapeOptions, t: jax.Array, ghat: jax.Array, m_prev: jax.Array, clip_factor: jax.Array, age: Any
-) -> tuple[jax.Array, jax.Array]:
-    """Computes AdamS's (m_t, u_t) on kept entries from their mean gradient and, if given, their staleness `age`."""
-    clipped = clip_factor * ghat
-    in_v = clipped if age is None else clipped / (age.astype(jnp.float32) + 1) ** opts.staleness_power
-    return adams_rule(
-        ghat if opts.clip_order == "paper" else clipped,
-        m_prev,
-        t,
-        b1=opts.b1,
-        b2=opts.b2,
-        eps=opts.eps,
-        bias_correction=opts.bias_correction,
-        g_in_v=in_v,
-    )
 
 
 def sequence_after(step: Step, turn: jax.Array, *values: jax.Array) -> jax.Array:

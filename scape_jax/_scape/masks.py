@@ -15,7 +15,8 @@ from pallas_kernels.compact import materialize, row_indices
 from scape_jax._core import collectives
 from scape_jax._core.layout import INDEX16_MAX_ROW, LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import LeafMask, flat_positions, split_rows
-from scape_jax._core.shared_code import split
+from scape_jax._core.shared_code import share_trace, split
+from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.types import Step
 
@@ -116,3 +117,26 @@ def selected_columns(step: Step, keep: list[int]) -> list[jax.Array]:
         group_columns = row_indices(jnp.concatenate([words[i] for i in group]), keep[group[0]])
         columns += split_rows(group_columns, [words[i].shape[0] for i in group])
     return columns
+
+
+def gather_packed(
+    encode: Callable[..., Any], decode: Callable[..., Any], step: Step, codec: str
+) -> list[LeafMask]:
+    """All-gathers the current masks as packed bits. `encode` and `decode` act like `index_rows` and `mask_rows`."""
+    keep = [leaf.layout.kept(step.densities.levels[-1])[0] for leaf in step.sparse]
+    local = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
+    encode, decode = share_trace(encode), share_trace(decode)
+    if codec == "index":
+        local = [
+            encode(words, leaf.layout.owned_entries, k, block=leaf.layout.row).reshape(-1)
+            for leaf, words, k in zip(step.sparse, local, keep, strict=True)
+        ]
+    masks = []
+    for leaf, rows, k in zip(step.sparse, gather_rows(step, local), keep, strict=True):
+        lay = leaf.layout
+        if codec == "bitmap":
+            masks.append(LeafMask(rows[: lay.mask_words]))
+            continue
+        words = decode(rows.reshape(-1, k)[: lay.rows], lay.size, block=lay.row)
+        masks.append(LeafMask(mark_replicated(words, step.opts.axis_name)))
+    return masks

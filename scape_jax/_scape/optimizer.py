@@ -15,7 +15,7 @@ cancellation. And m and e never overlap (m_t is zero off M_{t-1}, e_t is zero on
 
 `plain.scape_step` is the same in a few lines of readable JAX.
 
-`step.py` takes a step from one state to the next; the lines of ghat, m_t and u_t are in `backend_xla.py`.
+`step.py` takes a step from one state to the next; the lines of ghat, m_t and u_t are in `rule.py`.
 """
 
 import dataclasses
