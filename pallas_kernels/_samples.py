@@ -99,7 +99,10 @@ def moment_pass(h: jax.Array, g: jax.Array, *others: jax.Array, rows: Rows, **op
     first = _OFFSET * len(buffers)  # a new buffer is undefined outside the leaf's entries
     size = rows.kept + 2 * first
     arrays = [draw.values(rows.size), draw.values(rows.size, g.dtype), draw.mask(rows), draw.mask(rows)]
-    arrays += [np.array([0.25], np.float32), *(draw.values(size, x.dtype) for x in buffers)]
+    arrays += [
+        np.array([0.25, 0.5][: others[2].size], np.float32),
+        *(draw.values(size, x.dtype) for x in buffers),
+    ]
     return Sample(arrays, options | {"rows": rows, "size": size, "first": first})
 
 
@@ -116,10 +119,11 @@ def select_moment(h: jax.Array, g: jax.Array, *_: jax.Array, rows: Rows, **optio
 
 def apply_pass(*given: jax.Array, rows: Rows, **options: Any) -> Sample:
     draw, rows = _Draw(), _few_rows(rows)
-    packed, theta, h, g, _, _, total, *others = given
+    _, theta, h, g, _, _, total, *others = given
     # As in `pack_scalars`. All differ, and the learning rate is so large that the update shows in the parameters.
-    scalars = [1, 0.5, 0.9, 300, 0.01, 0.75, 0.25, 0.8, 0.2, 2, 0.6, 1.5, rows.k, rows.k - 1]
-    arrays = [np.array(scalars[: packed.size], np.float32)]
+    scalars = [1, 0.5, 0.9, 300, 0.01, 0.75, 0.25, 0.8, 0.2, 2, 0.6, 1.5]
+    scalars += [rows.k, rows.k - 1] * options["settings"].select + [0.5] * options["settings"].scaled
+    arrays = [np.array(scalars, np.float32)]
     arrays += [draw.values(rows.size if x.size else 0, x.dtype) for x in (theta, h, g)]
     arrays += [draw.mask(rows), draw.mask(rows), draw.values(_OFFSET + rows.kept, total.dtype)]
     if len(others) > options["after"]:

@@ -81,6 +81,61 @@ def scape_step(
     return theta, m_new, e, mask.reshape(theta.shape)
 
 
+def compensated_step(
+    theta: Array,
+    m: Array,
+    e: Array,
+    mask: Array,
+    tau: Array,
+    g: Array,
+    t: int | Array,
+    *,
+    density: float = 0.1,
+    learning_rate: float = 1e-3,
+    b1: float = 0.9,
+    b2: float = 0.95,
+    eps: float = 1e-8,
+    weight_decay: float = 0.0,
+    clip_norm: float = 1.0,
+) -> tuple[Array, Array, Array, Array, Array]:
+    """Takes step t = 1, 2, ... of `scape(rule="compensated")`, and returns the new (theta, m, e, mask, tau).
+
+    It differs from `scape_step`, whose arguments it takes, in three lines:
+
+        g^n = g^n min(1, c / |g^n|)                     each worker clips, so no residual is clipped away
+        v_t = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2        s = min(tau, sqrt(tau / (1-b1))) makes the step s times as long
+        M_t = the largest entries |mt^n| in shard (n + t) mod W of each worker n
+
+    Args:
+      tau: for each entry the steps since it was last sent, 1 at first and at most 256.
+
+    Example:
+      >>> import jax.numpy as jnp
+      >>> from scape_jax.plain import compensated_step
+      >>> theta, e = jnp.ones((8, 16)), jnp.zeros((4, 8, 16))  # four workers
+      >>> state = theta, jnp.zeros(theta.shape), e, jnp.ones(theta.shape, bool), jnp.ones(theta.shape)
+      >>> for t in (1, 2):
+      ...     state = compensated_step(*state, jnp.ones(e.shape), t, density=0.25)
+      >>> int((state[-1] == 2).sum())  # the entries that step 2 did not send
+      96
+    """
+    g = jax.vmap(lambda x: x * jnp.minimum(1.0, clip_norm / jnp.linalg.norm(x)))(g)
+    semi = b1 * m[None] + (1 - b1) * g + e
+    e = jnp.where(mask[None], 0.0, semi)
+    m_new = jnp.where(mask, semi.mean(0), 0.0)
+    ghat = (m_new - b1 * m) / (1 - b1)
+    v = b2 * m**2 + (1 - b2) * (ghat / jnp.minimum(tau, jnp.sqrt(tau / (1 - b1)))) ** 2
+    u = m_new / (1 - b1**t) / (jnp.sqrt(v / (1 - b2**t)) + eps)
+    theta = theta - learning_rate * (u + weight_decay * theta)
+    tau = jnp.where(mask, 1, jnp.minimum(tau + 1, 256))
+
+    shard = jnp.arange(len(g))
+    local = jnp.abs(semi).reshape(len(g), len(g), -1)[(shard - t) % len(g), shard]
+    _, largest = jax.lax.top_k(local, round(density * local.shape[1]))
+    mask = jnp.zeros(local.shape, bool).at[shard[:, None], largest].set(True)
+    return theta, m_new, e, mask.reshape(theta.shape), tau
+
+
 def onebit_step(
     theta: Array,
     m: Array,

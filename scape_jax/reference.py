@@ -245,6 +245,47 @@ class Scape(_Method):
         return update
 
 
+class Compensated(_Method):
+    """Implements SCAPE's rule "compensated": local clipping, a longer step after a wait, and rotating owners.
+
+    r is the sum of a worker's gradients that it has not sent, and c what the moment left behind when its entry dropped out
+    of the mask. Algorithm 1's residual is e^n = (1-b1) r^n + c.
+
+    Args:
+      sharded: select without m and c, which only the owner of a shard holds with `scape(sharded=True)`.
+    """
+
+    def __init__(self, params: Tree, settings: Settings, sharded: bool = False):
+        super().__init__(params, settings)
+        self.sharded = sharded
+        self.r = [self._zeros() for _ in range(settings.num_workers)]
+        self.c = self._zeros()
+        self.mask = {path: np.ones(p.shape, bool) for path, p in self.params.items()}
+        self.waited = self._zeros()
+
+    def _update(self, grads: Sequence[Tree], t: int) -> Tree:
+        s, b1, update = self.s, self.s.b1, self._zeros()
+        grads, self.grad_norm, self.clip_factor = clip_own(grads, s.clip_norm)
+        scores: list[Tree] = [{} for _ in grads]
+        for path, on in self.mask.items():
+            m, c, tau = self.m[path], self.c[path], self.waited[path] + 1
+            total = [r[path] + g[path] for r, g in zip(self.r, grads, strict=True)]
+            ghat = np.mean([sent(x, s.payload_dtype) for x in total], axis=0) + c / (1 - b1)
+            m_t, length = b1 * m + (1 - b1) * ghat, np.minimum(tau, np.sqrt(tau / (1 - b1)))
+            update[path] = np.where(on, adams(m, m_t, ghat / length, t, s), 0.0)
+            self.m[path], self.c[path] = np.where(on, m_t, 0.0), np.where(on, 0.0, c + b1 * m)
+            self.waited[path] = np.where(on, 0, np.minimum(tau, MAX_WAIT))
+            for r, score, x in zip(self.r, scores, total, strict=True):
+                r[path] = np.where(on, 0.0, x)
+                score[path] = np.abs((1 - b1) * x + (0.0 if self.sharded else b1 * m + c))
+        if (t - 1) % s.mask_every == 0:
+            # For the j-th mask, worker n selects in shard (n + j) mod W.
+            j = (t - 1) // s.mask_every + 1
+            by_shard = [scores[(shard - j) % s.num_workers] for shard in range(s.num_workers)]
+            self.mask = refresh(by_shard, self.dense, density_of_mask_selected_in(t, s), s)
+        return update
+
+
 class Replay(_Method):
     """Implements SCAPE's rules "replay" and "replay_adam", in which an entry takes all its missed steps at once.
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.typing import DTypeLike
+from jax.typing import ArrayLike, DTypeLike
 
 from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, fits_at, no_kernel
@@ -63,6 +63,8 @@ def apply_pass(
     first: int | jax.Array = 0,
     age: jax.Array | None = None,
     staleness_power: float = 0.0,
+    step_lengths: ArrayLike | None = None,
+    g_scale: jax.Array | float | None = None,
     bias_correction: str = "both",
     clip_all: bool = True,
     finite: bool = False,
@@ -97,6 +99,8 @@ def apply_pass(
       first: see `total`.
       age: uint8, N entries, steps since each was sent; None if they are not counted.
       staleness_power: p of ghat / tau^p in v, tau = age + 1; needs `age`.
+      step_lengths: float32 (256,), the divisor for each age, in place of tau^p.
+      g_scale: a number or float32 () that multiplies g, as in `moment_pass`.
       bias_correction: "both", "none" or "momentum", see `adams`.
       clip_all: False clips only what enters v, as the paper's listing does.
       finite: off the mask, an entry of g that is not finite, or is beyond 2^40, counts as zero.
@@ -145,6 +149,13 @@ def apply_pass(
         )
     if age is None and staleness_power:
         raise ValueError(f"staleness_power = {staleness_power} needs the ages. Pass them as age=.")
+    if step_lengths is not None and (
+        age is None or staleness_power or np.shape(step_lengths) != (MAX_AGE + 1,)
+    ):
+        raise ValueError(
+            f"step_lengths must have the shape ({MAX_AGE + 1},), got {np.shape(step_lengths)}. Pass age= with it, and "
+            "leave staleness_power out."
+        )
     shape = jnp.shape(g if theta is None else theta)
     theta = jnp.zeros((0,), jnp.float32) if theta is None else jnp.asarray(theta)
     if theta.size:
@@ -154,8 +165,9 @@ def apply_pass(
             "next_k must be int32 (2,), the entries to keep in a full row and in the last row, got the shape "
             f"{np.shape(next_k)}."
         )
+    further = [*(() if next_k is None else next_k), *(() if g_scale is None else (g_scale,))]
     arrays = [
-        reference.pack_scalars(scalars, next_k),
+        reference.pack_scalars(scalars, further),
         *(x.reshape(-1) for x in (theta, h, g)),
         last,
         words,
@@ -164,9 +176,10 @@ def apply_pass(
     if age is not None:
         check_entries("age", age, rows, ("uint8",))
         tau = np.arange(1, MAX_AGE + 2, dtype=np.float32)
-        arrays += [age.reshape(-1), jnp.asarray(tau**staleness_power, jnp.float32)]
+        table = tau**staleness_power if step_lengths is None else step_lengths
+        arrays += [age.reshape(-1), jnp.asarray(table, jnp.float32)]
     settings = reference.Settings(
-        bias_correction, clip_all, finite, update_dtype is not None, next_k is not None
+        bias_correction, clip_all, finite, update_dtype is not None, next_k is not None, g_scale is not None
     )
     dtype = jnp.dtype(theta.dtype if update_dtype is None else update_dtype)
     options = dict(rows=rows, first=first, settings=settings, dtype=dtype, after=len(after))

@@ -89,6 +89,7 @@ def update(
         row = lax.div(pl.program_id(0), jnp.int32(parts))
         start = (pl.program_id(0) - row * parts) * part_words
         s = scalars_of([packed_ref[i] for i in range(NUM_SCALARS)])
+        rest = packed_ref[packed.size - 1] * s.rule.rest1 if settings.scaled else s.rule.rest1
         at = _pallas.tile(row, rows, start, part_words)
         inside = at < rows.size
 
@@ -110,12 +111,12 @@ def update(
             plt.store(ref.at[at], older(age, kept, s.ok).astype(jnp.uint8), mask=inside)
         had_m = _pallas.unpack_bits(last)
         out, new_h = new_entries(
-            x, old_h, g, had_m, kept, there.astype(jnp.float32), tau_power, s, settings, out_ref.dtype
+            x, old_h, g, had_m, kept, there.astype(jnp.float32), tau_power, s, settings, out_ref.dtype, rest
         )
         plt.store(out_ref.at[at], out, mask=inside)
         plt.store(h_ref.at[at], new_h, mask=inside)
         if settings.select:
-            score = semi_updated(old_h, g, had_m, s.rule.b1, s.rule.rest1, settings.finite)
+            score = semi_updated(old_h, g, had_m, s.rule.b1, rest, settings.finite)
             k = packed_ref[NUM_SCALARS + (row == rows.count - 1).astype(jnp.int32)].astype(jnp.int32)
             chosen = select.largest(score.reshape(part), inside.reshape(part), k)
             last, words = words, _pallas.pack_bits(chosen.reshape(-1, 32))

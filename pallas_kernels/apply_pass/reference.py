@@ -48,6 +48,7 @@ class Settings:
       finite: off the mask, a gradient that is not finite, or is beyond 2^40, counts as zero.
       update: write -eta (u + lam theta), zero if the step is skipped, instead of the parameters.
       select: write the mask of the next step instead of this one's.
+      scaled: the last of the packed scalars multiplies this worker's gradient.
     """
 
     bias_correction: str = "both"
@@ -55,6 +56,7 @@ class Settings:
     finite: bool = False
     update: bool = False
     select: bool = False
+    scaled: bool = False
 
 
 def new_entries(
@@ -68,6 +70,7 @@ def new_entries(
     s: Scalars,
     settings: Settings,
     dtype: jnp.dtype,
+    rest: Any = None,
 ) -> tuple[jax.Array, jax.Array]:
     """Computes the new parameters or update and the new h elementwise. It is also the body of the kernel.
 
@@ -82,6 +85,7 @@ def new_entries(
       s: the scalars of the step; `ok` is a bool.
       settings: the static ones.
       dtype: of the first result.
+      rest: the weight of g off the mask; 1 - b1 by default.
     """
     x = None if theta is None else theta.astype(jnp.float32)
     ghat = total * s.scale
@@ -89,7 +93,8 @@ def new_entries(
     in_v = clipped if tau_power is None else clipped / tau_power
     m_prev = jnp.where(had_m, h, 0.0)
     m, u = adams(clipped if settings.clip_all else ghat, m_prev, in_v, s.rule, settings.bias_correction)
-    new_h = jnp.where(kept, m, semi_updated(h, g, had_m, s.rule.b1, s.rule.rest1, settings.finite))
+    rest = s.rule.rest1 if rest is None else rest
+    new_h = jnp.where(kept, m, semi_updated(h, g, had_m, s.rule.b1, rest, settings.finite))
     new_h = jnp.where(s.ok, new_h, h)
     if settings.update:
         change = jnp.where(kept, u, 0.0)
@@ -113,7 +118,7 @@ def scalars_of(packed: Iterable[jax.Array]) -> Scalars:
 
 
 def pack_scalars(s: Scalars, next_k: Iterable[Any] | None = None) -> jax.Array:
-    """Packs a step's scalars into one float32 vector (12,), followed by the two of `next_k` if given."""
+    """Packs a step's scalars into one float32 vector (12,), followed by the numbers in `next_k` if given."""
     numbers = (*s[:-1], *s.rule, *(() if next_k is None else next_k))
     return jnp.stack([jnp.asarray(x, jnp.float32) for x in numbers])
 
@@ -135,6 +140,7 @@ def update(
 ) -> tuple[jax.Array, ...]:
     """Updates one leaf like `pallas.update`, and returns (parameters or update, h, mask[, age])."""
     s = scalars_of(packed[:NUM_SCALARS])
+    rest = packed[-1] * s.rule.rest1 if settings.scaled else s.rule.rest1
     aging = aging[: len(aging) - after]
     mask = unpack(words, rows.size)
     kept = compact.scatter(jnp.zeros((rows.size,), bool), jnp.ones((rows.kept,), bool), words, rows=rows)
@@ -143,9 +149,11 @@ def update(
     had_m = unpack(last, rows.size)
     age, tau_power = (aging[0].astype(jnp.int32), aging[1][aging[0]]) if aging else (None, None)
     x = theta if theta.size or not settings.update else None
-    out, new_h = new_entries(x, h, g.astype(jnp.float32), had_m, kept, spread, tau_power, s, settings, dtype)
+    out, new_h = new_entries(
+        x, h, g.astype(jnp.float32), had_m, kept, spread, tau_power, s, settings, dtype, rest
+    )
     if settings.select:
-        score = semi_updated(h, g.astype(jnp.float32), had_m, s.rule.b1, s.rule.rest1, settings.finite)
+        score = semi_updated(h, g.astype(jnp.float32), had_m, s.rule.b1, rest, settings.finite)
         k = packed[NUM_SCALARS + (jnp.arange(rows.count) == rows.count - 1)].astype(jnp.int32)
         new_last = jnp.where(s.ok, select_words(score, k, rows=rows, given_k=True), pack(mask))
     else:

@@ -64,6 +64,7 @@ def apply_pass(
     k_last: tl.constexpr,
     block: tl.constexpr,
     part: tl.constexpr,
+    scaled: tl.constexpr = False,
 ):
     row = tl.program_id(0) // (block // part)
     start = tl.program_id(0) % (block // part) * (part // 32)
@@ -99,7 +100,10 @@ def apply_pass(
         tl.store(age_ptr + at, tl.where(ok, older, age).to(tl.uint8), mask=inside)
     m_prev = tl.where(had_m, h, 0.0)
     m, u = adams(clipped if clip_all else ghat, m_prev, in_v, packed_ptr + 5, bias_correction)
-    off_mask = semi_updated(h, g, had_m, tl.load(packed_ptr + 5), tl.load(packed_ptr + 6), finite)
+    rest = tl.load(packed_ptr + 6)
+    if scaled:
+        rest *= tl.load(packed_ptr + num_scalars + (2 if select else 0))
+    off_mask = semi_updated(h, g, had_m, tl.load(packed_ptr + 5), rest, finite)
     new_h = tl.where(ok, tl.where(kept, m, off_mask), h)
 
     eta, decay = tl.load(packed_ptr + 3), tl.load(packed_ptr + 4)
@@ -159,6 +163,7 @@ def update(
         "k_last": rows.keeps_last,
         "block": rows.block,
         "part": part,
+        "scaled": settings.scaled,
     }
     state = [*ages[:1], h, last]
     *new_age, new_h, new_last, out = _triton.call(

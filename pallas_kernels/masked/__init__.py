@@ -1,7 +1,8 @@
 """Implements SCAPE's passes over a leaf and its masks by C kernels on CPUs. `reference` has their equations.
 
 Unlike the GPU kernels they leave AdamS on the kept entries to XLA, and keep a worker's local buffer apart from the
-parameters. So they serve every rule, and workers that share a device move the parameters once.
+parameters. So they serve every rule, and workers that share a device move the parameters once. A pass that is given
+`g_scale` works on that multiple of the gradient.
 """
 
 import functools
@@ -25,18 +26,27 @@ LIBRARY = Library(Path(__file__).with_name("native.c"))
 
 
 def take(
-    h: Array, g: Array, last: Array, words: Array, rows: Rows, *, b1: Scalar, checks: bool
+    h: Array,
+    g: Array,
+    last: Array,
+    words: Array,
+    rows: Rows,
+    *,
+    b1: Scalar,
+    checks: bool,
+    g_scale: Any = None,
 ) -> tuple[Array, Array, Array]:
     """Gathers m_{t-1} and the error-corrected gradient on the mask. It reads all of g only if it `checks`."""
     results = tuple(Like((size,), jnp.float32) for size in (rows.kept, rows.kept, rows.count))
-    return _run_kernel_or_reference(
+    m, sent, squares = _run_kernel_or_reference(
         "take",
         results,
         rows,
         *_prepare_leaf(h, g, last, rows),
         _check_mask(words, rows),
-        numbers(1 - b1, checks),
+        numbers(_weight_of_gradient(b1, g_scale), checks),
     )
+    return m, sent if g_scale is None else g_scale * sent, squares  # c g + e / r = c (g + e / (c r))
 
 
 def take_bytes(x: Array, words: Array, rows: Rows) -> Array:
@@ -48,7 +58,16 @@ def take_bytes(x: Array, words: Array, rows: Rows) -> Array:
 
 
 def select(
-    h: Array, g: Array, last: Array, k: Array, first_row: Scalar, rows: Rows, *, b1: Scalar, finite: bool
+    h: Array,
+    g: Array,
+    last: Array,
+    k: Array,
+    first_row: Scalar,
+    rows: Rows,
+    *,
+    b1: Scalar,
+    finite: bool,
+    g_scale: Any = None,
 ) -> Array:
     """Selects the k[i] largest |mt| in row first_row + i, and returns the packed mask."""
     result = Like((len(k) * rows.row_words,), jnp.uint32)
@@ -58,7 +77,7 @@ def select(
         result,
         rows,
         *_prepare_leaf(h, g, last, rows),
-        numbers(b1, 1 - b1, finite),
+        numbers(b1, _weight_of_gradient(b1, g_scale), finite),
         *window,
         count=len(k),
     )
@@ -75,13 +94,14 @@ def put(
     b1: Scalar,
     finite: bool,
     ok: Scalar,
+    g_scale: Any = None,
 ) -> Array:
     """Writes m on the mask and mt off it into `h`, in place, moving 12 bytes per entry."""
     args = (
         *_prepare_leaf(h, g, last, rows),
         _check_mask(words, rows),
         _check_and_cast(m, rows.kept),
-        numbers(b1, 1 - b1, finite, ok),
+        numbers(b1, _weight_of_gradient(b1, g_scale), finite, ok),
     )
     return _run_kernel_or_reference("put", args[0], rows, *args).reshape(h.shape)
 
@@ -139,6 +159,10 @@ def mask_rows(columns: Array, size: int, *, block: int) -> Array:
     return _run_kernel_or_reference(
         "from_columns", Like((rows.words,), jnp.uint32), rows, _check_and_cast(columns, rows.kept, jnp.uint16)
     )
+
+
+def _weight_of_gradient(b1: Scalar, g_scale: Any) -> Any:
+    return 1 - b1 if g_scale is None else g_scale * (1 - b1)
 
 
 def _check_and_cast(x: Any, size: int, dtype: DTypeLike = jnp.float32) -> Array:

@@ -45,6 +45,7 @@ def moment_pass(
     k_last: tl.constexpr,
     block: tl.constexpr,
     slots: tl.constexpr,
+    scaled: tl.constexpr = False,
 ):
     row = tl.program_id(0)
     row_words: tl.constexpr = block // 32
@@ -56,6 +57,8 @@ def moment_pass(
     if squares:
         tl.store(squares_ptr + row, tl.sum(g * g))
     rank, keep = ranks(words), keeps(row, count, k, k_last)
+    if scaled:
+        g *= tl.load(rest_ptr + 1)
     taken = g + e / tl.load(rest_ptr)
     start = payload_ptr + tl.load(first_ptr) + row * k
     tl.store(start + rank, taken.to(payload_ptr.dtype.element_ty), mask=bits & (rank < keep))
@@ -88,6 +91,7 @@ def payload(
         "k_last": rows.keeps_last,
         "block": rows.block,
         "slots": triton.next_power_of_2(rows.k),
+        "scaled": rest.size > 1,
     }
     return tuple(
         _triton.call(

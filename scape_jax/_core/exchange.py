@@ -7,7 +7,7 @@ sums, so that either all take a step or none does.
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -27,6 +27,7 @@ from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import AxisName, mark_replicated
 
 Implementation = Literal["xla", "pallas", "triton", None]
+AnyControl = TypeVar("AnyControl", bound=tuple[Any, ...])
 
 
 class StepStats(NamedTuple):
@@ -35,8 +36,9 @@ class StepStats(NamedTuple):
     Attributes:
       loss: float32 (), mean over workers of the `value` that update() was given, else 0.
       grad_norm: float32 (), the global norm that clipping goes by: of the averaged gradient, in SCAPE of its kept entries
-        with their residuals, and where each worker clips its local gradient, as in `onebit`, the root mean square of their
-        norms. NaN if the gradient of a worker was not finite and the step was taken all the same.
+        with their residuals, and where each worker clips its local gradient, as in `onebit` and SCAPE's rule "compensated",
+        the root mean square of their norms. NaN if the gradient of a worker was not finite and the step was taken all the
+        same.
       clip_factor: float32 (), the factor that the gradient was multiplied by.
       skipped: int32 (), steps skipped so far because a gradient was not finite, or by skip_spike.
       usual_loss: float32 (), with skip_spike: the EMA of the losses of the steps taken, 0 before the first; else None.
@@ -89,6 +91,16 @@ class Control(NamedTuple):
 
     nonfinite: Any  # 1 if this worker's gradient is not finite, else 0; then the number of such workers
     loss: jax.Array  # this worker's, 0 if unknown; then the mean over workers
+
+
+def pack_control(control: tuple[Any, ...]) -> jax.Array:
+    """Stacks a `Control`, or a tuple that has further scalars after its two, into the float32 vector that is sent."""
+    return jnp.stack([control[0], *(x.astype(jnp.float32) for x in control[1:])])
+
+
+def unpack_control(like: AnyControl, sums: jax.Array, num_workers: int) -> AnyControl:
+    """Returns the reduced scalars from the sum of the workers' vectors: the count of flags, and means of the others."""
+    return type(like)(sums[0], *(sums[i] * (1.0 / num_workers) for i in range(1, len(like))))  # type: ignore[arg-type]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -243,12 +255,12 @@ def reduce_within_worker(
 
 def all_reduce_mean(
     payload: list[jax.Array],
-    control: Control,
+    control: AnyControl,
     axis_name: AxisName,
     dtype: DTypeLike | None = jnp.float32,
     bundle: bool = False,
     until: jax.Array | None = None,
-) -> tuple[list[jax.Array], Control]:
+) -> tuple[list[jax.Array], AnyControl]:
     """Averages the payload arrays and reduces the control scalars over the workers in a single `psum`.
 
     The arrays are sent in `dtype`, the scalars in float32. `bundle` packs everything of one dtype into one vector, so that
@@ -257,7 +269,7 @@ def all_reduce_mean(
     """
     num_workers = collectives.axis_size(axis_name)
     sent = [p.astype(dtype) for p in payload]
-    scalars = jnp.stack([control.nonfinite, control.loss.astype(jnp.float32)])
+    scalars = pack_control(control)
     if until is not None and jnp.dtype(dtype) != jnp.float32:
         # They need an all-reduce of their own, which must not take the payload's place beside the computation.
         scalars = jnp.where(until, scalars, 0.0)
@@ -269,12 +281,12 @@ def all_reduce_mean(
         )
         pieces = split(total, [x.size for x in flat])
         sent = [piece.reshape(x.shape) for x, piece in zip(sent, pieces, strict=False)]
-        scalars = total[-2:] if with_scalars else alone
+        scalars = total[-len(control) :] if with_scalars else alone
     else:
         sent, scalars = collectives.all_reduce_sum((sent, scalars), axis_name, until)
     scale = 1.0 / num_workers
     means = [x.astype(jnp.float32) * scale if num_workers > 1 else x.astype(jnp.float32) for x in sent]
-    return means, Control(scalars[0], scalars[1] * scale)
+    return means, unpack_control(control, scalars, num_workers)
 
 
 def make_control(grads: list[jax.Array], nonfinite: Any, loss: Any, check_finite: bool) -> Control:

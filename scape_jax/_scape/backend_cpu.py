@@ -40,7 +40,9 @@ def select(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Ar
         lay, opts = leaf.layout, step.opts
         window = owned_rows(lay, keep, worker)[1], worker * lay.owned_rows
         rows, finite = Rows(lay.size, lay.row), opts.drops_nonfinite
-        return masked.select(leaf.h, leaf.g, leaf.mask, *window, rows, b1=opts.b1, finite=finite)
+        return masked.select(
+            leaf.h, leaf.g, leaf.mask, *window, rows, b1=opts.b1, finite=finite, g_scale=step.local_clip
+        )
 
     return [select_in_leaf(*pair)[None] for pair in zip(step.sparse, keeps, strict=True)]
 
@@ -79,10 +81,17 @@ def _gather_kept(step: Step, index: int, leaf: Leaf, words: Any) -> tuple[jax.Ar
     """Returns m_{t-1} and the all-reduce payload on a leaf's kept entries, and partial sums of the squared gradient."""
     if words is None:
         g = leaf.g.astype(jnp.float32).reshape(-1)
-        return leaf.h.reshape(-1), g, jnp.sum(g * g)[None]
+        return leaf.h.reshape(-1), step.clip(g), jnp.sum(g * g)[None]
     checks = step.control.nonfinite is None and step.opts.checks_all
+    return take_kept(step, leaf, leaf.mask, words, leaf_rows(step, index, leaf), checks=checks)
+
+
+def take_kept(
+    step: Step, leaf: Leaf, last: jax.Array, words: jax.Array, rows: Rows, *, checks: bool
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Calls `masked.take` on a sparse leaf, whose `h` holds the moment on the mask `last`."""
     return masked.take(
-        leaf.h, leaf.g, leaf.mask, words, leaf_rows(step, index, leaf), b1=step.opts.b1, checks=checks
+        leaf.h, leaf.g, last, words, rows, b1=step.opts.b1, checks=checks, g_scale=step.local_clip
     )
 
 
@@ -115,7 +124,18 @@ def _update_leaf(
     rows, age = leaf_rows(step, index, leaf), leaf.age
     m, u = rule(None if age is None else masked.take_bytes(age, words, rows))
     out = update_params(step, i, words, u, rows, ok)
-    h = masked.put(leaf.h, leaf.g, leaf.mask, words, m, rows, b1=opts.b1, finite=opts.drops_nonfinite, ok=ok)
+    h = masked.put(
+        leaf.h,
+        leaf.g,
+        leaf.mask,
+        words,
+        m,
+        rows,
+        b1=opts.b1,
+        finite=opts.drops_nonfinite,
+        ok=ok,
+        g_scale=step.local_clip,
+    )
     if age is not None:
         ok = backend_xla.sequence_after(step, ok, out)  # in place, after it was read
         age = jnp.where(

@@ -20,11 +20,11 @@ from _scape_common.arrays.finite import nonfinite_flag
 from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import divided_by_xla
 from pallas_kernels._dispatch import on_gpu
-from pallas_kernels.apply_pass import Scalars, apply_pass, coefficients
+from pallas_kernels.apply_pass import MAX_AGE, Scalars, apply_pass, coefficients
 from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from scape_jax._core import collectives
-from scape_jax._core.exchange import Control
+from scape_jax._core.exchange import pack_control, unpack_control
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.shared_code import share_trace
@@ -32,8 +32,9 @@ from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape import backend_xla
 from scape_jax._scape.masks import gather_packed
 from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.rule import step_length
 from scape_jax._scape.selection import next_masks, owned_rows, with_next_masks
-from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
+from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step, StepControl
 
 # Offsets into the payload are int32, and it needs room for the dense leaves after the kept entries.
 MAX_KEPT = 1 << 30
@@ -107,6 +108,7 @@ def select(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Ar
             num_rows=lay.owned_rows,
             block=lay.row,
             finite=opts.drops_nonfinite,
+            g_scale=_as_varying(step, step.local_clip)[0],
             implementation=opts.implementation,
         )
         rows.append(words[None])
@@ -161,7 +163,7 @@ def make_passes(
                 )
         return written
 
-    dense = [leaf.g.astype(jnp.float32) for leaf in step.leaves if not leaf.layout.sparse]
+    dense = [step.clip(leaf.g.astype(jnp.float32)) for leaf in step.leaves if not leaf.layout.sparse]
     payload, control = _build_payload(step, index, masks, starts, dense)
     return Passes(functools.partial(_all_reduce_payload, step, payload, starts, dense, control), write)
 
@@ -173,11 +175,13 @@ def _payload_holds_control(opts: ScapeOptions) -> bool:
 
 def _build_payload(
     step: Step, index: int, masks: list[LeafMask], starts: list[int], dense: list[jax.Array]
-) -> tuple[jax.Array, Control]:
+) -> tuple[jax.Array, StepControl]:
     """Compacts the sparse leaves into one buffer with room for the rest, and returns it with the control scalars."""
-    opts, (nonfinite, loss) = step.opts, step.control
+    opts, nonfinite = step.opts, step.control.nonfinite
     check = nonfinite is None and opts.checks_all
-    payload: Any = starts[-1] + sum(g.size for g in dense) + (2 if _payload_holds_control(opts) else 0)
+    payload: Any = (
+        starts[-1] + sum(g.size for g in dense) + (len(step.control) if _payload_holds_control(opts) else 0)
+    )
     partial_squares: list[jax.Array] = []
     kernel = share_trace(moment_pass)
     for leaf, kept, start in zip(step.sparse, masks, starts[:-1], strict=True):
@@ -189,6 +193,7 @@ def _build_payload(
             words,
             b1=opts.b1,
             squares=check,
+            g_scale=_as_varying(step, step.local_clip)[0],
             dtype=opts.payload_dtype,
             into=payload,
             first=np.array(start, np.int32),
@@ -200,29 +205,29 @@ def _build_payload(
         if check:
             total = sum([jnp.sum(x) for x in (*partial_squares, *map(jnp.square, dense))], nonfinite)
             nonfinite = nonfinite_flag(total)
-    return payload, Control(nonfinite, loss)
+    return payload, step.control._replace(nonfinite=nonfinite)
 
 
 def _all_reduce_payload(
-    step: Step, payload: jax.Array, starts: list[int], dense: list[jax.Array], control: Control
-) -> tuple[tuple[jax.Array, list[jax.Array]], jax.Array, Control]:
+    step: Step, payload: jax.Array, starts: list[int], dense: list[jax.Array], control: StepControl
+) -> tuple[tuple[jax.Array, list[jax.Array]], jax.Array, StepControl]:
     """All-reduces the payload in one `psum`, and returns ((its sum, dense means), squared norm, control scalars).
 
     The dense leaves are written after the kept entries, since XLA would otherwise copy everything into one buffer.
     """
     num_workers, one_vector = collectives.axis_size(step.opts.axis_name), _payload_holds_control(step.opts)
-    scalars = jnp.stack([control.nonfinite, control.loss.astype(jnp.float32)])
+    scalars = pack_control(control)
     rest = [g.reshape(-1).astype(payload.dtype) for g in dense] + ([scalars] if one_vector else [])
     if rest:
         (tail,) = _as_varying(step, jnp.concatenate(rest))
         payload = lax.dynamic_update_slice(payload, tail, (starts[-1],))
     sums, alone = collectives.all_reduce_sum((payload, None if one_vector else scalars), step.opts.axis_name)
-    scalars = sums[-2:] if one_vector else alone
+    scalars = sums[-len(control) :] if one_vector else alone
     scale, means, start = 1.0 / num_workers, [], starts[-1]
     for g in dense:
         means.append((sums[start : start + g.size].astype(jnp.float32) * scale).reshape(g.shape))
         start += g.size
-    control = Control(scalars[0], scalars[1] * scale)
+    control = unpack_control(control, scalars, num_workers)
     kept_means = sums[: starts[-1]].astype(jnp.float32) / num_workers
     all_means = [kept_means, *means]
     if step.parts is not None:  # leaf by leaf, since they are replicated on different numbers of devices
@@ -265,7 +270,8 @@ def _update_sparse_leaf(
         scalars=jax.tree.map(lambda x: _as_varying(step, jnp.asarray(x, jnp.float32))[0], scalars),
         first=np.array(start, np.int32),
         age=age,
-        staleness_power=opts.staleness_power,
+        step_lengths=None if age is None else step_length(opts, np.arange(1, MAX_AGE + 2, dtype=np.float32)),
+        g_scale=_as_varying(step, step.local_clip)[0],
         bias_correction=opts.bias_correction,
         clip_all=opts.clip_order == "before",
         finite=opts.drops_nonfinite,

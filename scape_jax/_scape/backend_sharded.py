@@ -1,6 +1,6 @@
 """Runs a SCAPE step with sharded moments, by a reduce-scatter to the owners and an all-gather of their updates.
 
-Worker n owns the rows of a leaf in which it selects the mask; only it holds their moment q.
+Worker n owns a shard of each leaf's rows, and only it holds their moment q.
 
 `rule="paper"`, arXiv 2607.01678, Algorithm 2, on the mask M_{t-1}:
 
@@ -10,6 +10,9 @@ Worker n owns the rows of a leaf in which it selects the mask; only it holds the
 
 c is what a moment leaves behind when its entry drops out of the mask, b1 m: the other backends add it to the residual of
 every worker, here the owner keeps it, in q. The results agree up to rounding.
+
+`rule="compensated"` is the same, except that a worker selects in rotating shards, whose m and c it lacks. It goes by its
+residual and gradient alone, so its masks differ from those of the other backends.
 
 The replay rules of `rule.py` freeze q while an entry waits.
 """
@@ -28,7 +31,7 @@ from pallas_kernels.compact import in_turn, is_computed, materialize
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core import collectives
 from scape_jax._core.checks import has_weight_decay
-from scape_jax._core.exchange import Control
+from scape_jax._core.exchange import pack_control, unpack_control
 from scape_jax._core.leaf_mask import LeafMask, materialize_indices, split_rows
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
@@ -36,7 +39,7 @@ from scape_jax._scape.backend_xla import increment_age, sequence_after
 from scape_jax._scape.masks import gather_masks, selected_columns
 from scape_jax._scape.rule import replay_missed_steps, update_kept
 from scape_jax._scape.selection import make_selector, owned_rows, owned_shard
-from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
+from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step, StepControl
 
 # (step, leaf index, its mask, the values gathered from the owners, whether to write) -> (result, new h, packed mask)
 SparsePass = Callable[[Step, int, LeafMask, jax.Array, jax.Array], tuple[jax.Array, jax.Array, jax.Array]]
@@ -74,10 +77,12 @@ def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], se
     if index > 0:
         layouts, density = [leaf.layout for leaf in step.sparse], step.densities.levels[index]
         masks = materialize_indices(masks, layouts, density, is_computed(step.count))
-        columns = selected_columns(step, [layout.kept(density)[0] for layout in layouts])
+        columns = selected_columns(
+            with_owned_masks(step, masks), [layout.kept(density)[0] for layout in layouts]
+        )
     corrected, turn = [], is_computed(step.count)
     for leaf, kept in zip(step.sparse, masks, strict=True):
-        corrected.append(in_turn(turn, functools.partial(_corrected_gradient, leaf, 1 - step.opts.b1), kept))
+        corrected.append(in_turn(turn, functools.partial(_corrected_gradient, step, leaf), kept))
         turn = sequence_after(step, turn, corrected[-1])
     owned = owned_entries(step, index, columns)
     return Passes(
@@ -86,9 +91,22 @@ def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], se
     )
 
 
+def with_owned_masks(step: Step, masks: list[LeafMask]) -> Step:
+    """Returns the step with the owned shard of M_{t-1} as each leaf's `next_mask`, which it is unless owners rotate."""
+    if step.rotation is None:
+        return step
+    worker, sparse_masks = collectives.worker_index(step.opts.axis_name), iter(masks)
+
+    def with_owned(leaf: Leaf) -> Leaf:
+        words = next(sparse_masks).packed(leaf.layout)
+        return dataclasses.replace(leaf, next_mask=owned_shard(words, leaf.layout, worker, 32)[None])
+
+    return dataclasses.replace(step, leaves=[with_owned(x) if x.layout.sparse else x for x in step.leaves])
+
+
 def reduce_to_owners(
     step: Step, owned: list[OwnedEntries], corrected: list[jax.Array]
-) -> tuple[Any, jax.Array, Control]:
+) -> tuple[Any, jax.Array, StepControl]:
     """Reduce-scatters the error-corrected gradients on the masks, and all-reduces the dense leaves and the norm."""
     opts, num_workers = step.opts, collectives.axis_size(step.opts.axis_name)
     worker = collectives.worker_index(opts.axis_name)
@@ -106,13 +124,13 @@ def reduce_to_owners(
         m_prevs.append(q)
 
     # Clipping needs the norm of all rows, so one all-reduce follows. The dense leaves are sent in it.
-    dense = [leaf.g.astype(opts.payload_dtype) for leaf in step.leaves if not leaf.layout.sparse]
+    dense = [step.clip(leaf.g).astype(opts.payload_dtype) for leaf in step.leaves if not leaf.layout.sparse]
     squares = sum_of_squares(ghats, _replica_counts(step, sparse=True))
-    scalars = jnp.stack([step.control.nonfinite, step.control.loss.astype(jnp.float32), squares])
+    scalars = pack_control((*step.control, squares))
     dense, scalars = collectives.all_reduce_sum((dense, scalars), opts.axis_name)
     dense = [x.astype(jnp.float32) / num_workers for x in dense]
-    squares = scalars[2] + sum_of_squares(dense, _replica_counts(step, sparse=False))
-    return (ghats, m_prevs, had_ms, dense), squares, Control(scalars[0], scalars[1] / num_workers)
+    squares = scalars[len(step.control)] + sum_of_squares(dense, _replica_counts(step, sparse=False))
+    return (ghats, m_prevs, had_ms, dense), squares, unpack_control(step.control, scalars, num_workers)
 
 
 def update_and_gather(
@@ -187,8 +205,8 @@ def _reduce_scatter_means(
     return split_rows(sums / num_workers, [entries.exists.size for entries in owned])
 
 
-def _corrected_gradient(leaf: Leaf, rest: Any, kept: LeafMask) -> jax.Array:
-    return kept.take(leaf.g) + kept.take(leaf.h) / rest
+def _corrected_gradient(step: Step, leaf: Leaf, kept: LeafMask) -> jax.Array:
+    return step.clip(kept.take(leaf.g)) + kept.take(leaf.h) / (1 - step.opts.b1)
 
 
 def _update_shard(
@@ -237,7 +255,7 @@ def _write_sparse_leaf(
     else:
         out = kept.put(step.emit.theta[i], new, write)
     no_m = jnp.zeros((), bool)
-    grown = semi_updated(leaf.h, leaf.g[None], no_m, opts.b1, 1 - opts.b1, opts.drops_nonfinite)
+    grown = semi_updated(leaf.h, leaf.g[None], no_m, opts.b1, step.clip(1 - opts.b1), opts.drops_nonfinite)
     return out, kept.clear(jnp.where(write, grown, leaf.h), write), kept.words
 
 
@@ -265,10 +283,14 @@ def _replica_counts(step: Step, sparse: bool) -> list[int] | None:
 
 
 def score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
-    """Returns the top-k scores in this worker's rows, which are mt^n, or with a replay rule the next residual."""
+    """Returns the top-k scores in a shard's rows: mt^n, its local part if owners rotate, or a replay's next residual."""
     opts = step.opts
     e, g = (owned_shard(x, leaf.layout, worker) for x in (leaf.h, leaf.g))
-    grow = functools.partial(semi_updated, b1=opts.b1, rest=1 - opts.b1, finite=opts.drops_nonfinite)
+    grow = functools.partial(
+        semi_updated, b1=opts.b1, rest=step.clip(1 - opts.b1), finite=opts.drops_nonfinite
+    )
+    if opts.compensates:
+        return grow(e, g, jnp.zeros((), bool))
     if opts.replays:
         being_sent = unpack(leaf.next_mask.reshape(-1), e.size) | (step.count == 0)
         return jnp.where(being_sent, 0.0, grow(e, g, jnp.zeros((), bool)))

@@ -45,11 +45,10 @@ def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], se
     if index == 0:
         flag = any_nonfinite([leaf.g for leaf in step.leaves if checks])
         return backend_sharded.make_passes(scale, _with_nonfinite_flag(step, flag), index, masks, selected)
+    step = backend_sharded.with_owned_masks(step, masks)
     rows = [backend_cpu.leaf_rows(step, index, leaf) for leaf in step.sparse]
     taken = [
-        masked.take(
-            leaf.h, leaf.g, _empty_moment_mask(leaf), kept.words, geometry, b1=step.opts.b1, checks=checks
-        )
+        backend_cpu.take_kept(step, leaf, _empty_moment_mask(leaf), kept.words, geometry, checks=checks)
         for leaf, kept, geometry in zip(step.sparse, masks, rows, strict=True)
     ]
     _, unsent, squares = zip(*taken, strict=True)
@@ -98,6 +97,6 @@ def _write_sparse_leaf(
         out = backend_cpu.update_params(step, i, kept.words, new.astype(jnp.float32), rows, write)
     else:
         out = masked.replace(step.emit.theta[i], kept.words, new, rows, ok=write)
-    rule = {"b1": opts.b1, "finite": opts.drops_nonfinite}
+    rule = {"b1": opts.b1, "finite": opts.drops_nonfinite, "g_scale": step.local_clip}
     h = masked.put(leaf.h, leaf.g, _empty_moment_mask(leaf), kept.words, nothing, rows, ok=write, **rule)
     return out, h, kept.words

@@ -12,19 +12,18 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from _scape_common.typing import Scalar
 from pallas_kernels.apply_pass import MAX_AGE
 from pallas_kernels.bits import bit_at, unpack
 from pallas_kernels.compact import in_turn, is_computed, materialize
 from pallas_kernels.moment_pass import semi_updated
-from scape_jax._core.exchange import Control, all_reduce_mean, make_control
+from scape_jax._core.exchange import all_reduce_mean
 from scape_jax._core.leaf_mask import LeafMask, delay_mask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.masks import gather_masks
 from scape_jax._scape.rule import update_kept
 from scape_jax._scape.selection import make_selector, owned_shard
-from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
+from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step, StepControl
 
 
 def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
@@ -39,10 +38,10 @@ def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[An
         kept = next(sparse_masks) if leaf.layout.sparse else LeafMask()
         if leaf.layout.sparse and index > 0:
             # One leaf after the other, so that each uses the memory that the last one has freed.
-            m_prev, g = in_turn(turn, functools.partial(gather_kept, leaf, opts.b1), kept)
+            m_prev, g = in_turn(turn, functools.partial(gather_kept, step, leaf), kept)
             turn = sequence_after(step, turn, g)
         else:
-            m_prev, g = gather_kept(leaf, opts.b1, kept)
+            m_prev, g = gather_kept(step, leaf, kept)
         leaf_masks.append(kept)
         m_prevs.append(mark_replicated(m_prev, opts.axis_name))
         payload.append(g)
@@ -54,14 +53,13 @@ def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[An
 def make_fallback_passes(step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
     """Stands in for a backend with kernels, after upcasting and checking the gradients as these would."""
     leaves = [dataclasses.replace(leaf, g=leaf.g.astype(jnp.float32)) for leaf in step.leaves]
-    control = make_control([leaf.g for leaf in leaves], *step.control, step.opts.checks_all)
-    plain = dataclasses.replace(step, leaves=leaves, control=control)
+    plain = dataclasses.replace(step, leaves=leaves, control=step.checked_control())
     return make_passes(plain, index, masks, selected)
 
 
 def all_reduce_payload(
-    step: Step, payload: Sequence[jax.Array], control: Control, bundle: bool
-) -> tuple[list[jax.Array], jax.Array, Control]:
+    step: Step, payload: Sequence[jax.Array], control: StepControl, bundle: bool
+) -> tuple[list[jax.Array], jax.Array, StepControl]:
     """Averages each leaf's payload in one all-reduce, and returns (means, squared norm, control scalars)."""
     ghats, control = all_reduce_mean(
         list(payload), control, step.opts.axis_name, step.opts.payload_dtype, bundle
@@ -123,9 +121,9 @@ def increment_age(age: jax.Array, ok: jax.Array) -> jax.Array:
     return jnp.where(ok & (age < MAX_AGE), age + 1, age)
 
 
-def gather_kept(leaf: Leaf, b1: Scalar, kept: LeafMask) -> tuple[jax.Array, jax.Array]:
+def gather_kept(step: Step, leaf: Leaf, kept: LeafMask) -> tuple[jax.Array, jax.Array]:
     """Returns m_{t-1} and the error-corrected gradient g^n + e^n / (1-b1) on a leaf's kept entries."""
-    g, old = kept.take(leaf.g), kept.take(leaf.h)
+    g, old, b1 = step.clip(kept.take(leaf.g)), kept.take(leaf.h), step.opts.b1
     if not leaf.layout.sparse:
         return old, g
     # h holds m where the entry was kept in the last step, the residual elsewhere.
@@ -136,7 +134,7 @@ def gather_kept(leaf: Leaf, b1: Scalar, kept: LeafMask) -> tuple[jax.Array, jax.
 def semi_updated_moment(step: Step, h: jax.Array, g: jax.Array, mask: jax.Array) -> jax.Array:
     """Computes mt^n = b1 m_{t-1} + (1-b1) g^n + e^n, where `h` holds m on `mask` and the residual e elsewhere."""
     had_m, b1 = unpack(mask, h.size).reshape(h.shape), step.opts.b1
-    return semi_updated(h, g.reshape(h.shape), had_m, b1, 1 - b1, step.opts.drops_nonfinite)
+    return semi_updated(h, g.reshape(h.shape), had_m, b1, step.clip(1 - b1), step.opts.drops_nonfinite)
 
 
 def _next_moment_and_residual(

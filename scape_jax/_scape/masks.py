@@ -102,10 +102,12 @@ def gather_masks(step: Step, codec: str) -> list[LeafMask]:
 
 
 def gather_rows(step: Step, local: list[jax.Array]) -> list[jax.Array]:
-    """All-gathers one local vector per sparse leaf, and returns for each leaf the workers' vectors concatenated."""
+    """All-gathers one local vector per sparse leaf, and returns for each leaf the shards' vectors concatenated."""
     gathered = collectives.all_gather(jnp.concatenate(local), step.opts.axis_name)
     if step.after is not None:
         gathered, _ = lax.optimization_barrier((gathered, step.after))
+    if step.rotation is not None:
+        gathered = jnp.roll(gathered, step.rotation, axis=0)
     return [x.reshape(-1) for x in split(gathered, [x.size for x in local], axis=1)]
 
 

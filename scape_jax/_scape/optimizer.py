@@ -180,7 +180,8 @@ def scape(
     Communicated per worker and step (W workers, P parameters, ring algorithms): one all-reduce of d*P values of
     `payload_dtype` plus the dense leaves and 8 bytes, and one all-gather of the masks' shards: P/8 bytes as a bitmap,
     2*d*P as 16-bit indices. `scape_jax.wire_bytes` gives the exact counts.
-    State per worker: 4 bytes per parameter, 1 bit + 1/W bit for the masks, 1 byte more with staleness_power > 0.
+    State per worker: 4 bytes per parameter, 1 bit + 1/W bit for the masks, 1 byte more with staleness_power > 0 or
+    rule="compensated".
 
     Args:
       learning_rate: number or optax schedule of the step count; the first update uses schedule(0).
@@ -201,8 +202,12 @@ def scape(
       codec: how masks are encoded: "bitmap", "index", or "auto" for the cheaper one.
       payload_dtype: type of the exchanged values, float32 or bfloat16.
       dense: returns True for the path of each leaf to be sent densely, as scalars, vectors, norm scales and biases are.
-      density_warmup_steps: T of d_t = d^min(1, t/T), rounded up to a few levels. By default only step 1 is dense.
-      rule: "replay_adam": an entry that waited tau steps takes the tau Adam steps that it missed at once (ours, see
+      density_warmup_steps: T of d_t = d^min(1, t/T), rounded up to a few levels. By default only step 1 is dense,
+        and T is 800 with rule="compensated", which needs a warm-up.
+      rule: "paper" is the published rule, written above. "compensated" (ours) is for runs of thousands of steps at dense
+        AdamS's settings: the workers take turns to select in each shard, an entry that waited takes a longer step, and each
+        worker clips its local gradient. It sends 8 bytes more a step.
+        "replay_adam": an entry that waited tau steps takes the tau Adam steps that it missed at once (ours, see
         docs/rationale.md); b2 = 0.99 suits it. Owners hold both moments and the waiting time, 9/W bytes a parameter; sums go
         to them and updates come back, which sends what the all-reduce did, with padding if rows do not divide among the
         workers. "replay" does so with AdamS, 4/W bytes less. Neither has GPU kernels.

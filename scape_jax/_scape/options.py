@@ -18,7 +18,10 @@ from scape_jax._core.layout import BLOCK_SIZE, DENSITY, LeafLayout, leaf_layouts
 
 ClipOrder = Literal["before", "paper"]
 Codec = Literal["auto", "bitmap", "index"]
-Rule = Literal["paper", "replay", "replay_adam"]
+Rule = Literal["paper", "compensated", "replay", "replay_adam"]
+
+# The density warm-up of rule="compensated" unless one is given. docs/benchmarks/papers.md has what shorter ones cost.
+COMPENSATED_WARMUP_STEPS = 800
 
 # Numbers that optax.inject_hyperparams may change between steps.
 _TRACED = ("b1", "b2", "eps", "clip_norm", "skip_spike")
@@ -48,7 +51,7 @@ class ScapeOptions(Exchange):
     codec: Codec = "auto"
     payload_dtype: Any = "float32"
     dense: Callable[[str], bool] | None = None
-    density_warmup_steps: int = 0
+    density_warmup_steps: Any = None  # the rule's default
     rule: Rule = "paper"
     staleness_power: float = 0.0
     implementation: Implementation = None
@@ -66,6 +69,7 @@ class ScapeOptions(Exchange):
 
     def _normalize_aliases(self) -> None:
         defaults = {field.name: field.default for field in dataclasses.fields(self)}
+        defaults["density_warmup_steps"] = COMPENSATED_WARMUP_STEPS if self.compensates else 0
         changed = {name: defaults[name] for name in _STATIC_NUMBERS if getattr(self, name) is None}
         changed |= {"b1": check.clamp_decay(self.b1), "b2": check.clamp_decay(self.b2)}
         if self.payload_dtype is None:
@@ -103,7 +107,7 @@ class ScapeOptions(Exchange):
         check.check_payload_dtype(self.payload_dtype)
 
     def _check_combinations(self) -> None:
-        if self.replays and (self.staleness_power or self.clip_order == "paper"):
+        if self.rule != "paper" and (self.staleness_power or self.clip_order == "paper"):
             raise ValueError(
                 f"staleness_power and clip_order='paper' are for rule='paper', got {self.staleness_power} and "
                 f"{self.clip_order!r} with rule={self.rule!r}, which takes waiting into account itself. Leave them out."
@@ -138,7 +142,12 @@ class ScapeOptions(Exchange):
     @property
     def replays(self) -> bool:
         """Returns whether stale entries replay the steps that they missed."""
-        return self.rule != "paper"
+        return self.rule in ("replay", "replay_adam")
+
+    @property
+    def compensates(self) -> bool:
+        """Returns whether owners rotate, stale entries take a longer step, and each worker clips its local gradient."""
+        return self.rule == "compensated"
 
     @property
     def shards_moments(self) -> bool:
@@ -148,7 +157,7 @@ class ScapeOptions(Exchange):
     @property
     def counts_ages(self) -> bool:
         """Returns whether the state tracks the steps since each entry was last sent."""
-        return self.staleness_power > 0 or self.replays
+        return self.staleness_power > 0 or self.rule != "paper"
 
     @property
     def checks_all(self) -> bool:

@@ -48,6 +48,9 @@ def resize_scape_state(
         owned_rows = math.ceil(math.ceil(size / block_size) / num_workers)
         return reshard_flat(shards, owned_rows * (block_size // unit), num_workers)
 
+    if hasattr(state, "rotation") and num_workers != leaves[0].shape[0]:
+        in_order = jax.tree.map(lambda rows: jnp.roll(rows, state.rotation, axis=0), state.next_mask)
+        state = state._replace(next_mask=in_order, rotation=jnp.zeros_like(state.rotation))
     state = state._replace(
         h=treedef.unflatten([resize_buffer(h, mask) for h, mask in zip(leaves, masks, strict=True)]),
         next_mask=reshard_tree(state.next_mask, unit=32),

@@ -4,6 +4,14 @@ Source: arXiv 2607.01678, Algorithm 1, the lines of m_t, v_t and u_t. All backen
 kernels, which fuse `update_kept` into their last pass and get `step_length` as a table. An entry was last sent tau steps
 ago, where tau = age + 1.
 
+`rule="compensated"`, ours: the paper's rule gives a returning entry the same step however long it has waited. Here
+
+    v_t = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2,  s = min(tau, sqrt(tau / (1-b1)))
+
+makes that step s times as long. Dense AdamS moves an entry in a straight line for about 1 / (1-b1) steps and diffuses
+after that, so s is the distance that the entry has missed. The rule's other two parts are in `selection.py` and
+`clipping.py`.
+
 `rule="replay"`, ours: an entry that waited tau steps takes the tau steps of AdamS that it missed at once, each with the mean
 of the gradients that arrived meanwhile. Its moment is frozen while it waits.
 
@@ -33,6 +41,8 @@ from scape_jax._scape.options import ScapeOptions
 
 def step_length(opts: ScapeOptions, tau: Any) -> Any:
     """Returns s, which divides a waiting entry's gradient in v_t, and so makes its step s times as long."""
+    if opts.compensates:
+        return jnp.minimum(tau, jnp.sqrt(tau / (1 - opts.b1)))
     return tau**opts.staleness_power
 
 

@@ -1,4 +1,8 @@
-"""Selects the next mask M_t, in which each worker keeps the largest local |mt^n| of the rows that it owns."""
+"""Selects the next mask M_t, in which each worker keeps the largest local |mt^n| of one shard's rows.
+
+In the paper that is always the worker's own shard. With `rule="compensated"` it is the next one for every new mask. A fixed
+owner never selects what only other workers have seen, and spends half of its mask on the entries that are just being sent.
+"""
 
 import functools
 from collections.abc import Callable
@@ -36,6 +40,12 @@ def owned_shard(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int =
     return lax.dynamic_slice(x, (worker * size,), (size,))
 
 
+def next_rotation(step: Step) -> jax.Array:
+    """Returns the rotation after this step, which advances with every new mask so that no shard is passed over."""
+    is_new = step.count % step.opts.mask_every == 0
+    return (step.rotation + is_new) % collectives.axis_size(step.opts.axis_name)
+
+
 def next_masks(
     step: Step, select_rows: Callable[[Step, list[jax.Array], jax.Array], list[jax.Array]]
 ) -> list[jax.Array | None]:
@@ -43,6 +53,8 @@ def next_masks(
     if not step.sparse:
         return [None for _ in step.leaves]
     worker, levels = collectives.worker_index(step.opts.axis_name), step.densities.levels
+    if step.rotation is not None:
+        worker = (worker + next_rotation(step)) % collectives.axis_size(step.opts.axis_name)
     index = step.densities.index_after(step.count + 1)
     # Leaves with equal counts share one array, and so the kernels that read it.
     at_level = functools.cache(lambda table: jnp.array(table, jnp.int32)[index])

@@ -82,6 +82,49 @@ class ShardedScapeState(NamedTuple):
 ShardedScapeState.per_worker = ("h", "next_mask", "moment", "master", "age", "second")  # type: ignore[attr-defined]
 
 
+class CompensatedState(NamedTuple):
+    """Extends `ScaleByScapeState` for rule="compensated". Another field there would keep stored states from restoring.
+
+    Attributes:
+      rotation: int32 (), worker n holds the rows of `next_mask` in shard (n + rotation) mod W.
+    """
+
+    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
+    h: Any
+    mask: Any
+    next_mask: Any
+    age: Any
+    stats: StepStats
+    rotation: jax.Array
+
+    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+        return resize_scape_state(self, num_workers, block_size, owners_hold_m=False)
+
+
+class ShardedCompensatedState(NamedTuple):
+    """Extends `ShardedScapeState` in the same way. Only `next_mask` rotates; moments and masters keep their owners."""
+
+    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
+    h: Any
+    mask: Any
+    next_mask: Any
+    moment: Any
+    master: Any
+    age: Any
+    second: Any
+    scale: jax.Array
+    stats: StepStats
+    rotation: jax.Array
+
+    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+        return resize_scape_state(self, num_workers, block_size, owners_hold_m=True)
+
+
+CompensatedState.per_worker = ScaleByScapeState.per_worker  # type: ignore[attr-defined]
+ShardedCompensatedState.per_worker = ShardedScapeState.per_worker  # type: ignore[attr-defined]
+SCAPE_STATES = ScaleByScapeState, ShardedScapeState, CompensatedState, ShardedCompensatedState
+
+
 def init(opts: ScapeOptions, params: Params) -> Any:
     """Initializes one worker's SCAPE state. With sharded=True, the master weights start from `params`."""
     layouts, treedef = opts.layouts(params)
@@ -111,10 +154,14 @@ def init(opts: ScapeOptions, params: Params) -> Any:
         "next_mask": zeros(lambda lay: (1, lay.owned_rows * lay.row_words), jnp.uint32),
         "stats": opts.init_stats(),
     }
+    replicated: Any = CompensatedState if opts.compensates else ScaleByScapeState
+    sharded: Any = ShardedCompensatedState if opts.compensates else ShardedScapeState
+    if opts.compensates:
+        common["rotation"] = jnp.zeros((), jnp.int32)
     if not opts.shards_moments:
         age = zeros(lambda lay: lay.shape, jnp.uint8) if opts.counts_ages else None
-        return ScaleByScapeState(**common, age=age)
-    return ShardedScapeState(
+        return replicated(**common, age=age)
+    return sharded(
         **common,
         moment=zeros(shard_shape, jnp.float32),
         master=map_leaves(master if opts.sharded else lambda *_: None),

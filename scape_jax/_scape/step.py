@@ -17,7 +17,7 @@ from jax import lax
 from _scape_common.typing import Grads, OptState, Scalar
 from pallas_kernels.compact import materialize
 from scape_jax._core.density import Level
-from scape_jax._core.exchange import Control, StepStats, make_control
+from scape_jax._core.exchange import Control, StepStats
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.varying import mark_varying
 from scape_jax._scape import warm_up_cpu
@@ -26,9 +26,10 @@ from scape_jax._scape.backend_gpu import gpu_backend, use_gpu_kernels
 from scape_jax._scape.backend_sharded import sharded_backend
 from scape_jax._scape.backend_sharded_cpu import sharded_cpu_backend
 from scape_jax._scape.backend_xla import XLA_BACKEND, sequence_after
+from scape_jax._scape.clipping import clip_locally, decide_step
 from scape_jax._scape.masks import current_masks, masks_at_level
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.selection import next_masks, with_next_masks
+from scape_jax._scape.selection import next_masks, next_rotation, with_next_masks
 from scape_jax._scape.state import init
 from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, OutputSpec, Passes, Step
 
@@ -58,10 +59,8 @@ def take_step(
     backend, has_kernels = _select_backend(opts, emit, layouts, grads, scale)
     if opts.shards_moments or not has_kernels:
         grads = [g.astype(jnp.float32) for g in grads]
-    if has_kernels:  # which take bfloat16, too, and check the gradients while they read them
-        control = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
-    else:
-        control = make_control(grads, nonfinite, value, opts.checks_all)
+    given = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
+    control = clip_locally(opts, grads, given, parts) if opts.compensates else given
 
     buffers = {name: getattr(state, name) for name in Leaf.__dataclass_fields__ if name in state._fields}
     columns = {}
@@ -74,7 +73,12 @@ def take_step(
         Leaf(layout, g, **dict(zip(columns, fields, strict=True)))
         for layout, g, *fields in zip(layouts, grads, *columns.values(), strict=True)
     ]
-    step = Step(opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"))
+    rotation = state.rotation if opts.compensates else None
+    step = Step(
+        opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"), rotation
+    )
+    if not has_kernels:  # which check the gradients while they read them
+        step = dataclasses.replace(step, control=step.checked_control())
     written, stats, ok = _run_backend(backend, step, extra_args.get("level"))
 
     leaves = [dataclasses.replace(leaf, **new) for leaf, (_, new) in zip(leaves, written, strict=True)]
@@ -84,6 +88,8 @@ def take_step(
     }
     if scale is not None:
         new["scale"] = jnp.where(ok, scale, state.scale)
+    if rotation is not None:
+        new["rotation"] = jnp.where(ok, next_rotation(step), rotation)
     count = jnp.where(ok, optax.safe_increment(state.count), state.count)
     return treedef.unflatten([out for out, _ in written]), state._replace(count=count, stats=stats, **new)
 
@@ -124,8 +130,8 @@ def _exchange_and_update(
 ) -> tuple[list[LeafResult], StepStats, jax.Array]:
     """Runs the exchange, decides on clipping and skipping, and writes the results, for any backend and density."""
     means, squares, control = passes.exchange()
-    stats, ok = step.opts.decide_step(squares, control, step.stats, step.parts)
+    stats, ok, clip_factor = decide_step(step, squares, control)
     write = sequence_after(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
     # These depend on all leaves, and XLA would compute them again in the kernels of each: a quadratic compile time.
-    verdict = materialize(Decision(ok, write, stats.clip_factor))
+    verdict = materialize(Decision(ok, write, clip_factor))
     return passes.write(means, verdict), stats, verdict.ok

@@ -12,7 +12,7 @@ from pallas_kernels.bits import popcount, unpack
 from scape_jax._core import collectives
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.varying import AxisName
-from scape_jax._scape.state import ScaleByScapeState, ShardedScapeState
+from scape_jax._scape.state import SCAPE_STATES
 
 
 def telemetry(
@@ -28,10 +28,9 @@ def telemetry(
       mask_overlap: fraction of the next mask that was in the last one, over sparse leaves.
       residual_norm: sqrt of the mean over workers of |e^n|^2; if sharded, without what earlier moments left behind.
       kept_norm: |m| over the entries exchanged.
-      max_age: steps since the entry that waited longest was sent (only with staleness_power > 0; saturates at 255).
+      max_age: steps since the entry that waited longest was sent (if the rule counts that; saturates at 255).
     """
-    kinds = ScaleByScapeState | ShardedScapeState
-    states = [s for s in communicating_states(opt_state) if isinstance(s, kinds)]
+    states = [s for s in communicating_states(opt_state) if isinstance(s, SCAPE_STATES)]
     if not states:
         return {}
     num_workers = collectives.axis_size(axis_name)
@@ -42,11 +41,12 @@ def telemetry(
     for state in states:
         h, treedef = jax.tree.flatten(state.h)
         up = treedef.flatten_up_to
-        moments = up(state.moment) if isinstance(state, ShardedScapeState) else [None] * len(h)
+        moments = up(state.moment) if hasattr(state, "moment") else [None] * len(h)
+        shard = (worker + state.rotation) % num_workers if hasattr(state, "rotation") else worker
         fields = zip(h, up(state.mask), up(state.next_mask), moments, strict=True)
         for index, leaf in enumerate(fields):
             copies = 1 if parts is None else parts.copies[index]
-            replicated_sums, local_sums = _leaf_sums(*leaf, worker, num_workers)
+            replicated_sums, local_sums = _leaf_sums(*leaf, worker, shard, num_workers)
             replicated += jnp.stack([jnp.asarray(x, jnp.float32) for x in replicated_sums]) / copies
             local += jnp.stack([jnp.asarray(x, jnp.float32) for x in local_sums]) / copies
         ages += [jnp.max(a) for a in jax.tree.leaves(state.age)]
@@ -69,22 +69,30 @@ def telemetry(
 
 
 def _leaf_sums(
-    h: jax.Array, mask: Any, next_mask: Any, moment: Any, worker: jax.Array, num_workers: int
+    h: jax.Array,
+    mask: Any,
+    next_mask: Any,
+    moment: Any,
+    worker: jax.Array,
+    shard: jax.Array,
+    num_workers: int,
 ) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
     """Returns one leaf's replicated and per-worker sums, from which the telemetry is computed.
 
     The first are (entries, entries sent, squares of those). The second are (squares of the residual, overlap of the next
-    mask with the last, entries of the next mask, squares of the sharded moments).
+    mask with the last, entries of the next mask, squares of the sharded moments). `next_mask` has the rows of `shard`.
     """
     x = h.reshape(-1)
     if mask is None:
         return (x.size, x.size, jnp.sum(jnp.square(x))), (0, 0, 0, 0)
     kept, local = unpack(mask, x.size), next_mask.reshape(-1)
     padded = jnp.pad(mask, (0, max(0, local.size * num_workers - mask.size)))
-    owned = lax.dynamic_slice(padded, (worker * local.size,), (local.size,))
+    owned, selected_in = (
+        lax.dynamic_slice(padded, (n * local.size,), (local.size,)) for n in (worker, shard)
+    )
     moments = 0.0
     if moment is not None:
         moments = jnp.sum(jnp.where(unpack(owned, moment.size), jnp.square(moment[0]), 0.0))
     common = x.size, popcount(mask), jnp.sum(jnp.where(kept, jnp.square(x), 0.0))
     residual = jnp.sum(jnp.where(kept, 0.0, jnp.square(x)))
-    return common, (residual, popcount(local & owned), popcount(local), moments)
+    return common, (residual, popcount(local & selected_in), popcount(local), moments)

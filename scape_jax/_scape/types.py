@@ -10,7 +10,7 @@ import jax.numpy as jnp
 
 from _scape_common.mesh.replica import Parts
 from scape_jax._core.density import DensityLevels
-from scape_jax._core.exchange import Control, StepStats
+from scape_jax._core.exchange import Control, StepStats, make_control
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._scape.options import ScapeOptions
@@ -24,7 +24,9 @@ class Leaf:
     """
 
     layout: LeafLayout
-    g: jax.Array  # (*shape), this worker's gradient; float32, with kernels perhaps bfloat16
+    g: (
+        jax.Array
+    )  # (*shape), this worker's gradient before `Step.clip`; float32, with kernels perhaps bfloat16
     h: jax.Array
     mask: Any  # M_{t-2}, packed: where h holds m
     next_mask: Any  # the rows of M_{t-1} that this worker selected
@@ -50,6 +52,18 @@ class OutputSpec:
     theta: list[jax.Array]  # may be missing for an update without decay
 
 
+class ClippedControl(NamedTuple):
+    """Extends `Control` for workers that clip locally. The exchange turns the last two scalars into their means."""
+
+    nonfinite: Any
+    loss: jax.Array
+    squares: jax.Array  # of this worker's gradient
+    clip_factor: jax.Array
+
+
+StepControl = Control | ClippedControl
+
+
 @dataclasses.dataclass(frozen=True)
 class Step:
     """Holds the settings and inputs of one SCAPE step."""
@@ -59,11 +73,13 @@ class Step:
     count: jax.Array  # int32 (), steps taken before
     emit: OutputSpec
     # With kernels `nonfinite` may be None: they check the gradients while they read them.
-    control: Control
+    control: StepControl
     stats: StepStats  # of the last step
     parts: Parts | None  # the devices of this worker, if it spans several
     # A scalar computed from the micro-batches. Without it XLA may wait for the masks before these begin.
     after: jax.Array | None
+    # int32 (), if owners rotate: worker n selected its rows of M_{t-1} in shard (n + rotation) mod W.
+    rotation: jax.Array | None
 
     @functools.cached_property
     def sparse(self) -> list[Leaf]:
@@ -77,6 +93,21 @@ class Step:
     def number(self) -> jax.Array:
         """Returns the step number t as a float32 scalar, counted from 1."""
         return (self.count + 1).astype(jnp.float32)
+
+    @property
+    def local_clip(self) -> jax.Array | None:
+        """Returns the factor by which every pass must multiply `Leaf.g`, or None if this worker does not clip."""
+        return self.control.clip_factor if isinstance(self.control, ClippedControl) else None
+
+    def clip(self, x: Any) -> Any:
+        """Multiplies local gradients, or their weight in a sum, by `local_clip`."""
+        return x if self.local_clip is None else self.local_clip * x
+
+    def checked_control(self) -> StepControl:
+        """Returns the control scalars with the non-finite flag, for passes whose kernels do not compute it."""
+        grads = [leaf.g.astype(jnp.float32) for leaf in self.leaves]
+        flag = make_control(grads, self.control.nonfinite, None, self.opts.checks_all).nonfinite
+        return self.control._replace(nonfinite=flag)
 
     @property
     def copies(self) -> tuple[int, ...] | None:
@@ -101,7 +132,7 @@ class Passes(NamedTuple):
     """Holds a backend's passes over the leaves, before and after the skip and clip decision."""
 
     # () -> (the mean gradients, the sum of their squares, the scalars after the exchange)
-    exchange: Callable[[], tuple[Any, jax.Array, Control]]
+    exchange: Callable[[], tuple[Any, jax.Array, StepControl]]
     # (those means, the verdict) -> each leaf
     write: Callable[[Any, Decision], list[LeafResult]]
 
@@ -111,7 +142,7 @@ class Backend(NamedTuple):
 
     # (step, codec) -> M_{t-1} of every sparse leaf, put together from the owners' rows.
     gather: Callable[[Step, str], list[LeafMask]]
-    # (step, int32 (2,) for each leaf: k of a full row and of the last, worker) -> its rows of M_t, of every sparse leaf,
+    # (step, int32 (2,) for each leaf: k of a full row and of the last, shard) -> its rows of M_t, of every sparse leaf,
     # unless `passes` put them into its buffers.
     select: Callable[[Step, list[jax.Array], jax.Array], list[jax.Array]]
     # (step, density level, M_{t-1} at that level, selected rows of M_t) -> the passes; it takes the kept entries.

@@ -14,25 +14,24 @@ from jax import lax
 
 from pallas_kernels import masked
 from pallas_kernels.bits import unpack
-from scape_jax._core.exchange import Control, all_reduce_mean, make_control
+from scape_jax._core.exchange import all_reduce_mean
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape import backend_cpu, backend_xla
 from scape_jax._scape.masks import masks_at_level
 from scape_jax._scape.rule import update_kept
-from scape_jax._scape.types import Decision, Leaf, LeafResult, Passes, Step
+from scape_jax._scape.types import Decision, Leaf, LeafResult, Passes, Step, StepControl
 
 
 def make_passes(step: Step, masks: list[LeafMask]) -> Passes:
     """Builds the exchange and write passes for any warm-up level, given the masks gathered for the final one."""
-    grads = [leaf.g.astype(jnp.float32) for leaf in step.leaves]
-    control = make_control(grads, *step.control, step.opts.checks_all)
+    control = step.checked_control()
     exchanges = [
         functools.partial(_all_reduce_at_level, step, i, masks, control) for i in range(step.densities.last)
     ]
 
-    def exchange() -> tuple[Any, jax.Array, Control]:
+    def exchange() -> tuple[Any, jax.Array, StepControl]:
         words, ghats, control = lax.switch(step.densities.index_after(step.count), exchanges)
         return (words, ghats), sum_of_squares(ghats, step.copies), control
 
@@ -60,13 +59,13 @@ def _update_leaves(
 
 
 def _dense_moment_and_gradient(step: Step, leaf: Leaf) -> tuple[jax.Array, jax.Array]:
-    m_prev, sent = backend_xla.gather_kept(leaf, step.opts.b1, LeafMask())
+    m_prev, sent = backend_xla.gather_kept(step, leaf, LeafMask())
     return m_prev, sent.astype(jnp.float32)
 
 
 def _all_reduce_at_level(
-    step: Step, index: int, masks: list[LeafMask], control: Control
-) -> tuple[list[Any], list[jax.Array], Control]:
+    step: Step, index: int, masks: list[LeafMask], control: StepControl
+) -> tuple[list[Any], list[jax.Array], StepControl]:
     """All-reduces at one density level, and returns (packed masks, densified mean gradients, control scalars)."""
     opts, sparse_masks = step.opts, iter(masks_at_level(step, index, masks, backend_cpu.CPU_BACKEND.gather))
     words: list[Any] = [next(sparse_masks).words if leaf.layout.sparse else None for leaf in step.leaves]
@@ -76,7 +75,7 @@ def _all_reduce_at_level(
         if leaf.layout.sparse and index > 0
     }
     payload = [
-        masked.take(leaf.h, leaf.g, leaf.mask, words[i], sparse[i], b1=opts.b1, checks=False)[1]
+        backend_cpu.take_kept(step, leaf, leaf.mask, words[i], sparse[i], checks=False)[1]
         if i in sparse
         else _dense_moment_and_gradient(step, leaf)[1]
         for i, leaf in enumerate(step.leaves)

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 from _scape_common.typing import Params
 from scape_jax._core.wire import (
     CONTROL_BYTES,
+    LOCAL_NORM_BYTES,
     WireBytes,
     register_wire_bytes,
     ring_all_gather_bytes,
@@ -46,8 +47,9 @@ def scape_bytes(
         if codec == "index" and 0 < index < densities.last:
             masks += local_mask_bytes(layouts, "bitmap", 1.0)
     width = jnp.dtype(opts.payload_dtype).itemsize
+    scalars = CONTROL_BYTES + LOCAL_NORM_BYTES * opts.compensates
     if not opts.shards_moments:
-        reduced = (kept + dense) * width + CONTROL_BYTES
+        reduced = (kept + dense) * width + scalars
         values = ring_all_reduce_bytes(kept * width, num_workers)
         return step_bytes(
             params,
@@ -63,7 +65,7 @@ def scape_bytes(
     slots = sum(lay.owned_rows * lay.kept(density)[0] for lay in sparse)
     sums = num_workers * slots * width
     values = slots * jnp.dtype(opts.copy_dtype if opts.sharded else opts.payload_dtype).itemsize
-    reduced = dense * width + CONTROL_BYTES + 4  # and the squared norm of an owner's rows
+    reduced = dense * width + scalars + 4  # and the squared norm of an owner's rows
     return step_bytes(
         params,
         num_workers,

@@ -61,6 +61,9 @@ ROWS = {
     "bfloat16": Row(2, "update", dict(payload_dtype="bfloat16", skip_nonfinite=False)),
     "whole leaves": Row(2, "update", dict(selection="leaf")),
     "float32 copy": Row(2, "apply", dict(working_dtype="float32", weight_decay=0.1)),
+    "compensated": Row(3, "apply", dict(
+        rule="compensated", density_warmup_steps=0, b1=0.6, clip_norm=0.2, weight_decay=0.1, skip_spike=1.0,
+    )),
     "replay": Row(2, "update", dict(rule="replay", bias_correction="momentum", weight_decay=0.1, clip_norm=0.2)),
     "replay_adam": Row(2, "apply", dict(rule="replay_adam", b2=0.99, weight_decay=0.1, codec="index")),
 }  # fmt: skip
@@ -74,6 +77,14 @@ LONG_ROWS = {
     "replay's warm-up": Row(3, "apply", dict(
         rule="replay", density=0.25, density_warmup_steps=2, mask_every=2, bias_correction="none", skip_nonfinite="kept",
     )),
+    "compensated's warm-up": Row(2, "update", dict(
+        rule="compensated", density=0.25, density_warmup_steps=2, mask_every=2, codec="index", clip_norm=0.2,
+        skip_nonfinite="kept",
+    )),
+    "compensated alone": Row(1, "apply", dict(
+        axis_name=None, rule="compensated", density_warmup_steps=0, clip_norm=0.2, skip_nonfinite=False,
+    )),
+    "compensated in bfloat16": Row(4, "apply", dict(rule="compensated", density_warmup_steps=0, payload_dtype="bfloat16")),
     "replay in bfloat16": Row(2, "apply", dict(rule="replay_adam", payload_dtype="bfloat16")),
 }  # fmt: skip
 ALL_ROWS = ROWS | LONG_ROWS
@@ -81,7 +92,11 @@ ALL_ROWS = ROWS | LONG_ROWS
 SECOND_SPELLINGS = [("block_size", "leaf"), ("finite_check", "kept"), ("sharded", "float32")]
 
 # A rule that is not named here is an option of `reference.Scape`.
-REFERENCES = {"replay": reference.Replay, "replay_adam": functools.partial(reference.Replay, adam=True)}
+REFERENCES = {
+    "compensated": reference.Compensated,
+    "replay": reference.Replay,
+    "replay_adam": functools.partial(reference.Replay, adam=True),
+}
 # These change what is sent, and the results by rounding at most.
 WIRE_OPTIONS = {"codec", "payload_dtype", "working_dtype", "sharded"}
 
@@ -161,11 +176,13 @@ def by_the_reference(row, options, masks=None):
     options = BASE | options
     if options["block_size"] == "leaf":
         options |= {"block_size": 4096, "selection": "leaf"}
+    make = REFERENCES.get(options.get("rule"), reference.Scape)
+    if make is reference.Compensated:
+        options = {"density_warmup_steps": 800} | options
+        make = functools.partial(make, sharded=bool(options.get("sharded")))
     known = {field.name for field in dataclasses.fields(reference.Settings)} & set(options)
     settings = reference.Settings(row.workers, **{name: options[name] for name in known})
-    make = functools.partial(
-        REFERENCES.get(options.get("rule"), reference.Scape), make_params(shapes=row.shapes)
-    )
+    make = functools.partial(make, make_params(shapes=row.shapes))
     # The reference has one weight decay for all leaves.
     ref, undecayed = make(settings), make(dataclasses.replace(settings, weight_decay=0.0))
     decays = options.get("weight_decay_mask") or dict.fromkeys(row.shapes, True)
@@ -250,7 +267,7 @@ def check_kernels(backend, options, traced, lowered):
     elif "cpu" in backend:
         assert set(found) == {"c"} and found["c"] >= {"masked_take", "masked_put", "masked_select"}
         # Without master weights, only the warm-up's shared update calls this one.
-        has_warm_up = "density_warmup_steps" in options and not shards_moments(options)
+        has_warm_up = bool(options.get("density_warmup_steps")) and not shards_moments(options)
         assert ("masked_replace" in found["c"]) == (has_warm_up or "sharded" in options)
     elif backend == "gpu fallback":
         assert not found and "pallas_kernels_note" in str(traced.jaxpr)
@@ -278,7 +295,7 @@ def test_backend_equals_reference_or_refuses(name, backend, form, monkeypatch):
         monkeypatch.setenv("SCAPE_NATIVE", "0")
     found = run(row, backend, form)
     masks = [result["mask"] for result in found] if tolerance(row) == "bf16_payload" else None
-    assert_same(found, by_the_reference(row, row.options, masks), tolerance(row))
+    assert_same(found, by_the_reference(row, BACKENDS[backend] | row.options, masks), tolerance(row))
 
 
 @_dispatch.interpret_mode()
