@@ -201,8 +201,7 @@ class Saved:
         if self.switches_bits(config):
             free += ("optimizer.payload_dtype", "optimizer.dense")  # bits allow only their defaults
         found = changed(self.settings, dotted(config), ("model.", "optimizer.", "outer."), free)
-        configs = self.config, config
-        warmups = [round(c.optimizer.density_warmup_fraction * c.run.steps) for c in configs]
+        warmups = self.config._density_warmup_steps, config._density_warmup_steps
         if warmups[0] != warmups[1] and self.step < max(warmups):
             before, now = warmups
             found.append(f"steps of density warm-up: {before} -> {now}, not over at step {self.step}")

@@ -32,6 +32,7 @@ from scape_gasloc.config._sections import (
 )
 from scape_gasloc.config._stored_settings import VERSION, read
 from scape_gasloc.config._swarm_section import SwarmConfig
+from scape_jax._scape.options import COMPENSATED_WARMUP_STEPS
 
 AXIS_NAME = "data"  # inside an island
 WORKER_AXIS = "worker"  # between islands
@@ -173,6 +174,12 @@ class Config(Settings):
         A single worker without rounds keeps one, so that a run can shrink to it and grow again.
         """
         return 0 if self.outer.name != "none" and self.mesh.data == 1 else self.optimizer.bits
+
+    @property
+    def _density_warmup_steps(self) -> int:
+        if self.optimizer.rule == "compensated" and not self.optimizer.density_warmup_fraction:
+            return min(COMPENSATED_WARMUP_STEPS, self.run.steps // 2)  # a short run reaches its density too
+        return round(self.optimizer.density_warmup_fraction * self.run.steps)
 
     @property
     def _eval_rows(self) -> int:

@@ -41,8 +41,8 @@ class OptimizerConfig(Settings):
     weight_decay: float = 0.1
     """Decoupled weight decay, multiplied by the learning rate."""
     clip_norm: float = 1.0
-    """Largest global norm of the gradient: of the workers' mean, or of the local gradient for onebit, demo, sparseloco and
-    distributed_lion. 0 disables clipping."""
+    """Largest global norm of the gradient: of the workers' mean, or of the local gradient for onebit, demo, sparseloco,
+    distributed_lion and SCAPE's rule compensated. 0 disables clipping."""
     clip_order: Literal["before", "paper"] = "before"
     """before clips the gradient for both of SCAPE's moments, as the authors' code does. paper clips it only for the second
     moment, as the paper's listing does."""
@@ -58,11 +58,13 @@ class OptimizerConfig(Settings):
     payload_dtype: Literal["float32", "bfloat16"] = "float32"
     """Dtype of the exchanged values."""
     density_warmup_fraction: float = 0.0
-    """Fraction of the run in which the density falls from 1 to its final value."""
+    """Fraction of the run in which the density falls from 1 to its final value. The rule compensated needs such a warm-up,
+    so for it 0 stands for the default of `scape_jax.scape`, or half of the run if that is shorter."""
     mask_every: int = 1
     """Choose a new mask every n steps."""
-    rule: Literal["paper", "replay", "replay_adam"] = "paper"
-    """SCAPE's update rule. With replay, an entry that was not sent for a while takes all the AdamS steps that it missed at
+    rule: Literal["paper", "compensated", "replay", "replay_adam"] = "paper"
+    """SCAPE's update rule. paper is the published one. compensated is ours: it sends the same bytes in a step, and takes
+    dense AdamS's settings. With replay, an entry that was not sent for a while takes all the AdamS steps that it missed at
     once; with replay_adam, the Adam steps."""
     revision: Literal[1, 2] = 2
     """Version of onebit's update rule. Runs begun by the first release resume with 1, which also moves parameters that have
@@ -114,6 +116,10 @@ class OptimizerConfig(Settings):
     @property
     def has_density(self) -> bool:
         return self._spec.takes("density")
+
+    @property
+    def _replays(self) -> bool:
+        return self.rule in ("replay", "replay_adam")
 
     @property
     def _title(self) -> str:
@@ -180,12 +186,17 @@ class OptimizerConfig(Settings):
             f"optimizer.sharded needs optimizer.name {names_taking('sharded')} and implementation auto or xla, got "
             f"{self.name} and {self.implementation}. Leave it out for the others.",
         )
-        plain = in_jax and self.clip_order == "before" and not self.staleness_power
+        plain = self.clip_order == "before" and not self.staleness_power
         require(
             self.rule == "paper" or (self._spec.takes("rule") and plain),
-            f"optimizer.rule {self.rule} needs optimizer.name {names_taking('rule')}, implementation auto or xla, "
-            f"clip_order before and staleness_power 0, got {self.name}, {self.implementation}, {self.clip_order} and "
-            f"{self.staleness_power}. Set these, or leave the rule out.",
+            f"optimizer.rule {self.rule} needs optimizer.name {names_taking('rule')}, clip_order before and "
+            f"staleness_power 0, got {self.name}, {self.clip_order} and {self.staleness_power}. Set these, or leave the "
+            "rule out.",
+        )
+        require(
+            in_jax or not self._replays,
+            f"optimizer.rule {self.rule} has no GPU kernels, so it needs optimizer.implementation auto or xla, got "
+            f"{self.implementation}. Use one of these, or leave the rule out.",
         )
         if self.bits:
             self._check_bits()

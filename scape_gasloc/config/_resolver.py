@@ -50,6 +50,10 @@ def resolve(request: Request) -> Resolution:
         problems += explained
     if request.file.is_whole or now.preset in ("", "finetune"):
         return now
+    if (
+        now.config.optimizer.rule == "compensated"
+    ):  # a preset's long warm-up would send most of the run's bytes
+        now = now.derive({"optimizer.density_warmup_fraction": 0.0}, "the rule, which has its own default")
     if now.preset == "gasloc-demo":
         now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")
     # A paper's recipe has a momentum. Whoever gives half of the step has tuned it beside the other half's default.
@@ -109,6 +113,8 @@ def adapt(now: Resolution) -> Resolution:
     remedies[_END] = {_END: config.schedule.learning_rate / 10}
     remedies["data.length"] = {"data.length": model.max_length} if model else {}
     remedies["optimizer.density"] = {"optimizer.density": 1.0} if config.optimizer.name == "onebit" else {}
+    if config.optimizer.name != "scape" and "optimizer.name" not in now.typed:  # only SCAPE has rules
+        remedies["optimizer.rule"] = {key: _DEFAULTS[key] for key in ("optimizer.name", "optimizer.density")}
     if config.outer.name == "dadam":
         remedies["outer.local_steps"] = {"outer.local_steps": 1}
     rows, rest = divmod(data.global_batch, max(mesh.batch_parts, 1))

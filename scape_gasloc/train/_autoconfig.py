@@ -33,7 +33,7 @@ _RATE_BY_WIDTH = 0.17
 _RATE_FACTORS = {"onebit": 0.5, "scape": 3, "distributed_lion": 0.2, "demo": 0.2}
 _WHITENING_SHARE = 0.25  # of the time of a step on a GPU
 _WITH_ROOTS = 1.5  # whitening on a CPU, over its products alone
-_OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.whiten", "optimizer.bits"}
+_OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.rule", "optimizer.whiten", "optimizer.bits"}
 
 
 def pick_workers(config: Config, chosen: Collection[str], processes: int) -> dict[str, Any]:
@@ -102,12 +102,14 @@ def _pick_optimizer(config: Config, given: _Inputs) -> dict[str, Any]:
         return {"optimizer.name": "adamw", "optimizer.bits": 2}
     if name == "onebit":
         return {"optimizer.name": name, "optimizer.b1": 0.95}
-    sparse = {"optimizer.density": 0.1, "optimizer.density_warmup_fraction": 0.1}
+    warmup = 0.0 if config.optimizer.rule == "compensated" else 0.1  # that rule has a default of its own
+    sparse = {"optimizer.density": 0.1, "optimizer.density_warmup_fraction": warmup}
     return {"optimizer.name": name} | (sparse if OPTIMIZERS[name].takes("density") else {})
 
 
 def _pick_lr(config: Config, given: _Inputs) -> dict[str, Any]:
-    rate = _RATE_BY_WIDTH * _RATE_FACTORS.get(config.optimizer.name, 1) / max(config.model.build().width, 128)
+    factor = 1 if config.optimizer.rule == "compensated" else _RATE_FACTORS.get(config.optimizer.name, 1)
+    rate = _RATE_BY_WIDTH * factor / max(config.model.build().width, 128)
     return {"schedule.learning_rate": max(float(f"{rate:.2g}"), config.schedule.end_learning_rate)}
 
 

@@ -207,13 +207,12 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
     optimizer, workers = config.optimizer, config.mesh.data
     parameters = models.num_params(config.model.build()) // config.mesh.devices_of_worker
     whitening = _whitening_cost(config).state_bytes / parameters
-    replays = optimizer.rule != "paper"
-    ages = optimizer.staleness_power > 0 or replays
+    ages = optimizer.staleness_power > 0 or optimizer.rule != "paper"
     kind = OPTIMIZERS[optimizer.name]
     size = kind.state_bytes + kind.owned_bytes / workers + ages
     # What differs between workers can be offloaded: the residual, and moments and masters of the rows that they own.
     offloadable = size - ages - kind.common_bytes + 4 * bool(config._bits)
-    if optimizer.sharded or replays:
+    if optimizer.sharded or optimizer._replays:
         offloadable = 4 + (4 + 4 * optimizer.sharded + 4 * (optimizer.rule == "replay_adam")) / workers
         size = offloadable + 0.25 + ages / workers
     size += whitening + (4 * state_entries(_local_params(config)) / parameters if config._bits else 0)

@@ -20,7 +20,7 @@ from scape_jax._core.chain import chain_with_metadata
 
 def density_warmup_steps(config: Config) -> int:
     """Returns the number of steps in which the density falls from 1 to its final value."""
-    return round(config.optimizer.density_warmup_fraction * config.run.steps)
+    return config._density_warmup_steps
 
 
 def make_optimizer(
