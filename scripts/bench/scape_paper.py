@@ -9,14 +9,16 @@ the lowest of its ten validation losses. Every run is a line of runs.jsonl and i
 
 The second command trains `llama500m` for the paper's 100,000 steps, shrunk to 0.3 M parameters and 1,536 tokens per step.
 Each run takes about three hours on one core. The command resumes where it was stopped, and several may fill one folder.
+`--variants compensated` trains our rule instead, and `--tables` compares it with rivals in runs of 8,000 steps.
 """
 
 import dataclasses
 import functools
+import itertools
 import pathlib
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import numpy as np
@@ -30,8 +32,8 @@ from scape_gasloc.train.optimizers import make_optimizer
 from scripts.bench._lib import loop
 from scripts.bench._lib.folder import bind_to_text, fill
 from scripts.bench._lib.small_task import folded, text, validation_loss
-from scripts.bench._lib.study import Row, Study
-from scripts.bench._papers import long_report, long_run
+from scripts.bench._lib.study import Row, Study, write_table
+from scripts.bench._papers import long_report, long_run, rule_runs
 from scripts.bench.convergence import METHODS
 from scripts.bench.gossip import Task
 
@@ -123,17 +125,30 @@ class Settings:
     """A prepared text with 1,024 token ids. With it, the trainer's long runs replace the tiny ones."""
     densities: tuple[float, ...] = (1.0, 0.1, 0.01)
     """Densities of the long runs to train, where 1 is dense AdamS."""
+    variants: tuple[Literal["published", "unclipped", "compensated"], ...] = ("published",)
+    """SCAPE in the long runs: as published, the same without clipping, or with our rule."""
+    tables: tuple[Literal["methods", "options", "settings", "lengths"], ...] = ()
+    """Tables of our rule in shorter runs, which replace the long ones. They need --text."""
 
 
 def main(settings: Settings) -> None:
     """Trains what the folder lacks, and writes the table."""
     if settings.text is None:
+        if settings.tables:
+            raise ValueError("--tables needs --text, a prepared text with 1,024 token ids.")
         Study(settings.out / "runs.jsonl", train, settings.seeds).write(TABLES, tuple(TABLES), Run())
         return
     bind_to_text(settings.out, settings.text)
+    if settings.tables:
+        shorter = functools.partial(rule_runs.train, settings.text)
+        for name in settings.tables:
+            rows = rule_runs.TABLES[name](Study(settings.out / "rule.jsonl", shorter, settings.seeds))
+            write_table(settings.out, f"rule_{name}", list(rows))
+        return
     work = settings.out / "unfinished"
     study = Study(settings.out / "long.jsonl", functools.partial(long_run.train, settings.text, work))
-    fill(study, map(long_run.LongRun, settings.densities), work)
+    pairs = itertools.product(settings.variants, settings.densities)
+    fill(study, (long_run.LongRun(x, variant=name if x < 1 else "published") for name, x in pairs), work)
     long_report.write(study.journal)
 
 

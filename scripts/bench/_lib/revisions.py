@@ -76,6 +76,8 @@ def of_flags(flags: str) -> set[str]:
     given = dict(itertools.pairwise(flags.split()))
     methods = {given.get("--optimizer.name", "adamw")}
     methods |= {name for name in ("whiten", "overlap") if given.get(f"--optimizer.{name}") == "True"}
+    if given.get("--optimizer.rule") == "compensated":
+        methods.add("compensated")
     if given.get("--optimizer.bits", "0") != "0":
         methods.add("compress")
     if outer := given.get("--outer.name"):

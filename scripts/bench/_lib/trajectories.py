@@ -87,6 +87,7 @@ _PAYLOADS[PLAIN_INT4] = gasloc_jax.make_payload("int4", random_signs=False)
 METHODS: dict[str, Callable[..., list[list[float]]]] = {
     **{name: functools.partial(_in_steps, name=name) for name in OPTIMIZERS},
     "onebit": functools.partial(_in_steps, name="onebit", density=0.5),
+    "compensated": functools.partial(_in_steps, rule="compensated"),
     "whiten": functools.partial(_in_steps, name="adamw", whiten=True),
     "compress": functools.partial(_in_steps, name="adamw", bits=2),
     "overlap": functools.partial(_in_steps, name="adamw", overlap=True),

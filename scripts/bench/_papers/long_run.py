@@ -16,6 +16,12 @@ from scripts.bench._lib import english, journal
 from scripts.bench._lib.trainer import PRETRAIN, shrunk
 
 _SEGMENTS = 5
+# Name -> what differs from the paper's recipe. In its authors' logs, the gradient's norm stays below the limit.
+VARIANTS = {
+    "published": "",
+    "unclipped": "--optimizer.clip_norm 0",
+    "compensated": "--optimizer.rule compensated",
+}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -26,16 +32,22 @@ class LongRun:
     steps: int = 100_000
     size: float = 0.3
     rows: int = 24
+    variant: str = "published"
+
+    def __repr__(self) -> str:
+        """Names the run's folder, which for the published rule is the one that earlier releases began."""
+        fields = [f"{key}={x!r}" for key, x in dataclasses.asdict(self).items() if x != "published"]
+        return f"LongRun({', '.join(fields)})"
 
     def _methods(self) -> set[str]:
-        return {"adams" if self.density == 1 else "scape"}
+        return {"adams" if self.density == 1 else "scape"} | ({self.variant} & {"compensated"})
 
 
 def _flags(run: LongRun) -> list[str]:
     """Returns what differs from `llama500m`, whose optimizer and schedule stay."""
     method = "--optimizer.name adams" if run.density == 1 else f"--optimizer.density {run.density}"
     every = f"--eval.every {max(run.steps // 100, 1)} --log.every {max(run.steps // 1000, 1)}"
-    return f"{shrunk(run.size, run.rows)} --run.steps {run.steps} {every} {method}".split()
+    return f"{shrunk(run.size, run.rows)} --run.steps {run.steps} {every} {method} {VARIANTS[run.variant]}".split()
 
 
 def train(text: pathlib.Path, work: pathlib.Path, run: LongRun) -> dict[str, Any]:
@@ -55,6 +67,7 @@ def train(text: pathlib.Path, work: pathlib.Path, run: LongRun) -> dict[str, Any
         "loss": loss,  # on the whole validation split, of which the curve has a part
         "curve": curve,
         "training_loss": float(np.mean([x["loss_mean"] for x in logged if x["step"] > 0.99 * run.steps])),
+        "clipped": float(np.mean([x["clip_factor"] < 1 for x in logged])),  # share of the logged steps
         "bytes": records[-1]["bytes_sent_total"],
         "segments": [_resources(x) for x in segments if len(x) > 2],
     }

@@ -1,0 +1,166 @@
+"""Compares SCAPE's rule "compensated" with dense AdamS and with rivals, in runs of `llama500m` that take minutes.
+
+The learning rate is tuned for dense AdamS, and SCAPE takes it unchanged. Each rival's is tuned for that rival.
+"""
+
+import dataclasses
+import pathlib
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+import scape_jax
+from scape_gasloc import models
+from scape_gasloc.commands import pretrain
+from scape_gasloc.data.token_file import open_tokens
+from scape_gasloc.train._sharing import mesh_for
+from scape_gasloc.train.optimizers import make_optimizer
+from scape_gasloc.train.schedules import make_schedule
+from scripts.bench._lib import english, loop, trainer
+from scripts.bench._lib.study import Row, Study
+
+_STEPS = 8000
+_RATES = {"rate": (0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032)}
+_DENSE = "--optimizer.name adams"
+_RIVALS = {
+    "AdamW": ("--optimizer.name adamw", 0.9),
+    "whitened `onebit`, d = 0.25": (
+        "--optimizer.name onebit --optimizer.density 0.25 --optimizer.whiten True --optimizer.linger 3",
+        0.975,
+    ),
+    "DiLoCo, `int4`, 8 local steps": (
+        "--optimizer.name adamw --outer.name diloco --outer.payload_dtype int4 --outer.local_steps 8 --mesh.worker 8 "
+        "--mesh.data 1",
+        0.9,
+    ),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class RuleRun(trainer.Command):
+    """With `own_text`, worker n of W reads only the n-th of W parts of the text, whose documents are sorted by topic."""
+
+    own_text: bool = False
+
+    def tuned_flags(self) -> str:
+        return f"{super().tuned_flags()} --schedule.end_learning_rate {self.rate / 10:g}"
+
+    def but(self, flags: str) -> "RuleRun":
+        """Returns this dense run with another method."""
+        return replace(self, flags=self.flags.replace(_DENSE, flags))
+
+
+def train(text: pathlib.Path, run: RuleRun) -> dict[str, Any]:
+    """Returns the final validation loss, and the bytes that a worker has sent."""
+    source = ("--data.source", str(text))
+    if not run.own_text:
+        return trainer.train(run, source)
+    # The trainer gives all workers the same mixture, so this loop stands in for it.
+    config, _ = pretrain.parse([*run.tuned_flags().split(), *source])
+    model, steps, workers = config.model.build(), config.run.steps, config.mesh.data
+    tx = make_optimizer(config, make_schedule(config.schedule, steps), "data")
+    step = scape_jax.make_train_step(models.loss_fn(model), tx, mesh_for({"data": workers}))
+    params, tokens = models.init_params(model, run.seed), open_tokens(text / "train.tokens").tokens
+    part, rows = len(tokens) // workers, config.data.global_batch // workers
+    starts = np.random.default_rng(run.seed).integers(part - english.LENGTH, size=(steps, workers, rows))
+    starts = (starts + part * np.arange(workers)[:, None]).reshape(steps, 1, -1, 1)
+    groups = (tokens[x + np.arange(english.LENGTH + 1)].astype(np.int32) for x in starts)
+    sent = sum(tx.wire(params, num_workers=workers, step=i + 1).total_bytes for i in range(steps))
+    (params, _), _ = loop.train(loop.in_steps(step), (step.place(params), step.init(params)), groups)
+    return {"loss": english._validation(text, model)(params)["loss"], "bytes": sent}
+
+
+def _scape(density: float, flags: str = "", rule: str = "compensated") -> str:
+    return f"--optimizer.name scape --optimizer.rule {rule} --optimizer.density {density} {flags}".strip()
+
+
+def _dense(study: Study[RuleRun], steps: int = _STEPS, setting: str = "", own_text: bool = False) -> RuleRun:
+    """Returns dense AdamS at its best rate, by default with 0.3 M parameters and 1,024 tokens in a step."""
+    setting = setting or f"--config llama500m {trainer.shrunk(0.3, 16)}"
+    run = RuleRun(f"{setting} --run.steps {steps} {_DENSE}", 0.002, seed=study.seeds[0], own_text=own_text)
+    return study.tuned(run, _RATES)
+
+
+def _bytes(study: Study[RuleRun], run: RuleRun, dense: RuleRun) -> str:
+    share = study.result(dense)["bytes"] / study.result(run)["bytes"]
+    return "1" if share == 1 else f"1/{share:.{int(share < 10)}f}"
+
+
+def _gap(study: Study[RuleRun], run: RuleRun, dense: RuleRun) -> str:
+    """Formats the gap with the first seed alone."""
+    return f"{study.result(run)['loss'] - study.result(dense)['loss']:+.3f}"
+
+
+def methods(study: Study[RuleRun]) -> Iterator[Row]:
+    """Yields dense AdamS's loss over all seeds, and that of each other method minus it."""
+    dense = _dense(study)
+
+    def runs() -> Iterator[tuple[str, RuleRun]]:
+        yield "dense AdamS", dense
+        for rule, name in (("compensated", "compensated"), ("paper", "published")):
+            yield from ((f"SCAPE, {name}, d = {x}", dense.but(_scape(x, rule=rule))) for x in (0.1, 0.01))
+        for name, (flags, b1) in _RIVALS.items():
+            yield name, study.tuned(replace(dense.but(flags), b1=b1), _RATES)
+
+    for name, run in runs():
+        yield {
+            "method": name,
+            "learning rate": f"{run.rate:g}",
+            "bytes": _bytes(study, run, dense),
+            "validation loss": study.gap(run, dense) or f"{study.over_seeds(run).mean():.3f}",
+        }
+
+
+def options(study: Study[RuleRun]) -> Iterator[Row]:
+    """Yields the gap at density 0.01 with one option changed."""
+    dense = _dense(study)
+    warmups = {
+        f"density warm-up of {x:,} steps": f"--optimizer.density_warmup_fraction {x / _STEPS:g}"
+        for x in (100, 200, 400, 1600)
+    }
+    others = {"bfloat16 values": "--optimizer.payload_dtype bfloat16", "sharded": "--optimizer.sharded True"}
+    for name, flags in ({"defaults": ""} | warmups | others).items():
+        run = dense.but(_scape(0.01, flags))
+        yield {"option": name, "bytes": _bytes(study, run, dense), "gap": _gap(study, run, dense)}
+
+
+def settings(study: Study[RuleRun]) -> Iterator[Row]:
+    """Yields the gap at density 0.01 with another model, more workers, or unlike workers."""
+    llama = f"--config llama500m {trainer.shrunk(0.3, 16)}"
+    gpt = llama.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
+    for name, setting, own_text in (
+        ("a GPT with a tied head", gpt, False),
+        ("a kind of text for each worker", llama, True),
+        (
+            "32 workers, 2,048 tokens in a step",
+            f"--config llama500m {trainer.shrunk(0.3, 32)} --mesh.data 32",
+            False,
+        ),
+        ("1 M parameters", f"--config llama500m {trainer.shrunk(1.0, 16)}", False),
+    ):
+        dense = _dense(study, setting=setting, own_text=own_text)
+        yield {
+            "setting": name,
+            "learning rate": f"{dense.rate:g}",
+            "dense AdamS": f"{study.result(dense)['loss']:.3f}",
+            "gap": _gap(study, dense.but(_scape(0.01)), dense),
+        }
+
+
+def lengths(study: Study[RuleRun]) -> Iterator[Row]:
+    """Yields the gaps of shorter runs. With whitening, the dense run is whitened and tuned too."""
+    for steps in (1000, 3000):
+        plain = _dense(study, steps)
+        whitened = study.tuned(replace(plain, flags=f"{plain.flags} --optimizer.whiten True"), _RATES)
+        for name, dense in (("no", plain), ("yes", whitened)):
+            row = {
+                "steps": f"{steps:,}",
+                "whitened": name,
+                "dense AdamS": f"{study.result(dense)['loss']:.3f}",
+            }
+            yield row | {f"d = {x}": _gap(study, dense.but(_scape(x)), dense) for x in (0.1, 0.01)}
+
+
+TABLES = {table.__name__: table for table in (methods, options, settings, lengths)}
