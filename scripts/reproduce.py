@@ -45,6 +45,11 @@ _SCAPE: dict[str, _Settings] = {
     "scape-d0.1": {"optimizer.name": "scape", "optimizer.density": 0.1},
     "scape-d0.01": {"optimizer.name": "scape", "optimizer.density": 0.01},
 }
+# These are not in the paper's table, so they train only if --rows names them.
+_OURS = {
+    f"ours-compensated-d{x}": _SCAPE[f"scape-d{x}"] | {"optimizer.rule": "compensated"} for x in (0.1, 0.01)
+}
+_SCAPE |= _OURS
 _GASLOC: dict[str, _Settings] = {
     "gasloc-1peer": _PAIRS,
     "gasloc-2peer": _PAIRS | {"outer.topology": "random_ring"},
@@ -98,7 +103,7 @@ def _parse(arguments: list[str] | None) -> tuple[argparse.Namespace, _Settings]:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
-    rows = f"by default all. SCAPE has {', '.join(_SCAPE)}. GASLoC has {', '.join(_GASLOC)}"
+    rows = f"by default all of the paper's. SCAPE has {', '.join(_SCAPE)}. GASLoC has {', '.join(_GASLOC)}"
     parser.add_argument("--config", required=True, choices=_TABLES, help="the paper's model")
     parser.add_argument("--rows", nargs="+", metavar="ROW", help=rows)
     parser.add_argument("--learning-rates", nargs="+", type=float, metavar="RATE", help="one run for each")
@@ -128,7 +133,7 @@ def _takes(row: _Settings, key: str) -> bool:
 def _select(options: argparse.Namespace, given: _Settings) -> dict[str, _Settings]:
     """Returns the settings of the chosen rows, with those of the user that apply to each."""
     table = _TABLES[options.config]
-    names = options.rows or list(table)
+    names = options.rows or [name for name in table if name not in _OURS]
     if unknown := [name for name in names if name not in table]:
         raise ValueError(f"{options.config} has no row {unknown[0]}. Its --rows are {' '.join(table)}.")
     if options.learning_rates and "schedule.learning_rate" in given:

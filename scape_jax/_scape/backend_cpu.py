@@ -8,11 +8,13 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from _scape_common.arrays.finite import nonfinite_flag
 from pallas_kernels import masked
 from pallas_kernels._rows import MAX_KERNEL_SIZE, Rows
-from pallas_kernels.bits import unpack
+from pallas_kernels.apply_pass import MAX_AGE
+from pallas_kernels.bits.reference import WORD_BITS
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.varying import mark_replicated
@@ -138,10 +140,20 @@ def _update_leaf(
     )
     if age is not None:
         ok = backend_xla.sequence_after(step, ok, out)  # in place, after it was read
-        age = jnp.where(
-            unpack(words, rows.size).reshape(age.shape) & ok, 0, backend_xla.increment_age(age, ok)
-        )
+        age = advance_ages(age, words, ok)
     return out, {"h": h, "mask": jnp.where(ok, words, leaf.mask), "age": age}
+
+
+def advance_ages(age: jax.Array, words: jax.Array, ok: jax.Array) -> jax.Array:
+    """Resets the ages on a packed mask and increments the others, unless the step is skipped."""
+
+    def advance(by_word: jax.Array) -> jax.Array:
+        is_sent = words[:, None] & np.uint32(1 << np.arange(WORD_BITS))[None] != 0
+        return jnp.where(is_sent, 0, jnp.minimum(by_word, MAX_AGE - 1) + 1)
+
+    # The branch keeps the reshapes out of the loop, which XLA would otherwise not vectorize.
+    by_word = jnp.pad(age.reshape(-1), (0, -age.size % WORD_BITS)).reshape(-1, WORD_BITS)
+    return jax.lax.cond(ok, advance, lambda x: x, by_word).reshape(-1)[: age.size].reshape(age.shape)
 
 
 CPU_BACKEND = Backend(

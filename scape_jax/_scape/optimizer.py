@@ -191,8 +191,8 @@ def scape(
       eps: added to the denominator.
       weight_decay: decoupled, applied to all entries in every step.
       weight_decay_mask: as in optax.adamw, a tree or a function of the parameters.
-      clip_norm: largest global norm of the averaged gradient (with its residual), which is scaled down to it; None disables
-        clipping.
+      clip_norm: largest global norm of the averaged gradient (with its residual), which is scaled down to it; with
+        rule="compensated", of each worker's local gradient. None disables clipping.
       clip_order: "before" clips what enters both m and v; "paper" clips only what enters v, as the paper's listing
         does, which makes the step larger whenever clipping acts.
       bias_correction: "both", "none" or "momentum", see `adams_rule`.

@@ -42,6 +42,7 @@ def owned_shard(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int =
 
 def next_rotation(step: Step) -> jax.Array:
     """Returns the rotation after this step, which advances with every new mask so that no shard is passed over."""
+    assert step.rotation is not None
     is_new = step.count % step.opts.mask_every == 0
     return (step.rotation + is_new) % collectives.axis_size(step.opts.axis_name)
 

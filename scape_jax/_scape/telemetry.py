@@ -30,7 +30,7 @@ def telemetry(
       kept_norm: |m| over the entries exchanged.
       max_age: steps since the entry that waited longest was sent (if the rule counts that; saturates at 255).
     """
-    states = [s for s in communicating_states(opt_state) if isinstance(s, SCAPE_STATES)]
+    states: list[Any] = [s for s in communicating_states(opt_state) if isinstance(s, SCAPE_STATES)]
     if not states:
         return {}
     num_workers = collectives.axis_size(axis_name)

@@ -51,8 +51,7 @@ def _update_leaves(
             waiting = backend_xla.semi_updated_moment(step, leaf.h, leaf.g.astype(jnp.float32), leaf.mask)
             m, u = jnp.where(on, m, waiting.reshape(-1)), jnp.where(on, u, 0.0)
             mask = jnp.where(write, mask, leaf.mask)
-        if age is not None:
-            age = jnp.where(on.reshape(leaf.age.shape) & write, 0, backend_xla.increment_age(leaf.age, write))
+            age = None if age is None else backend_cpu.advance_ages(leaf.age, mask, write)
         out = step.emit.leaf(i, LeafMask(), u, write)
         written.append((out, {"h": LeafMask().put(leaf.h, m, write), "mask": mask, "age": age}))
     return written

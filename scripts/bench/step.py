@@ -84,10 +84,10 @@ def one_worker_of(num_workers: int) -> Iterator[None]:
         mock.patch.object(collectives, "check_local", lambda *_: None),
         mock.patch.object(collectives, "worker_index", lambda _: jnp.zeros((), jnp.int32)),
         mock.patch.object(
-            collectives, "all_gather", lambda x, _: jnp.broadcast_to(x, (num_workers, *x.shape))
+            collectives, "all_gather", lambda x, *_: jnp.broadcast_to(x, (num_workers, *x.shape))
         ),
-        mock.patch.object(collectives, "all_to_all", lambda x, _: x),
-        mock.patch.object(collectives, "all_reduce_sum", lambda tree, _: tree),
+        mock.patch.object(collectives, "all_to_all", lambda x, *_: x),
+        mock.patch.object(collectives, "all_reduce_sum", lambda tree, *_: tree),
         mock.patch.object(collectives, "reduce_scatter", lambda x, _: x[0].astype(jnp.float32)),
     ):
         yield
@@ -162,6 +162,8 @@ def main(settings: Settings) -> dict[str, Any]:
     ours = {"adamw": scape_jax.adamw(1e-3, **options), "adams": scape_jax.adams(1e-3, **options)}
     ours |= {f"onebit d={density}": scape_jax.onebit(1e-3, density, **options) for density in (1, 0.25)}
     ours |= {f"scape d={density}": scape_jax.scape(1e-3, density, **options) for density in (0.1, 0.01)}
+    options_of_rule = options | {"rule": "compensated", "density_warmup_steps": 0}
+    ours |= {f"compensated d={x}": scape_jax.scape(1e-3, x, **options_of_rule) for x in (0.1, 0.01)}
     for name, tx in ours.items():
         final = {"level": tx.final_level} if tx.final_level else {}
         methods[name] = updater(tx, params, grads, settings.workers, 3, True, **final)
@@ -184,6 +186,7 @@ def main(settings: Settings) -> dict[str, Any]:
     # Bytes that must be moved for each parameter: adamw reads g, m, v, p and writes m, v, p; scape reads g, h, p and writes
     # h, p.
     floor_bytes = {"optax.adamw": 28, "optax.clip + adamw": 32, "adamw": 32, "adams": 24, "onebit": 24}
+    floor_bytes["compensated"] = 26  # it also reads g for its norm, and reads and writes the ages
     result: dict[str, Any] = {
         "params": size,
         "workers": settings.workers,

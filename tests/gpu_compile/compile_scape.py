@@ -34,6 +34,7 @@ UPDATES: dict[str, dict[str, Any]] = {
     "d=.1, ages": {"density": 0.1, "staleness_power": 1.0},
     "d=.01": {"density": 0.01},
     "d=.01, kept checked": {"density": 0.01, "finite_check": "kept"},
+    "d=.01, compensated": {"density": 0.01, "rule": "compensated"},
     "d=.01, Triton": {"density": 0.01, "implementation": "triton"},
     "d=.01, plain XLA": {"density": 0.01, "implementation": "xla"},
     "d=.1, plain XLA": {"density": 0.1, "implementation": "xla"},

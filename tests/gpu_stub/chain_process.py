@@ -11,7 +11,13 @@ import scape_jax
 implementation = sys.argv[1] if sys.argv[1:] else None
 # With ages, the kernel writes three buffers in place beside a new one.
 scape = scape_jax.scape(
-    0.01, block_size=256, staleness_power=0.5, axis_name="data", implementation=implementation
+    0.01,
+    block_size=256,
+    rule="compensated",
+    density_warmup_steps=0,
+    clip_norm=0.05,
+    axis_name="data",
+    implementation=implementation,
 )
 tx = optax.chain(scape, optax.scale(0.5))
 grad_fn = scape_jax.value_and_grad(lambda w, x: ((x @ w - x) ** 2).mean(), axis_name="data")

@@ -262,6 +262,7 @@ def test_empty_input_gives_empty_output():
         ({"theta": None}, "Give update_dtype"),
         ({"total": np.zeros(9, np.float32)}, r"total must have at least first \+ 10 entries"),
         ({"staleness_power": 1.0}, "needs the ages"),
+        ({"step_lengths": np.ones(256)}, "Pass age= with it"),
         ({"age": np.zeros(70, np.int32)}, "age must be uint8 with 70 entries"),
         ({"bias_correction": "all"}, "bias_correction must be one of"),
     ],

@@ -44,6 +44,7 @@ COMMUNICATING = {
     "scape warm-up decay": lambda axis: SCAPE(
         density_warmup_steps=3, mask_every=2, weight_decay=0.1, clip_order="paper", axis_name=axis
     ),
+    "scape compensated": lambda axis: SCAPE(rule="compensated", density_warmup_steps=0, axis_name=axis),
     "scape replay": lambda axis: SCAPE(rule="replay_adam", b2=0.99, axis_name=axis),
 }
 COMMUNICATING["whitened onebit"] = lambda axis: optax.chain(scape_jax.whiten(), COMMUNICATING["onebit"](axis))

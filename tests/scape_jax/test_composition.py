@@ -36,7 +36,8 @@ def plain(num_steps: int = 2) -> tuple[Any, Any, list[Any]]:
 
 
 @pytest.mark.long
-def test_injected_hyperparameters_change_nothing():
+@pytest.mark.parametrize("options", [{"staleness_power": 1.0}, {"rule": "compensated"}], ids=str)
+def test_injected_hyperparameters_change_nothing(options):
     """Traced b1, b2, eps, clip_norm and weight decay do what the numbers do."""
     inject = optax.inject_hyperparams(scape_jax.scape, static_args=scape_jax.STATIC_ARGS)
     tx = inject(
@@ -45,12 +46,12 @@ def test_injected_hyperparameters_change_nothing():
         block_size=64,
         density_warmup_steps=0,
         mask_every=1,
-        staleness_power=1.0,
         weight_decay=0.1,
+        **options,
     )
     state = tx.init(make_params())
     assert set(state.hyperparams) == {"learning_rate", "b1", "b2", "eps", "weight_decay", "clip_norm"}
-    wanted = take_steps(SCAPE(staleness_power=1.0, weight_decay=0.1), make_params())
+    wanted = take_steps(SCAPE(density_warmup_steps=0, weight_decay=0.1, **options), make_params())
     got = take_steps(tx, make_params())
     assert_close(got[0], wanted[0])
     assert_bit_equal(got[1].inner_state.mask, wanted[1].mask)

@@ -127,6 +127,25 @@ def test_rows_go_to_their_new_owners(options):
         np.testing.assert_allclose(exact[1][name], x, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("before", "after", "options"),
+    [(3, 2, {}), (2, 4, {"sharded": True}), (4, 3, {"mask_every": 3})],
+    ids=str,
+)
+def test_rotating_owners_hand_over_their_masks(before, after, options):
+    """Without clipping, the next step does not depend on how the batch is divided."""
+    tx = scape(rule="compensated", density_warmup_steps=0, clip_norm=None, **options)
+    params, state = trained(tx, before)
+    new = jax.device_get(scape_jax.resize_workers(state, after, block_size=BLOCK))
+    wanted, found = (
+        make_step(tx, n).weights(*go_on(tx, n, params, x, steps=1)[1:])
+        for n, x in ((before, state), (after, new))
+    )
+    for name, x in wanted.items():
+        np.testing.assert_allclose(found[name], x, rtol=1e-5, atol=1e-6)
+
+
 @long
 def test_nested_states_of_other_methods_are_resized():
     tx = optax.chain(scape_jax.topk_gradients(0.1, axis_name="data", block_size=BLOCK), optax.trace(0.9))

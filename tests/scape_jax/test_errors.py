@@ -56,7 +56,10 @@ BAD_SCAPE = [
     ({"codec": "zip"}, "codec must be one of ('auto', 'bitmap', 'index'), got 'zip'."),
     ({"clip_order": "after"}, "clip_order must be one of ('before', 'paper'), got 'after'."),
     ({"bias_correction": True}, "bias_correction must be one of ('both', 'none', 'momentum'), got True."),
-    ({"rule": "again"}, "rule must be one of ('paper', 'replay', 'replay_adam'), got 'again'."),
+    (
+        {"rule": "again"},
+        "rule must be one of ('paper', 'compensated', 'replay', 'replay_adam'), got 'again'.",
+    ),
     ({"finite_check": "some"}, "finite_check must be one of ('all', 'kept'), got 'some'."),
     ({"skip_nonfinite": "all"}, "skip_nonfinite must be one of (True, False, 'kept'), got 'all'."),
     (

@@ -21,6 +21,9 @@ MAKE: dict[str, Any] = {
     "topk": lambda **k: scape_jax.topk(1e-2, 0.25, block_size=64, **k),
     "scape": lambda **k: scape_jax.scape(1e-2, 0.25, block_size=64, **k),
     "replay": lambda **k: scape_jax.scape(1e-2, 0.25, block_size=64, rule="replay_adam", **k),
+    "compensated": lambda **k: scape_jax.scape(
+        1e-2, 0.25, block_size=64, rule="compensated", density_warmup_steps=0, **k
+    ),
     "onebit": lambda **k: scape_jax.onebit(1e-2, block_size=64, **k),
     "distributed_lion": lambda **k: scape_jax.distributed_lion(1e-2, **k),
     "demo": lambda **k: scape_jax.demo(1e-2, 0.25, block_size=64, **k),

@@ -97,6 +97,9 @@ OPTIMIZERS = {
         scape_jax.scape, 1e-2, 0.1, block_size=64, codec="index", staleness_power=1.0, mask_every=2, eps=1e-3
     ),
     "replay": functools.partial(scape_jax.scape, 1e-2, 0.1, block_size=64, rule="replay_adam", **SETTINGS),
+    "compensated": functools.partial(
+        scape_jax.scape, 1e-2, 0.1, block_size=64, rule="compensated", density_warmup_steps=0, **SETTINGS
+    ),
     "sharded": functools.partial(scape_jax.scape, 1e-2, 0.1, block_size=64, sharded=jnp.float32, **SETTINGS),
 }
 
@@ -109,6 +112,7 @@ OPTIMIZERS = {
         ("scape", (2, 2, 2)),
         ("sharded", (4, 2, 1)),
         ("replay", (2, 2, 2)),
+        ("compensated", (2, 2, 2)),
         ("index, ages", (2, 2, 2)),
     ],
 )

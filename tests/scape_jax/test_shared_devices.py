@@ -28,6 +28,10 @@ METHODS = {
     "scape by indices": functools.partial(SCAPE, codec="index", mask_every=2, density_warmup_steps=2),
     "scape sharded": functools.partial(SCAPE, sharded=jnp.float32),
     "scape replayed": functools.partial(SCAPE, rule="replay_adam"),
+    "scape compensated": functools.partial(SCAPE, rule="compensated", density_warmup_steps=0),
+    "scape compensated, sharded": functools.partial(
+        SCAPE, rule="compensated", density_warmup_steps=2, sharded=jnp.float32
+    ),
     "topk": functools.partial(scape_jax.topk, 0.01, 0.1, block_size=64),
     "distributed_lion": functools.partial(scape_jax.distributed_lion, 0.01),
     "demo": functools.partial(scape_jax.demo, 0.01, 0.1, block_size=64),

@@ -55,6 +55,7 @@ COMBINATIONS = [
     dict(codec="index", density_warmup_steps=9, mask_every=3, selection="leaf"),
     dict(codec="bitmap", mask_every=3, staleness_power=1.0),
     dict(density=1.0),
+    dict(rule="compensated", codec="index", density_warmup_steps=7, payload_dtype=jnp.bfloat16),
 ]
 
 

@@ -22,6 +22,7 @@ ROUNDS = {
     "outer.name": "gasloc", "outer.local_steps": 2, "outer.measure": False, "mesh.worker": 4, "mesh.data": 1,
     "optimizer.name": "adams", "schedule.learning_rate": 1e-2,
 }  # fmt: skip
+COMPENSATED = {"optimizer.rule": "compensated", "optimizer.density_warmup_fraction": 0.2}
 INT8 = {"outer.payload_dtype": "int8", "outer.fragments": 2, "outer.delay": 1}
 ISLANDS = {**ROUNDS, **SCAPE, "optimizer.name": "scape", "mesh.worker": 2}
 
@@ -42,6 +43,9 @@ CASES = {
         ["unsent", "moment", "master", "scale"],
     ),
     "replay": ({**SCAPE, "optimizer.rule": "replay_adam"}, 2, ["unsent", "moment", "second", "age"]),
+    "compensated": ({**SCAPE, **COMPENSATED, "optimizer.offload": "on"}, 5, ["unsent", "age", "rotation"]),
+    "compensated, sharded": ({**SCAPE, **COMPENSATED, "optimizer.sharded": True}, 5, ["age", "rotation"]),
+    "compensated islands": ({**ISLANDS, **COMPENSATED}, 6, ["h", "age"]),
     "top-k": ({**SCAPE, "optimizer.name": "topk_adamw"}, 2, ["residual"]),
     "onebit": (
         {
