@@ -148,7 +148,7 @@ def advance_ages(age: jax.Array, words: jax.Array, ok: jax.Array) -> jax.Array:
     """Resets the ages on a packed mask and increments the others, unless the step is skipped."""
 
     def advance(by_word: jax.Array) -> jax.Array:
-        is_sent = words[:, None] & np.uint32(1 << np.arange(WORD_BITS))[None] != 0
+        is_sent = words[:, None] & (1 << np.arange(WORD_BITS)).astype(np.uint32)[None] != 0
         return jnp.where(is_sent, 0, jnp.minimum(by_word, MAX_AGE - 1) + 1)
 
     # The branch keeps the reshapes out of the loop, which XLA would otherwise not vectorize.
