@@ -1,24 +1,33 @@
 """Flattens and shards the per-call arguments of a user's step: the batch, keys, scalars and flags."""
 
+import contextlib
+import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from _scape_common._compat import warn
 from _scape_common.adapters.flatten import Structure, find_nodes, is_array, is_nnx_object, split
 from _scape_common.adapters.initial_params import place_host_array, place_param
 from _scape_common.adapters.model_state import is_raw_key
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.replica import axes_in
 
+_MAX_UNCLEAR = 4  # each subset of these arrays may cost a trace
+
+
+def placement(x: Any, declared: PartitionSpec | None = None) -> PartitionSpec | None:
+    """Returns the spec by which the step's `jit` shards an array, else that of its NamedSharding, else None."""
+    sharding = getattr(x, "sharding", None)
+    return declared or (sharding.spec if isinstance(sharding, NamedSharding) else declared)
+
 
 def array_spec(x: Any) -> PartitionSpec:
-    """Returns an array's PartitionSpec, which is empty unless it has a NamedSharding."""
-    sharding = getattr(x, "sharding", None)
-    return sharding.spec if isinstance(sharding, NamedSharding) else PartitionSpec()
+    return placement(x) or PartitionSpec()
 
 
 def argument_names(given: Structure, first: int) -> list[str]:
@@ -46,44 +55,91 @@ def flatten_batch_args(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[S
 def batch_specs(
     values: Sequence[Any],
     names: Sequence[str],
-    user_specs: Sequence[PartitionSpec],
+    placed: Sequence[PartitionSpec | None],
     mesh: Mesh,
     axes: Sequence[str],
-) -> list[PartitionSpec]:
-    """Returns PartitionSpecs that replicate scalars and keys, and shard the rows of other arrays over the workers.
+) -> list[list[PartitionSpec]]:
+    """Returns choices of PartitionSpecs for the values, of which the first that the step can be traced with holds.
+
+    Scalars and keys are replicated, and the rows of other arrays are sharded over the workers. But if the user has sharded
+    some in that way, the others keep the placement that they have. JAX places all that it computes, so one that has as many
+    rows as the batch may yet belong to it. The later choices shard more and more of those.
 
     Args:
-      user_specs: each value's current spec. A dimension that is sharded over the workers there is the batch axis.
+      placed: each value's placement, if any. A dimension that is sharded over the workers there is the batch axis.
       axes: the workers' axis, and an island's, over which rows that the user has not placed are split too.
 
     Raises:
       ValueError: the rows differ between arrays, or do not divide.
     """
-    specs, rows, axis = [], {}, axes[0]
-    for x, name, spec in zip(values, names, user_specs, strict=True):
-        if not is_array(x) or not x.shape or is_raw_key(x):
-            specs.append(PartitionSpec())
-            continue
-        entries = [axes_in(PartitionSpec(entry)) for entry in spec] or [()]
-        at = next((d for d, entry in enumerate(entries) if axis in entry), 0)
-        # The workers' axis comes first, so that the rows of a worker are consecutive.
-        entries[at] = (axis, *[a for a in entries[at] if a != axis]) if axes_in(spec) else tuple(axes)
-        num_shards = math.prod(mesh.shape[a] for a in entries[at])
-        if x.shape[at] % num_shards:
-            raise ValueError(
-                f"the rows of a batch must be divisible by the {num_shards} devices along {entries[at]}, got "
-                f"{x.shape[at]} in argument {name!r}. Use a multiple of {num_shards}, or bind an array without rows by "
-                "functools.partial."
-            )
-        if axis not in axes_in(spec):
-            rows[name] = x.shape[0]
-        specs.append(PartitionSpec(*[entry or None for entry in entries]))
-    if len(set(rows.values())) > 1:
+    arrays = [i for i, x in enumerate(values) if is_array(x) and x.shape and not is_raw_key(x)]
+    given = [spec or PartitionSpec() for spec in placed]
+    sharded = {i for i in arrays if axes[0] in axes_in(given[i])}
+    rows = {names[i]: values[i].shape[_batch_axis(given[i], axes[0])] for i in arrays}
+    batch = {rows[names[i]] for i in sharded}
+    shared = [i for i in arrays if sharded and i not in sharded and placed[i] is not None]
+    unplaced = {rows[names[i]] for i in arrays if i not in (*sharded, *shared)}
+    if len(unplaced) > 1 or (sharded and not unplaced <= batch | {values[i].shape[0] for i in sharded}):
         raise ValueError(
             f"all arrays of a batch must have equally many rows, got {rows} in the step's arguments. Bind an array that "
             "every worker needs in full by functools.partial."
         )
-    return specs
+
+    def specs(whole: Collection[int]) -> list[PartitionSpec]:
+        return [
+            given[i]
+            if i in whole
+            else _shard_rows(x, names[i], given[i], mesh, axes)
+            if i in arrays
+            else PartitionSpec()
+            for i, x in enumerate(values)
+        ]
+
+    unclear = [i for i in shared if rows[names[i]] in batch]
+    # A worker's single row would broadcast against all rows, so tracing could not tell.
+    sizes = [len(unclear)] if mesh.shape[axes[0]] in batch else range(len(unclear) + 1)
+    if len(unclear) > _MAX_UNCLEAR:
+        sizes = sorted({sizes[0], sizes[-1]})
+    return [specs(set(shared) - set(x)) for n in sizes for x in itertools.combinations(unclear, n)]
+
+
+def trace_first_that_fits(
+    trace: Callable[[list[PartitionSpec]], Any], choices: list[list[PartitionSpec]], names: Sequence[str]
+) -> Any:
+    """Returns the trace for the first of `batch_specs` whose shapes the step takes, and warns if it takes the last too."""
+    for specs in choices[:-1]:
+        try:
+            traced = trace(specs)
+        except (TypeError, ValueError):  # if the shapes are not the cause, the last choice raises it again
+            continue
+        with contextlib.suppress(TypeError, ValueError):
+            trace(choices[-1])
+            whole = [name for name, x, y in zip(names, specs, choices[-1], strict=True) if x != y]
+            warn(
+                f"the step's arguments {whole} have as many rows as the batch, but are replicated, so every worker gets "
+                "all their rows. If they belong to the batch, place them as you do the batch. Otherwise bind them by "
+                "functools.partial."
+            )
+        return traced
+    return trace(choices[-1])
+
+
+def _batch_axis(spec: PartitionSpec, axis: str) -> int:
+    return next((d for d, entry in enumerate(spec) if axis in axes_in(PartitionSpec(entry))), 0)
+
+
+def _shard_rows(x: Any, name: str, spec: PartitionSpec, mesh: Mesh, axes: Sequence[str]) -> PartitionSpec:
+    entries, at = [axes_in(PartitionSpec(entry)) for entry in spec] or [()], _batch_axis(spec, axes[0])
+    # The workers' axis comes first, so that the rows of a worker are consecutive.
+    entries[at] = (axes[0], *[a for a in entries[at] if a != axes[0]]) if axes_in(spec) else tuple(axes)
+    num_shards = math.prod(mesh.shape[a] for a in entries[at])
+    if x.shape[at] % num_shards:
+        raise ValueError(
+            f"the rows of a batch must be divisible by the {num_shards} devices along {entries[at]}, got "
+            f"{x.shape[at]} in argument {name!r}. Use a multiple of {num_shards}, or bind an array without rows by "
+            "functools.partial."
+        )
+    return PartitionSpec(*[entry or None for entry in entries])
 
 
 def place_value(x: Any, sharding: NamedSharding) -> Any:

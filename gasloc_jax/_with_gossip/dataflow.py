@@ -37,7 +37,9 @@ class Roles(NamedTuple):
 
     Attributes:
       differentiates: whether it has a backward pass. Without one, only `changed` is known.
-      learning: the changed arrays that depend on the data, with or without a gradient.
+      learning: the changed arrays that depend on the data, perhaps without a gradient, and follow no other weights as an
+        EMA does. Each has the changed arrays from which it is computed.
+      carried: the number of arrays whose new values are computed from their own old ones.
       trained: with a master weight in place of each copy.
       copies: array -> the master weight from which it is cast in every step.
       coupled: pairs of a trained array and another that may hold its weights too, as with lookahead.
@@ -46,7 +48,8 @@ class Roles(NamedTuple):
 
     differentiates: bool
     changed: set[int]
-    learning: set[int]
+    learning: dict[int, set[int]]
+    carried: int
     trained: set[int]
     copies: dict[int, int]
     coupled: set[tuple[int, int]]
@@ -190,5 +193,12 @@ def find_roles(jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]) 
     trained |= {i for i, _ in ahead}
     mutual = {(i, j) for i in trained for j in set(peers(i)) - trained - set(copies) if i in new[j].sources}
     overwritten = {i for i in trained if not new[i].sources & {i, _DATA}}
-    learning = {i for i in changed - set(copies) if new[i].trains or _DATA in new[i].sources}
-    return Roles(flow.differentiates, changed, learning, trained, copies, ahead | mutual, overwritten)
+    learning = {
+        i: changed & new[i].sources
+        for i in changed - set(copies)
+        if (owned[i].trains & {i, _ANY} if new[i].trains else _DATA in new[i].sources)
+    }
+    carried = sum(i in new[i].sources for i in floats)
+    return Roles(
+        flow.differentiates, changed, learning, carried, trained, copies, ahead | mutual, overwritten
+    )

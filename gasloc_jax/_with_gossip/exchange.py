@@ -1,7 +1,7 @@
 """Runs the exchange of a `Round` on those slots of a gossip state that are in use."""
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -53,10 +53,17 @@ class Exchange:
         gossip = self._write(gossip, state._replace(anchor=copy(state.params)))
         return [new.get(i, x) for i, x in enumerate(leaves)], gossip
 
-    def rebase(self, leaves: Sequence[Any], gossip: GossipState) -> GossipState:
-        """Makes the current weights the anchor, at the start of a round."""
+    def rebase(
+        self, leaves: Sequence[Any], gossip: GossipState, only: Collection[int] | None = None
+    ) -> GossipState:
+        """Makes the current values of all arrays, or of `only` these, their anchors."""
         state = self.read(leaves, gossip)
-        return self._write(gossip, rebase(self._round.worker, state, state.anchor))
+        before = jax.tree.map(
+            lambda i, anchor: anchor if only is None or i in only else leaves[i],
+            self._positions,
+            state.anchor,
+        )
+        return self._write(gossip, rebase(self._round.worker, state, before))
 
     def read(self, leaves: Sequence[Any], gossip: GossipState) -> RoundState:
         """Returns the round's view of the state."""

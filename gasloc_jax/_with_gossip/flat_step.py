@@ -1,6 +1,7 @@
 """Wraps a user's step as a function of flat lists of arrays, however it takes and returns its state."""
 
 import dataclasses
+import itertools
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -26,12 +27,18 @@ class StatePlaceholder:
 
 @dataclasses.dataclass(frozen=True)
 class FlatStep:
-    """Wraps a user's step for one structure of its arguments. `holder` is the position of the one with the gossip state."""
+    """Wraps a user's step for one structure of its arguments.
+
+    Attributes:
+      holder: the position of the argument with the gossip state.
+      order: results of one type go to the arguments of that type in turn. Argument p then takes that of argument order[p].
+    """
 
     step: Callable[..., Any]
     structure: Structure
     batch_structure: Structure
     holder: int
+    order: tuple[int, ...]
 
     def __call__(self, leaves: Sequence[Any], values: Sequence[Any]) -> tuple[list[Any], Any]:
         """Traces the step, and returns the new state arrays and its result with placeholders for the state.
@@ -50,6 +57,12 @@ class FlatStep:
                 "first, as in with_gossip(functools.partial(step, config=config), ...) or by a lambda."
             ) from error
         state, result = _extract_state(state, result, self.holder)
+        state = [state[q] for q in self.order]
+        result = jax.tree.map(
+            lambda x: StatePlaceholder(self.order.index(x.position)) if _is_placeholder(x) else x,
+            result,
+            is_leaf=_is_placeholder,
+        )
         structure, found = split(state)
         # Variables that the call has added to a module, such as intermediate values, are dropped.
         before = dict(zip(self.structure.names(), leaves, strict=True))
@@ -83,9 +96,22 @@ class FlatStep:
         return dataclasses.replace(self, step=getattr(self.step, "__wrapped__", self.step))
 
 
+def other_orders(structure: Structure, like: Sequence[Any], holder: int) -> list[tuple[int, ...]]:
+    """Returns the values of `FlatStep.order` that swap two arguments of one type."""
+    trees, orders = structure.trees(like), []
+    for p, q in itertools.combinations(sorted(set(range(len(trees))) - {holder, *structure.objects}), 2):
+        if _has_same_types(trees[p], trees[q]):
+            orders.append(tuple({p: q, q: p}.get(i, i) for i in range(len(trees))))
+    return orders
+
+
+def _is_placeholder(x: Any) -> bool:
+    return isinstance(x, StatePlaceholder)
+
+
 def unreturned_arrays(structure: Structure, result: PyTree) -> set[int]:
     """Returns the indices of the arrays in those pytree arguments that a step only reads, such as a frozen base model."""
-    returned = {x.position for x in find_nodes(result, lambda x: isinstance(x, StatePlaceholder))}
+    returned = {x.position for x in find_nodes(result, _is_placeholder)}
     trees = [x for i, x in enumerate(structure.index_trees()) if i not in (*returned, *structure.objects)]
     return set(jax.tree.leaves(trees))
 

@@ -12,7 +12,8 @@ class Selection(NamedTuple):
     """Says what happens to the state's arrays at the end of a round.
 
     Attributes:
-      exchanged: slot -> the array that is exchanged in it, which is the slot's own or its master weight.
+      exchanged: slot -> the array that is exchanged in it, which is the slot's own, its master weight, or one that has
+        no slot because an untrained array of its shape stands before it.
       copies: array -> the exchanged master weight from which it is cast again.
       changing: the local arrays that the step changes.
     """
@@ -22,27 +23,38 @@ class Selection(NamedTuple):
     changing: set[int]
 
 
-def select(slots: Slots, programs: Sequence[Roles], is_explicit: bool, has_flags: bool) -> Selection:
+class AmbiguousStep(ValueError):
+    """It is unknown what to exchange, or the gossip state has no room for it."""
+
+
+def select(
+    slots: Slots, programs: Sequence[Roles], is_explicit: bool, has_flags: bool, before: Selection
+) -> Selection:
     """Selects for all programs so far. With `has_flags`, another value of a static argument may train other arrays.
 
     Raises:
-      ValueError: the step is ambiguous, or trains arrays without a slot. The message gives a `wrt`.
+      AmbiguousStep: the step is ambiguous, or trains arrays without a slot. The message gives a `wrt`.
     """
     copies = {i: j for x in programs for i, j in x.copies.items()}
     copies = {i: j for i, j in copies.items() if all(i in x.copies for x in programs if j in x.changed)}
     changed = set().union(*(x.changed for x in programs))
     if is_explicit:
-        trained = {copies.get(i, i) for i in slots.indices}
+        seen = {copies.get(i, i) for i in slots.indices}
     else:
-        trained = set().union(*(_trained_by(x, slots) for x in programs))
-        trained |= slots.plausible - changed if has_flags else set()
+        seen = set().union(*(_trained_by(x, slots) for x in programs))
+    trained = seen | (slots.plausible - changed if has_flags and not is_explicit else set())
     borrowed = {j: i for i, j in copies.items() if i in slots.indices}
     exchanged = {i if i in slots.indices else borrowed.get(i, i): i for i in trained}
+    held = {i: slot for slot, i in before.exchanged.items()}  # an array keeps its slot, where its anchor is
+    for i in sorted(set(exchanged) - slots.indices):
+        spare = held.get(i, None if has_flags else slots.find_spare(i, {*exchanged, *before.exchanged}))
+        if spare is not None and spare not in exchanged:
+            exchanged[spare] = exchanged.pop(i)
     if missing := set(exchanged) - slots.indices:
         ask(
             slots,
             f"the step trains {slots.paths(missing)}, which step.init could not tell from the state",
-            trained,
+            seen,
         )
     if not exchanged:
         ask(slots, "the step updates no array of its state from the gradient of that array", slots.indices)
@@ -64,7 +76,9 @@ def _trained_by(roles: Roles, slots: Slots) -> set[int]:
         why = f"the step computes {slots.paths(roles.overwritten)} anew from other state, which would undo each exchange"
         ask(slots, why, roles.changed & slots.candidates)
     if slots.are_all_tracked:  # also those whose gradients are written by hand
-        return roles.trained | roles.learning & slots.indices
+        return roles.trained | {
+            i for i, xs in roles.learning.items() if i in slots.indices and slots.has_moment(i, xs)
+        }
     if unclear := {j for i, j in roles.coupled if {i, j} <= slots.indices}:
         why = f"the step couples its parameters with {slots.paths(unclear)}, which may be weights too, or moments"
         ask(slots, why, roles.trained - unclear)
@@ -72,6 +86,6 @@ def _trained_by(roles: Roles, slots: Slots) -> set[int]:
 
 
 def ask(slots: Slots, why: str, suggestion: Collection[int]) -> NoReturn:
-    raise ValueError(
+    raise AmbiguousStep(
         f"{why}. Tell with_gossip which weights to exchange, as in wrt={slots.paths(suggestion)}."
     )

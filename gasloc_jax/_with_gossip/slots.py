@@ -71,8 +71,8 @@ class Slots:
         self.tree = first if self.is_first_model else {self.names[i]: i for i in wanted}
         self.indices = wanted
         self.plausible = {i for i in wanted if not tracked or leaves[i].shape in (*tracked, ())}
-        flat = (sum(leaves[i].size for i in wanted),)  # as optax.flatten has it
-        has_flat_moments = any(leaves[i].shape == flat for i in self.floats - self.restorable)
+        self._flat = (sum(leaves[i].size for i in wanted),)  # as optax.flatten has it
+        has_flat_moments = any(leaves[i].shape == self._flat for i in self.floats - self.restorable)
         self.are_all_tracked = has_flat_moments or (
             bool(tracked) and set(self._shapes(wanted) - tracked) <= {()}
         )
@@ -87,6 +87,19 @@ class Slots:
             i: jnp.promote_types(x.dtype, jnp.float32) if x.shape in wide else x.dtype
             for i, x in arrays.items()
         }
+
+    def has_moment(self, i: int, among: Collection[int]) -> bool:
+        """Returns whether one of these arrays can be a moment that an optimizer holds for array `i`."""
+        shapes = self._leaves[i].shape, self._flat
+        return any(j not in self.restorable and self._leaves[j].shape in shapes for j in among)
+
+    def find_spare(self, i: int, taken: Collection[int]) -> int | None:
+        """Returns the first slot that is not taken and can hold array `i`."""
+        wanted, dtypes = (self._leaves[i].shape, self._leaves[i].dtype), self.dtypes()
+        return min(
+            (j for j in dtypes if j not in taken and (self._leaves[j].shape, dtypes[j]) == wanted),
+            default=None,
+        )
 
     def paths(self, indices: Collection[int]) -> list[str]:
         """Returns the shortest `wrt` that selects these floating-point arrays."""

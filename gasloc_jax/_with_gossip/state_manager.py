@@ -80,8 +80,13 @@ class StateManager:
         self._programs: list[Roles] = []
         self._selection = Selection({}, {}, set())
         self._backups: dict[int, jax.Array] = {}  # of changing local arrays, from the start of the round
+        self._unfrozen: set[int] = set()  # exchanged from now on, so their anchors are out of date
         self._last: list[weakref.ref] = []
-        self._steps = 0
+        self._steps, self.has_exchanged = 0, False
+
+    @property
+    def has_stepped(self) -> bool:
+        return bool(self._last)
 
     def start(self, state: Sequence[Any]) -> tuple[list[Any], GossipState]:
         """Broadcasts the initial state, and returns the arrays of all workers and the gossip state."""
@@ -93,17 +98,22 @@ class StateManager:
         self._gossip = jax.tree.map(describe, gossip)
         return self.ops.broadcast(leaves, self._specs), gossip
 
-    def add_program(self, jaxpr: Jaxpr, first: int, has_flags: bool) -> None:
-        """Selects what to exchange, given a trace of the step whose state begins at its argument `first`.
+    def find_roles(self, jaxpr: Jaxpr, first: int) -> Roles:
+        """Analyzes a trace of the step whose state begins at its argument `first`."""
+        return find_roles(jaxpr, first, self.like, self._slots.floats)
+
+    def forget_programs(self) -> None:
+        """Starts the selection again, since the programs so far had their results in the wrong order."""
+        self._programs = []
+
+    def add_program(self, roles: Roles, has_flags: bool) -> None:
+        """Selects what to exchange, given what one more program of the step does.
 
         Raises:
-          ValueError: the step needs a `wrt`.
+          AmbiguousStep: the step needs a `wrt`.
         """
-        slots, programs = (
-            self._slots,
-            [*self._programs, find_roles(jaxpr, first, self.like, self._slots.floats)],
-        )
-        selection = select(slots, programs, self._is_explicit, has_flags)
+        slots, programs = self._slots, [*self._programs, roles]
+        selection = select(slots, programs, self._is_explicit, has_flags, self._selection)
         if selection.exchanged != self._selection.exchanged:
             positions = jax.tree.map(selection.exchanged.get, slots.tree)
             dtypes = slots.dtypes()  # `start` has warned of the others
@@ -122,6 +132,8 @@ class StateManager:
                     "this outer optimizer cannot leave out untrained arrays by itself",
                     selection.exchanged.values(),
                 )
+            if before := self._selection.exchanged:
+                self._unfrozen |= {i for slot, i in selection.exchanged.items() if before.get(slot) != i}
         self._programs, self._selection = programs, selection
 
     def describe(self) -> list[str]:
@@ -189,14 +201,38 @@ class StateManager:
             # A checkpoint from the middle of a round has no backups, and a worker in it may have diverged already.
             self._backups |= (copy if starts_round else _repair_from_peers)({i: leaves[i] for i in missing})
             self.wait(self._backups)
-        if starts_round and not all(self._is_last(i, leaves[i]) for i in self._exchange.indices):
+        exchanged = self._selection.exchanged
+        if steps == 0 and len(exchanged) < len(self._slots.indices):
+            # Weights that were restored after `init` may stay frozen until another process resumes the run.
+            positions = jax.tree.map(lambda i: exchanged.get(i, i), self._slots.tree)
+            gossip = Exchange(positions, self._make_round, self.like, self._gossip).rebase(leaves, gossip)
+        elif starts_round and not all(self._is_last(i, leaves[i]) for i in self._exchange.indices):
             gossip = self._exchange.rebase(leaves, gossip)
-            self.wait(gossip)
+        elif self._unfrozen:
+            gossip = self._exchange.rebase(leaves, gossip, self._unfrozen)
+        self._unfrozen = set()
+        self.wait(gossip)
         return gossip
+
+    def origins(self, structure: Structure, leaves: list[Any]) -> tuple[int, ...] | None:
+        """Returns for each state argument the position at which the last call returned it, if they are all from there."""
+        arrays = [jax.tree.leaves(tree) for tree in structure.index_trees()]
+
+        def is_from(new: list[int], old: list[int]) -> bool:
+            return len(new) == len(old) and all(
+                self._is_last(j, leaves[i]) for i, j in zip(new, old, strict=True)
+            )
+
+        found = [
+            p if is_from(new, new) else next((q for q, old in enumerate(arrays) if is_from(new, old)), p)
+            for p, new in enumerate(arrays)
+        ]
+        return tuple(found) if len(set(found)) == len(found) else None
 
     def exchange(self, leaves: list[Any], gossip: GossipState) -> tuple[list[Any], GossipState]:
         """Ends a round with the outer step, donating the arrays and the gossip state."""
         self.wait(gossip.steps)
+        self.has_exchanged = True
         trained, local = self._exchange.indices, sorted(self._selection.changing)
         params, rest, skipped = self.ops.reset_nonfinite(
             [leaves[i] for i in trained],

@@ -1,5 +1,6 @@
 """Defines `with_gossip`, which uses a user's step as GASLoC's local step and a `Round` for the exchange."""
 
+import dataclasses
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -15,13 +16,16 @@ from gasloc_jax._round.inputs import resolve_local_steps
 from gasloc_jax._with_gossip import state_args
 from gasloc_jax._with_gossip.batch_args import (
     argument_names,
-    array_spec,
     batch_specs,
     flatten_batch_args,
     place_value,
+    placement,
+    trace_first_that_fits,
 )
-from gasloc_jax._with_gossip.flat_step import FlatStep, assemble_result, unreturned_arrays
+from gasloc_jax._with_gossip.dataflow import Roles
+from gasloc_jax._with_gossip.flat_step import FlatStep, assemble_result, other_orders, unreturned_arrays
 from gasloc_jax._with_gossip.jit_step import jit_local_step
+from gasloc_jax._with_gossip.selection import AmbiguousStep
 from gasloc_jax._with_gossip.state_manager import StateManager
 
 
@@ -93,6 +97,9 @@ class _Program(NamedTuple):
         )
 
 
+_Trace = Callable[[FlatStep], tuple[_Program, Roles]]
+
+
 class GossipStep:
     """Runs a user's step on all workers, with periodic gossip. `with_gossip` creates it."""
 
@@ -100,6 +107,10 @@ class GossipStep:
         self._step, self._outer, self._local_steps, self._wrt = step, outer, local_steps, wrt
         self._manager: StateManager | None = None
         self._programs: dict[Any, _Program] = {}
+        self._order: tuple[int, ...] = ()  # see `FlatStep`
+        self._first: Roles | None = (
+            None  # of the first program, until the second call has confirmed that order
+        )
 
     def __str__(self) -> str:
         if self._manager is None or not self._programs:
@@ -134,6 +145,7 @@ class GossipStep:
         manager = StateManager(state, self._outer, self._wrt)
         leaves, gossip = manager.start(state)
         self._manager, self._programs = manager, {}
+        self._order, self._first = tuple(range(len(state))), None
         args = manager.write_back(state, manager.structure, leaves, gossip)
         return args[0] if len(args) == 1 else tuple(args)
 
@@ -142,7 +154,8 @@ class GossipStep:
 
         Args:
           args, kwargs: the state as `init` or the last call left it, and then the rest. Of these, arrays are the batch of
-            all workers, whose rows are split; numbers go to all, and of a key each worker gets its own.
+            all workers, whose rows are split; one that is replicated beside a sharded batch stays so. Numbers go to all, and
+            of a key each worker gets its own.
 
         Returns:
           What the step returns. Scalars are the means over the workers, and other arrays are joined along their first axis.
@@ -199,25 +212,80 @@ class GossipStep:
         manager = self._require_manager()
         given, values = flatten_batch_args(args[manager.count :], kwargs)
         structure, leaves, gossip, _ = state = manager.read(args[: manager.count], values)
-        key = (structure, given, *[(np.shape(x), array_spec(x)) for x in values])
+        step = FlatStep(self._step, structure, given, manager.holder, self._order)
+        trace = functools.partial(self._trace, leaves=leaves, steps=gossip.steps, values=values)
+        key = (structure, given, *[(np.shape(x), placement(x)) for x in values])
+        if self._first is not None and manager.has_stepped:
+            self._check_order(step, self._first, manager.origins(structure, leaves), trace, key)
         if key not in self._programs:
-            step, mesh = FlatStep(self._step, structure, given, manager.holder), manager.ops.mesh
-            jit_specs = step.jit_specs(manager.like, values)
-            manager.check_specs(jit_specs[: len(leaves)])
-            user_specs = [
-                spec or array_spec(x) for spec, x in zip(jit_specs[len(leaves) :], values, strict=True)
-            ]
-            specs = batch_specs(values, argument_names(given, manager.count), user_specs, mesh, manager.axes)
-            build = functools.partial(
-                jit_local_step, step, mesh, manager.axes[0], [x.spec for x in manager.shardings], specs
-            )
-            traces: list[tuple[Any, int]] = []
-            program = _Program(
-                build(lambda *x: traces.append(x)), [NamedSharding(mesh, x) for x in specs], set()
-            )
-            results = program.jitted.trace(*program.arguments(leaves, gossip.steps, values)).out_info[2]
-            manager.add_program(*traces[-1], has_flags=bool(given.static))
-            if constant := unreturned_arrays(structure, results):
-                program = _Program(build(lambda *_: None, constant), program.shardings, constant)
-            self._programs[key] = program
+            self._add_program(step, trace, key)
         return self._programs[key], values, state
+
+    def _add_program(self, step: FlatStep, trace: _Trace, key: Any) -> None:
+        """Adds the step. If it is ambiguous at first, its results may be in another order than its arguments."""
+        manager, has_flags = self._require_manager(), bool(step.batch_structure.static)
+        program, roles = trace(step)
+        try:
+            manager.add_program(roles, has_flags)
+        except AmbiguousStep:
+            orders = [] if self._programs else other_orders(step.structure, manager.like, manager.holder)
+            traced = [(order, *trace(dataclasses.replace(step, order=order))) for order in orders]
+            if not (better := [x for x in traced if x[2].carried > roles.carried]):
+                raise
+            order, program, roles = max(better, key=lambda x: x[2].carried)
+            manager.add_program(roles, has_flags)
+            self._order = order
+        self._first = self._first if self._programs else roles
+        self._programs[key] = program
+
+    def _check_order(
+        self, step: FlatStep, first: Roles, origins: tuple[int, ...] | None, trace: _Trace, key: Any
+    ) -> None:
+        """Follows the order in which the loop hands the first call's results back, which shapes alone cannot tell."""
+        manager = self._require_manager()
+        order = step.order if origins is None else tuple(step.order[q] for q in origins)
+        if order != step.order:
+            program, roles = trace(dataclasses.replace(step, order=order))
+            if roles.carried > first.carried:  # unlike a loop that swaps two models on purpose
+                if manager.has_exchanged:
+                    raise ValueError(
+                        "the step returns arguments of equal shapes in another order than it takes them, so the first "
+                        "call has exchanged the wrong ones. Return them in the order of the arguments, and start again."
+                    )
+                manager.forget_programs()
+                manager.add_program(roles, bool(step.batch_structure.static))
+                self._order, self._programs = order, {key: program}
+        self._first = None
+
+    def _trace(
+        self, step: FlatStep, leaves: list[Any], steps: jax.Array, values: list[Any]
+    ) -> tuple[_Program, Roles]:
+        """Builds the program of a step, and finds what it does with the state."""
+        manager = self._require_manager()
+        mesh, jit_specs = manager.ops.mesh, step.jit_specs(manager.like, values)
+        manager.check_specs(jit_specs[: len(leaves)])
+        placed = list(map(placement, values, jit_specs[len(leaves) :]))
+        names, traces = argument_names(step.batch_structure, manager.count), []
+
+        def build(specs: list[Any], constant: set[int]) -> _Program:
+            jitted = jit_local_step(
+                step,
+                mesh,
+                manager.axes[0],
+                [x.spec for x in manager.shardings],
+                specs,
+                lambda *x: traces.append(x),
+                constant,
+            )
+            return _Program(jitted, [NamedSharding(mesh, x) for x in specs], constant)
+
+        def trace(specs: list[Any]) -> tuple[Any, ...]:
+            program = build(specs, set())
+            results = program.jitted.trace(*program.arguments(leaves, steps, values)).out_info[2]
+            return specs, program, results, traces[-1]
+
+        choices = batch_specs(values, names, placed, mesh, manager.axes)
+        specs, program, results, jaxpr = trace_first_that_fits(trace, choices, names)
+        roles = manager.find_roles(*jaxpr)
+        constant = unreturned_arrays(step.structure, results)
+        return build(specs, constant) if constant else program, roles
