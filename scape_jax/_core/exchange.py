@@ -41,7 +41,7 @@ class StepStats(NamedTuple):
         same.
       clip_factor: float32 (), the factor that the gradient was multiplied by.
       skipped: int32 (), steps skipped so far because a gradient was not finite, or by skip_spike.
-      usual_loss: float32 (), with skip_spike: the EMA of the losses of the steps taken, 0 before the first; else None.
+      usual_loss: float32 (), with skip_spike: the EMA of the losses, 0 before the first; else None.
     """
 
     loss: jax.Array
@@ -187,13 +187,17 @@ class Exchange:
         """
         squares, (num_nonfinite, loss) = reduce_within_worker(squares, control, parts)
         norm = jnp.sqrt(squares)
-        ok = (num_nonfinite == 0) & jnp.isfinite(norm) if self.skip_nonfinite else jnp.ones((), bool)
+        ok = is_finite = (
+            (num_nonfinite == 0) & jnp.isfinite(norm) if self.skip_nonfinite else jnp.ones((), bool)
+        )
         loss_ema = old.usual_loss
         if loss_ema is not None:
             # Written so that a loss of NaN is not a spike: whether that stops the step is up to skip_nonfinite.
             ok = ok & ((loss_ema == 0) | ~(loss > loss_ema + self.skip_spike))
-            newest = jnp.where(loss_ema == 0, loss, loss_ema + LOSS_EMA_WEIGHT * (loss - loss_ema))
-            loss_ema = jnp.where(ok & jnp.isfinite(loss), newest, loss_ema)
+            # Spikes count too, so that a lasting rise is accepted. The limit keeps a huge one from hiding the next.
+            rise = jnp.minimum(loss - loss_ema, 2 * self.skip_spike)
+            newest = jnp.where(loss_ema == 0, loss, loss_ema + LOSS_EMA_WEIGHT * rise)
+            loss_ema = jnp.where(is_finite & jnp.isfinite(loss), newest, loss_ema)
         skipped = old.skipped + (~ok).astype(jnp.int32)
         # If the step is taken anyway, the norm must show the problem, although the bad entry may not have been sent.
         reported_norm = norm if self.skip_nonfinite else jnp.where(num_nonfinite == 0, norm, jnp.nan)

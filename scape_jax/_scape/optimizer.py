@@ -217,8 +217,9 @@ def scape(
         what is exchanged, which costs no extra read of the gradients; elsewhere a non-finite entry counts as zero, as does
         one beyond 2^40. False takes the step: what is sent reaches the parameters, the rest counts as zero, and the norm in
         the stats is NaN.
-      skip_spike: skip a step if the mean loss exceeds its mean over about 20 steps taken by more than this many nats;
-        update() needs the `value` for that, as make_train_step gives it. None disables this.
+      skip_spike: skip a step if the mean loss exceeds its mean over about 20 steps by more than this many nats. A
+        lasting rise is accepted in the end. update() needs the `value` for that, as make_train_step gives it. None
+        disables this.
       implementation: None takes kernels on GPUs and CPUs where they fit (block_size a power of two up to 8192) and plain JAX
         elsewhere; "xla" is plain JAX everywhere; "pallas" or "triton" is that kind of kernel (the mask's codec is Pallas' in
         both) or NotImplementedError. XLA cannot partition kernels by itself, so with several devices give axis_name.

@@ -150,20 +150,21 @@ def test_loss_spike_skips_the_step(name: str) -> None:
     grads = {path: x[0] for path, x in make_batches(1, 1, shapes=SHAPES)[0].items()}
     update, state = jax.jit(lambda g, s, p, loss: tx.update(g, s, p, value=loss)), tx.init(params)
     usual = 3.0
-    losses = ((3.0, True), (2.5, True), (np.nan, True), (3.9, True), (4.1, False), (9.0, False), (4.0, True))
+    losses = ((3.0, True), (2.5, True), (np.nan, True), (3.9, True), (4.1, False), (9e9, False), (4.0, True))
+    losses += ((4.4, False),) * 4 + ((4.4, True),)  # a lasting rise
     for loss, is_taken in losses:
         updates, after = update(grads, state, params, jnp.float32(loss))
         taken = on_host(optax.apply_updates(params, updates))
         stats = state_of(after, scape_jax.StepStats)
+        usual += 0.05 * min(loss - usual, 2.0) if np.isfinite(loss) else 0.0
         if is_taken:
-            usual += 0.05 * (loss - usual) if np.isfinite(loss) else 0.0
             assert np.any(taken["w"] != params["w"])
         else:
             assert_bit_equal(taken, params)
             assert_bit_equal(but_stats(on_host(after)), but_stats(on_host(state)))
         np.testing.assert_allclose(stats.usual_loss, usual, rtol=1e-6)
         params, state = taken, after
-    assert int(stats.skipped) == 2
+    assert int(stats.skipped) == 6
 
 
 @pytest.mark.long
