@@ -22,7 +22,8 @@ from scripts.bench._lib import english, loop, trainer
 from scripts.bench._lib.study import Row, Study
 
 _STEPS = 8000
-_RATES = {"rate": (0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032)}
+_LLAMA = f"--config llama500m {trainer.shrunk(0.3, 16)}"
+_RATES = {"rate": tuple(english.on_grid(0.001 * 2 ** (i / 2)) for i in range(-4, 11))}
 _DENSE = "--optimizer.name adams"
 _RIVALS = {
     "AdamW": ("--optimizer.name adamw", 0.9),
@@ -76,10 +77,11 @@ def _scape(density: float, flags: str = "", rule: str = "compensated") -> str:
     return f"--optimizer.name scape --optimizer.rule {rule} --optimizer.density {density} {flags}".strip()
 
 
-def _dense(study: Study[RuleRun], steps: int = _STEPS, setting: str = "", own_text: bool = False) -> RuleRun:
+def _dense(
+    study: Study[RuleRun], steps: int = _STEPS, setting: str = _LLAMA, own_text: bool = False
+) -> RuleRun:
     """Returns dense AdamS at its best rate, by default with 0.3 M parameters and 1,024 tokens in a step."""
-    setting = setting or f"--config llama500m {trainer.shrunk(0.3, 16)}"
-    run = RuleRun(f"{setting} --run.steps {steps} {_DENSE}", 0.002, seed=study.seeds[0], own_text=own_text)
+    run = RuleRun(f"{setting} --run.steps {steps} {_DENSE}", 0.00141, seed=study.seeds[0], own_text=own_text)
     return study.tuned(run, _RATES)
 
 
@@ -128,11 +130,10 @@ def options(study: Study[RuleRun]) -> Iterator[Row]:
 
 def settings(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gap at density 0.01 with another model, more workers, or unlike workers."""
-    llama = f"--config llama500m {trainer.shrunk(0.3, 16)}"
-    gpt = llama.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
+    gpt = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
     for name, setting, own_text in (
         ("a GPT with a tied head", gpt, False),
-        ("a kind of text for each worker", llama, True),
+        ("a kind of text for each worker", _LLAMA, True),
         (
             "32 workers, 2,048 tokens in a step",
             f"--config llama500m {trainer.shrunk(0.3, 32)} --mesh.data 32",
@@ -152,7 +153,8 @@ def settings(study: Study[RuleRun]) -> Iterator[Row]:
 def lengths(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gaps of shorter runs. With whitening, the dense run is whitened and tuned too."""
     for steps in (1000, 3000):
-        plain = _dense(study, steps)
+        # The learning rate warms up for as many steps as in the longer runs, or the dense run would be an easy rival.
+        plain = _dense(study, steps, f"{_LLAMA} --schedule.warmup_fraction {0.02 * _STEPS / steps:.3g}")
         whitened = study.tuned(replace(plain, flags=f"{plain.flags} --optimizer.whiten True"), _RATES)
         for name, dense in (("no", plain), ("yes", whitened)):
             row = {
