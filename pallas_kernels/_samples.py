@@ -1,11 +1,13 @@
 """Shrinks a call of a kernel to the small one on which it is verified.
 
 Each function takes the arguments of the operation's reference, of which it reads only types. It keeps what selects the
-kernel's code, such as dtypes, block sizes and switches, and replaces what varies from leaf to leaf. Several programs run,
-and the last tile is partial. Where a rounding error could change a mask or a code, inputs have too few bits for one.
+kernel's code, such as dtypes, block sizes and switches, and replaces what varies from leaf to leaf. Every path of the kernel
+runs: each loop repeats, the last tile is partial, and each condition is both true and false somewhere, as
+tests/pallas_kernels/test_samples.py checks. Where a rounding error could change a mask or a code,
+inputs have too few bits for one.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -16,15 +18,19 @@ from pallas_kernels._rows import Rows
 
 Shape = int | tuple[int, ...]
 _OFFSET = 5  # of a leaf's entries in a payload
-_RANKS = 32, 48  # of `compress` for large matrices
+_RANKS = 28, 40  # of `compress`: as for large matrices, but neither they nor their sum fill the last tile
 
 
 class Sample(NamedTuple):
-    """Describes the call function(*arrays, **options) of a kernel and its reference, in `vmap` if `is_batched`."""
+    """Describes the call function(*arrays, **options) of a kernel and its reference, in `vmap` if `is_batched`.
+
+    Each of `variants` is a further call of the same program, with some arrays replaced by their index.
+    """
 
     arrays: Sequence[Any]
     options: dict[str, Any]
     is_batched: bool = False
+    variants: Sequence[Mapping[int, Any]] = ()
 
     def __str__(self) -> str:
         return f"{[(x.dtype.name, x.shape) for x in self.arrays]} {self.options} {self.is_batched}"
@@ -42,6 +48,12 @@ class _Draw:
     def values(self, shape: Shape, dtype: DTypeLike = np.float32) -> np.ndarray:
         """Returns numbers of ten bits, more than bfloat16 has, among which there are ties."""
         return self.integers(shape, -1000, 1001, dtype)
+
+    def awkward(self, like: np.ndarray) -> np.ndarray:
+        """Returns numbers of all sizes with many ties, in which a search for the k-th largest stalls and has to bisect."""
+        lowest, highest = (-14, 15) if like.dtype == np.float16 else (-90, 30)
+        powers = np.minimum(lowest + self.rng.geometric(0.1, like.shape), highest)
+        return (self.rng.choice([-1, 1], like.shape) * 2.0**powers).astype(like.dtype)
 
     def normal(self, *shape: int) -> np.ndarray:
         return self.rng.standard_normal(shape, np.float32)
@@ -65,7 +77,15 @@ class _Draw:
 
 
 def _few_rows(rows: Rows) -> Rows:
-    return Rows(3 * rows.block - 16, rows.block, rows.block // 10)
+    """Returns three rows, of which the last ends in the middle of a mask word, and before its last word if it can."""
+    return Rows(3 * rows.block - (48 if rows.block > 32 else 16), rows.block, rows.block // 10)
+
+
+def _with_nonfinite(x: np.ndarray, is_allowed: bool = True) -> np.ndarray:
+    x = x.copy()
+    if is_allowed:
+        x.flat[3::97], x.flat[5::89] = np.inf, np.nan
+    return x
 
 
 def any_values(*arrays: jax.Array) -> Sample:
@@ -88,10 +108,11 @@ def compaction(name: str, x: jax.Array, *_: jax.Array, rows: Rows) -> Sample:
 
 
 def select_rows(x: jax.Array, *_: jax.Array, rows: Rows, num_rows: int | None, given_k: bool) -> Sample:
-    rows = _few_rows(rows)
+    draw, rows = _Draw(), _few_rows(rows)
     window = [np.int32(1)] * bool(num_rows) + [rows.k + np.arange(3, dtype=np.int32)] * given_k
     options = {"rows": rows, "num_rows": num_rows and 3, "given_k": given_k}
-    return Sample([_Draw().values(rows.size, x.dtype), *window], options)
+    values = draw.values(rows.size, x.dtype)
+    return Sample([values, *window], options, variants=[{0: _with_nonfinite(draw.awkward(values))}])
 
 
 def moment_pass(h: jax.Array, g: jax.Array, *others: jax.Array, rows: Rows, **options: Any) -> Sample:
@@ -103,7 +124,8 @@ def moment_pass(h: jax.Array, g: jax.Array, *others: jax.Array, rows: Rows, **op
         np.array([0.25, 0.5][: others[2].size], np.float32),
         *(draw.values(size, x.dtype) for x in buffers),
     ]
-    return Sample(arrays, options | {"rows": rows, "size": size, "first": first})
+    too_few = {3: arrays[3] & draw.integers(rows.words, 0, 1 << 32, np.uint32)}
+    return Sample(arrays, options | {"rows": rows, "size": size, "first": first}, variants=[too_few])
 
 
 def select_moment(h: jax.Array, g: jax.Array, *_: jax.Array, rows: Rows, **options: Any) -> Sample:
@@ -114,7 +136,11 @@ def select_moment(h: jax.Array, g: jax.Array, *_: jax.Array, rows: Rows, **optio
         rows.k + np.arange(3, dtype=np.int32),
         np.ones((), np.int32),
     ]
-    return Sample(arrays, options | {"rows": rows, "num_rows": 3})
+    awkward = {
+        0: np.where(arrays[0] > 990, np.nan, 0 * arrays[0]),
+        1: _with_nonfinite(draw.awkward(arrays[1])),
+    }
+    return Sample(arrays, options | {"rows": rows, "num_rows": 3}, variants=[awkward])
 
 
 def apply_pass(*given: jax.Array, rows: Rows, **options: Any) -> Sample:
@@ -129,7 +155,9 @@ def apply_pass(*given: jax.Array, rows: Rows, **options: Any) -> Sample:
     if len(others) > options["after"]:
         arrays += [draw.integers(rows.size, 0, 256, np.uint8), np.linspace(1, 4, 256, dtype=np.float32)]
     arrays += [draw.mask(rows) for _ in range(options["after"])]
-    return Sample(arrays, options | {"rows": rows, "first": _OFFSET})
+    skipped = {0: np.array([0, *scalars[1:]], np.float32)}
+    awkward = {2: 0 * arrays[2], 3: _with_nonfinite(draw.awkward(arrays[3]), options["settings"].finite)}
+    return Sample(arrays, options | {"rows": rows, "first": _OFFSET}, variants=[skipped, awkward])
 
 
 def one_bit(name: str, *given: jax.Array, **options: Any) -> Sample:
@@ -138,17 +166,25 @@ def one_bit(name: str, *given: jax.Array, **options: Any) -> Sample:
     rates, step = np.array([0.5, 0.25], np.float32), np.array([0, 1], np.int32)
     if name == "survey":
         shape = (2, 80, 144) if first.ndim > 1 else (8208,)
-        return Sample([(draw.values(shape) * (draw.rng.random(shape) < 0.01)).astype(first.dtype)], options)
+        g = (draw.values(shape) * (draw.rng.random(shape) < 0.01)).astype(first.dtype)
+        return Sample([g], options, variants=[{0: _with_nonfinite(g)}])
     width = first.shape[1]
     if name == "decode":
-        return Sample([draw.messages(3, width), step], options)
-    if name == "encode":
-        return Sample(
-            [draw.values((3, width)), draw.values(3 * width - 16, given[1].dtype), rates, step], options
-        )
-    return Sample(
-        [draw.integers((3, width), -2, 3), draw.messages(4, 3, given[1].shape[2]), rates, step], options
-    )
+        arrays, k, row = [draw.messages(3, width), step], 32 * (width - 1), options["row"]
+        special = {0: arrays[0].copy()}
+        special[0][0, -1] &= 0xFFFF  # a scale of 0
+    elif name == "encode":
+        arrays = [draw.values((3, width)), draw.values(3 * width - 16, given[1].dtype), rates, step]
+        k, row = options["k"], width
+        special = {0: arrays[0].copy(), 1: _with_nonfinite(arrays[1], options["finite"])}
+    else:
+        arrays = [draw.integers((3, width), -2, 3), draw.messages(4, 3, given[1].shape[2]), rates, step]
+        k, row, special = 32 * (given[1].shape[2] - 1), width, {0: arrays[0].copy()}
+    if name != "decode":
+        special[0][0, 0] = 2.0**30  # a row whose first entry is nearly all of it
+    # The last of the turns in which a row is sent, and a skipped step.
+    steps = [{len(arrays) - 1: np.array([row // k - 1, ok], np.int32)} for ok in (1, 0)]
+    return Sample(arrays, options, variants=[special, *steps])
 
 
 def compress(name: str, *_: jax.Array, blocks: Any = None) -> Sample:
@@ -157,8 +193,11 @@ def compress(name: str, *_: jax.Array, blocks: Any = None) -> Sample:
     if name == "inverse_cholesky":
         x = draw.normal(2, s, 256) / 16
         return Sample([np.einsum("kin,kjn->kij", x, x)], {})
-    count, long, short = 2, 272, 48
-    blocks = blocks._replace(matrices=count, long=long, short=short, per_matrix=2, workers=2)
+    # A row's codes fill more than a tile of 32 bytes. Each matrix has a full and a ragged block of two strips, and the last
+    # worker owns only padding.
+    count, long, short = 2, 273, 256 // blocks.bits + 3
+    blocks = blocks._replace(matrices=count, long=long, short=short, per_matrix=2, workers=3)
+    total = blocks.workers * blocks.owned
     shape, worker = blocks.stored_shape(count, long, short), np.ones((), np.int32)
     arrays: list[np.ndarray]
     if name == "project":
@@ -170,18 +209,20 @@ def compress(name: str, *_: jax.Array, blocks: Any = None) -> Sample:
     else:
         arrays = [draw.normal(count, n, r + s) for n in (long, short)]
         arrays += [draw.integers(x, 0, 4, np.uint8) for x in ((count, long, 1), (count, 1, short))]
-        arrays += [draw.integers(blocks.stored_shape(4, blocks.rows, blocks.row_bytes), 0, 256, np.uint8)]
-        arrays += [draw.integers(x, 124, 132, np.uint8) for x in ((4, blocks.rows, 1), (4, 1, short))]
+        arrays += [draw.integers(blocks.stored_shape(total, blocks.rows, blocks.row_bytes), 0, 256, np.uint8)]
+        arrays += [draw.integers(x, 124, 132, np.uint8) for x in ((total, blocks.rows, 1), (total, 1, short))]
+        arrays[-1][0, 0, 0] = 0  # the scale of a column of zeros
     if name == "subtract_sent":
         owned = draw.normal(*blocks.stored_shape(blocks.owned, blocks.rows, short))
         arrays = [draw.normal(*shape), owned, worker, np.ones((), bool), *arrays]
+        return Sample(arrays, {"blocks": blocks}, variants=[{3: np.zeros((), bool)}])
     return Sample(arrays, {"blocks": blocks})
 
 
 def low_rank(*given: jax.Array | None, **options: Any) -> Sample:
     """Serves `split`, and with the option `bits` `join`, of `low_rank.reference`."""
     draw, side = _Draw(), 80
-    arrays = [draw.normal(2, side, 16), draw.normal(2, side, 16), draw.integers((2, 1, side), 1, 4)]
+    arrays = [draw.normal(2, side, 24), draw.normal(2, side, 24), draw.integers((2, 1, side), 1, 4)]
     if not options:
         return Sample([draw.normal(2, side, side), *arrays], options)
     arrays += [draw.integers((2, side), 0, 4, bool) for _ in range(2)]

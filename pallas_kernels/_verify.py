@@ -107,14 +107,18 @@ def _run(function: Function, sample: Sample, device: Any) -> dict[str, np.ndarra
     """Calls a function as a training step does, in `jit` and `shard_map`. Returns its outputs, and its inputs after it."""
     mesh = jax.sharding.Mesh(np.array([device]), ("worker",))
     bound: Function = functools.partial(function, **sample.options)
-    values = list(sample.arrays)
-    if sample.is_batched:  # two workers, whose data have their rows in another order
-        bound, values = jax.vmap(bound), [np.stack([x, x[::-1] if x.size > 2 else x]) for x in values]
-    mapped = jax.shard_map(bound, mesh=mesh, in_specs=jax.P(), out_specs=jax.P(), check_vma=False)
+    bound = jax.vmap(bound) if sample.is_batched else bound
+    results: dict[str, np.ndarray] = {}
+    call = jax.jit(jax.shard_map(bound, mesh=mesh, in_specs=jax.P(), out_specs=jax.P(), check_vma=False))
     with jax.debug_nans(False), jax.debug_infs(False), jax.disable_jit(False), jax.transfer_guard("allow"):
-        inputs = jax.device_put(values, jax.NamedSharding(mesh, jax.P()))
-        arrays = {"output": jax.tree.leaves(jax.jit(mapped)(*inputs)), "input": inputs}
-        return {f"{kind} {i}": np.asarray(x) for kind in arrays for i, x in enumerate(arrays[kind])}
+        for number, replaced in enumerate(({}, *sample.variants)):
+            values = [replaced.get(i, x) for i, x in enumerate(sample.arrays)]
+            if sample.is_batched:  # two workers, whose data have their rows in another order
+                values = [np.stack([x, x[::-1] if x.size > 2 else x]) for x in values]
+            inputs = jax.device_put(values, jax.NamedSharding(mesh, jax.P()))
+            for kind, arrays in (("output", jax.tree.leaves(call(*inputs))), ("input", inputs)):
+                results |= {f"{kind} {i} of call {number + 1}": np.asarray(x) for i, x in enumerate(arrays)}
+    return results
 
 
 def _mismatch(results: dict[str, np.ndarray], expected: dict[str, np.ndarray]) -> str | None:
