@@ -24,12 +24,14 @@ def optax_callers() -> list[str]:
     return [frame.f_code.co_qualname for package, frame in iter_frames() if package == "optax"]
 
 
-def running_chains(function: str) -> Iterator[dict[str, Any]]:
+def running_chains(
+    function: str, wrappers: tuple[str, ...] = ("chain", "named_chain")
+) -> Iterator[dict[str, Any]]:
     """Yields copies of the local variables of each optax chain whose "init_fn" or "update_fn" is on the stack.
 
-    A chain tells its links nothing of each other.
+    A chain tells its links nothing of each other, and neither do other `wrappers`.
     """
-    names = [f"{chain}.<locals>.{function}" for chain in ("chain", "named_chain")]
+    names = [f"{wrapper}.<locals>.{function}" for wrapper in wrappers]
     for package, frame in iter_frames():
         if package == "jax":  # beyond lies another trace
             return

@@ -93,10 +93,14 @@ def sent(x: np.ndarray, payload_dtype: str) -> np.ndarray:
     return round_to_bfloat16(x) if payload_dtype == "bfloat16" else x
 
 
-def is_dense(path: str, shape: tuple[int, ...], s: Settings) -> bool:
-    """Returns whether a leaf is sent densely: a scalar, vector, norm scale, bias, small leaf, or one that the user names."""
+def is_dense(path: str, shape: tuple[int, ...], s: Settings, by_name: bool = False) -> bool:
+    """Returns whether a leaf is sent densely: a scalar, vector, norm scale, bias, small leaf, or one that the user names.
+
+    by_name: kernels and wide matrices with a norm in their path count as norm scales too.
+    """
     parts = re.split(r"[/_.]", path.lower())
     named = any(p in ("bias", "scale") or p.startswith("norm") or p.endswith("norm") for p in parts)
+    named &= by_name or ("kernel" not in path and min(shape[-2:], default=0) <= 128)
     small = len(shape) < 2 or int(np.prod(shape)) < s.block_size
     return s.density >= 1 or named or small or (s.dense is not None and s.dense(path))
 
@@ -295,6 +299,9 @@ class Replay(_Method):
     def __init__(self, params: Tree, settings: Settings, adam: bool = False):
         super().__init__(params, settings)
         self.adam = adam
+        self.dense = {
+            path: is_dense(path, p.shape, settings, by_name=adam) for path, p in self.params.items()
+        }
         self.v = self._zeros()  # Adam's; AdamS has none
         self.r = [self._zeros() for _ in range(settings.num_workers)]
         self.mask = {path: np.ones(p.shape, bool) for path, p in self.params.items()}

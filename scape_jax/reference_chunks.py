@@ -14,7 +14,8 @@ from scape_jax.reference import Settings, Tree, all_finite, clip_own, keep_of, l
 
 def is_vector(path: str, x: np.ndarray) -> bool:
     """Returns whether a leaf is a vector or a stack of them, as norm scales and biases are."""
-    return x.ndim < 2 or any(word in path for word in ("norm", "scale", "bias"))
+    is_named = any(word in path for word in ("norm", "scale", "bias")) and "kernel" not in path
+    return x.ndim < 2 or (is_named and min(x.shape[-2:]) <= 128)
 
 
 def chunks(path: str, x: np.ndarray, s: Settings) -> Iterator[np.ndarray]:

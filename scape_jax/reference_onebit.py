@@ -54,7 +54,7 @@ class OneBit(Dense):
         # The gradients of the steps for which rows and columns move.
         self.recent: collections.deque[Sequence[Tree]] = collections.deque(maxlen=linger + 1)
         in_part = dataclasses.replace(settings, density=0.5)
-        self.dense = {path: is_dense(path, p.shape, in_part) for path, p in self.params.items()}
+        self.dense = {path: is_dense(path, p.shape, in_part, by_name=True) for path, p in self.params.items()}
         self.rotate = hadamard(settings.block_size)
         self.residual = [self._zero_rows() for _ in range(settings.num_workers)]
         self.momentum = self._zero_rows()

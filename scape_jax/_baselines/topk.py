@@ -26,6 +26,7 @@ from scape_jax._core.checks import (
 )
 from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._core.layout import BLOCK_SIZE, DENSITY, leaf_layouts, num_kept_entries
+from scape_jax._core.state_layout import convert_state, match_leaves
 from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import WireBytes, all_gather_method_bytes, register_wire_bytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
@@ -42,6 +43,9 @@ class TopKState(NamedTuple):
 
     residual: Any
     stats: StepStats
+
+    def _converted(self, like: Any) -> Any:
+        return match_leaves(self, like, ("residual",))
 
 
 TopKState.per_worker = ("residual",)  # type: ignore[attr-defined]
@@ -81,6 +85,7 @@ def topk_gradients(
         return TopKState(treedef.unflatten(residual), exchange.init_stats())
 
     def update(updates, state, params=None, **extra_args):
+        state = convert_state(state, jax.eval_shape(init, updates))
         # Selection passes over NaN, so only a check of all gradients can report one.
         gradients = exchange.gradients(updates, state, init, extra_args, always_check_finite=True)
         layouts, treedef = make_layouts(updates)

@@ -29,7 +29,6 @@ FACTOR_BITS = 4
 MIN_SIDE, MIN_ENTRIES = 8, 256  # smaller matrices are sent uncompressed
 MAX_GROUP_ENTRIES = 1 << 25  # of leaves that are stacked together; it bounds the temporary arrays
 MIN_UNGROUPED_ENTRIES = 1 << 21  # of a leaf that is a stack already, and not worth copying into a larger one
-MAX_LAYERS = 128  # of stacked norm scales or biases
 
 
 class Stack(NamedTuple):
@@ -116,8 +115,7 @@ def _leaf_stack(name: str, shape: tuple[int, ...]) -> Stack | None:
     size = math.prod(shape)
     if len(shape) < 2 or size < MIN_ENTRIES:
         return None
-    # The vectors of stacked layers have the shape of a thin matrix, such as LoRA's. Only their name tells them apart.
-    if min(shape[-2:]) <= MAX_LAYERS and is_norm_or_bias(name) and "kernel" not in name:
+    if is_norm_or_bias(name, shape):
         return None
     kind = infer_matrices(name, shape, jnp.float32)
     if kind is None or kind.is_unclear or kind.short < MIN_SIDE or (kind.count > 1 and kind.long < 64):

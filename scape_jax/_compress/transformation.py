@@ -18,7 +18,7 @@ from scape_jax._compress.step import Buffers, exchange_leaves
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.exchange import Control, Exchange, Implementation, StepStats
 from scape_jax._core.layout import BLOCK_SIZE, leaf_layouts
-from scape_jax._core.state_layout import fill_missing_memory
+from scape_jax._core.state_layout import convert_state, match_leaves
 from scape_jax._core.varying import AxisName
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
@@ -43,6 +43,11 @@ class CompressState(NamedTuple):
 
     per_worker = ("residual",)  # type: ignore[misc]
     hands_on = True  # type: ignore[misc]
+
+    def _converted(self, like: Any) -> Any:
+        return match_leaves(
+            self, like, ("memory",)
+        )  # version 0.2 had none for matrices with "norm" in their path
 
 
 def compress(
@@ -103,7 +108,7 @@ def compress(
         )
 
     def update(updates: Grads, state: Any, params: Params = None, **extra: Any) -> tuple[Any, CompressState]:
-        state = fill_missing_memory(state, jax.eval_shape(init, updates))
+        state = convert_state(state, jax.eval_shape(init, updates))
         gradients, stacks = exchange.gradients(updates, state, init, extra), leaf_stacks(updates)
         if gradients.overlap.predicts:
             stats = state.stats._replace(loss=gradients.control.loss)

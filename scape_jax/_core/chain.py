@@ -75,7 +75,7 @@ def freeze_on_skip(tx: optax.GradientTransformationExtraArgs) -> optax.GradientT
     """
 
     def update(updates, state, params=None, **extra_args):
-        check_local_state(state, tx.init, updates, extra_args.get("parts"))
+        state = check_local_state(state, tx.init, updates, extra_args.get("parts"))
         new_updates, new_state = tx.update(updates, state, params, **extra_args)
         ok = step_was_taken(state, new_state)
         new_updates = jax.tree.map(lambda u: jnp.where(ok, u, jnp.full_like(u, -0.0)), new_updates)
@@ -133,11 +133,6 @@ def chain_with_metadata(front: optax.GradientTransformationExtraArgs, tx: Optimi
     optimizer.__dict__.update(vars(tx), apply=tx.apply and functools.partial(call, tx.apply))
     if exchanges:
         optimizer.wire = front.wire  # type: ignore[attr-defined]
-    if (sharded := tx.sharded) is not None:
-        optimizer.sharded = sharded._replace(
-            weights=lambda params, state: sharded.weights(params, state[1]),
-            gather=lambda params, state: sharded.gather(params, state[1]),
-        )
     return optimizer
 
 
@@ -149,9 +144,13 @@ def per_leaf_weight_decay(
         return None
     if params is None:
         raise ValueError("weight decay needs the parameters: call update(grads, state, params).")
+    return [weight_decay if decays else 0.0 for decays in decaying_leaves(weight_decay_mask, params)]
+
+
+def decaying_leaves(weight_decay_mask: LeafMask, params: Params) -> list[bool]:
+    """Returns for each leaf whether the mask of the weight decay includes it."""
     chosen = weight_decay_mask(params) if callable(weight_decay_mask) else weight_decay_mask
-    chosen = jax.tree.broadcast(True if chosen is None else chosen, params)
-    return [weight_decay if c else 0.0 for c in jax.tree.leaves(chosen)]
+    return [bool(x) for x in jax.tree.leaves(jax.tree.broadcast(True if chosen is None else chosen, params))]
 
 
 def make_optimizer(

@@ -88,7 +88,7 @@ def check_rates(learning_rate: optax.ScalarOrSchedule, weight_decay: optax.Scala
     """Raises ValueError if the learning rate or weight decay is negative or not finite. Schedules are not checked."""
     for name, value in (("learning_rate", learning_rate), ("weight_decay", weight_decay)):
         if not callable(value) or name == "weight_decay":
-            hint = "Use a number, or for the learning rate a schedule of the step count."
+            hint = "Use a number, or for the learning rate a schedule. For one of the decay, use optax.inject_hyperparams."
             check_number(name, value, "a finite number >= 0", lambda r: 0 <= r < math.inf, hint)
 
 

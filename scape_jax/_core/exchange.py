@@ -23,7 +23,7 @@ from scape_jax._core.checks import check_positive_or_none
 from scape_jax._core.norms import clip_factor, sum_of_squares
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.shared_code import split
-from scape_jax._core.state_layout import check_local_state
+from scape_jax._core.state_layout import check_local_state, match_leaves
 from scape_jax._core.varying import AxisName, mark_replicated
 
 Implementation = Literal["xla", "pallas", "triton", None]
@@ -49,6 +49,9 @@ class StepStats(NamedTuple):
     clip_factor: jax.Array
     skipped: jax.Array
     usual_loss: jax.Array | None = None
+
+    def _converted(self, like: "StepStats") -> "StepStats":
+        return match_leaves(self, like, ("usual_loss",))
 
 
 LOSS_EMA_WEIGHT = 0.05  # of the newest loss, so the EMA covers about 20 steps
@@ -150,10 +153,10 @@ class Exchange:
         usual_loss = None if self.skip_spike is None else zero()
         return StepStats(zero(), zero(), jnp.ones((), jnp.float32), jnp.zeros((), jnp.int32), usual_loss)
 
-    def check(self, updates: Grads, state: OptState, init: Callable[[Any], Any], parts: Parts | None) -> None:
-        """Raises ValueError unless the gradients are local and `state` matches what `init` creates for them."""
+    def check(self, updates: Grads, state: OptState, init: Callable[[Any], Any], parts: Parts | None) -> Any:
+        """Returns the converted state. Raises ValueError unless the gradients are local and it fits them."""
         collectives.check_local(updates, self.axis_name)
-        check_local_state(state, init, updates, parts)
+        return check_local_state(state, init, updates, parts)
 
     def gradients(
         self,
@@ -170,7 +173,8 @@ class Exchange:
         gradients; `parts`; and `overlap`. always_check_finite: check them even if that skips no step.
         """
         parts = extra_args.get("parts")
-        self.check(updates, state, init, parts)
+        collectives.check_local(updates, self.axis_name)
+        check_local_state(state, init, updates, parts, converts=False)
         leaves, treedef = jax.tree.flatten(updates)
         float32 = [g.astype(jnp.float32) for g in leaves]
         check_finite = self.skip_nonfinite or always_check_finite

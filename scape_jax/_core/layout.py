@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common._compat import warn
 from _scape_common.arrays.trees import path_name
 from _scape_common.typing import PyTree, Shaped
 
@@ -23,12 +24,38 @@ BLOCK_SIZE = 4096
 DENSITY = 0.1
 INDEX16_MAX_ROW = 1 << 16
 
+_MAX_LAYERS = 128  # of stacked norm scales or biases
 _DENSE_NAME = re.compile(r"(^|[/_.])(bias|scale|norm\w*|\w*norm)($|[/_.])", re.IGNORECASE)
 
 
-def is_norm_or_bias(path: str) -> bool:
-    """Returns whether the path names a norm scale or a bias, which stacked layers make look like a matrix."""
+def is_norm_or_bias(path: str, shape: tuple[int, ...]) -> bool:
+    """Returns whether a leaf holds norm scales or biases.
+
+    Those of stacked layers have the shape of a thin matrix, such as LoRA's. Only their name tells them apart.
+    """
+    return min(shape[-2:], default=0) <= _MAX_LAYERS and "kernel" not in path and has_norm_in_path(path)
+
+
+def has_norm_in_path(path: str) -> bool:
+    """Returns whether a leaf or any module around it is named like a norm or a bias."""
     return bool(_DENSE_NAME.search(path))
+
+
+def dense_below_norms(dense: Callable[[str], bool] | None) -> Callable[[str], bool]:
+    """Extends `dense` to all leaves with a norm in their path, for states whose stored shapes depend on that."""
+    return lambda path: has_norm_in_path(path) or (dense is not None and dense(path))
+
+
+def warn_if_dense_by_name(
+    method: str, params: PyTree, block_size: int, dense: Callable[[str], bool] | None
+) -> None:
+    """Warns of the matrices that only `dense_below_norms` keeps from being compressed."""
+    layouts, _ = leaf_layouts(params, density=0.5, block_size=block_size, dense=dense)
+    if found := [lay.path for lay in layouts if lay.sparse and has_norm_in_path(lay.path)]:
+        warn(
+            f"{method} sends {len(found)} matrices densely, such as {found[0]!r}, since a part of their path is named like "
+            "a norm or a bias. Rename that module to have them compressed, or list them in dense= to silence this warning."
+        )
 
 
 def num_kept_entries(length: int, density: float) -> int:
@@ -130,7 +157,7 @@ def leaf_layouts(
             density < 1
             and len(shape) > 1
             and size >= block_size
-            and not is_norm_or_bias(name)
+            and not is_norm_or_bias(name, shape)
             and not (dense is not None and dense(name))
         )
         if sparse:

@@ -45,7 +45,9 @@ class Matrices:
 def leaf_matrices(tree: PyTree) -> list[Matrices | None]:
     """Returns each leaf's view as matrices, or None for vectors, norm scales, biases and non-floating arrays."""
     return [
-        None if is_norm_or_bias(name) else infer_matrices(name, jnp.shape(x), jnp.result_type(x))
+        None
+        if is_norm_or_bias(name, jnp.shape(x))
+        else infer_matrices(name, jnp.shape(x), jnp.result_type(x))
         for name, x in named_leaves(tree)
     ]
 

@@ -4,7 +4,7 @@ It looks at structure and shapes, before anything is compiled.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -39,9 +39,9 @@ class StateLayout:
         ]
 
     def migrate_and_check(self, state: OptState) -> OptState:
-        """Returns the checked state, with the arrays that an earlier release lacked. A current one is flattened once."""
+        """Returns the checked state, converted from other settings if need be. A current one is flattened once."""
         if tree_signature(state) != self._signature:
-            state = fill_missing_memory(state, self.like)
+            state = convert_state(state, self.like)
             self.check(state)
         return state
 
@@ -87,21 +87,46 @@ class StateLayout:
         raise ValueError(f"{rule}. It belongs to another model or other settings: {differs}. {_ADVICE}")
 
 
-def fill_missing_memory(state: OptState, like: PyTree) -> OptState:
-    """Migrates states of `compress` from version 0.2, which had no memory for matrices with "norm" in their path.
+def convert_state(state: OptState, like: PyTree) -> OptState:
+    """Adds and drops the buffers that a state has only for some leaves or settings, so that it has those of `like`.
 
-    Flax and Orbax restore None there. It becomes the initial memory, zeros in the shape that `like` has.
+    They differ if a leaf was sent densely and is now compressed, or the reverse, by a change of settings or of the release.
+    Flax and Orbax restore None for what was not stored. State types take part by a method `_converted(like)`.
     """
-    leaves, treedef = jax.tree.flatten_with_path(state, is_leaf=lambda x: x is None)
-    expected = jax.tree.leaves(like, is_leaf=lambda x: x is None)
-    if len(leaves) != len(expected):
+
+    def is_convertible(node: object) -> bool:
+        return hasattr(type(node), "_converted")
+
+    def convert(node: Any, wanted: Any) -> Any:
+        if not is_convertible(node) or type(node) is not type(wanted):
+            return node
+        return type(node)(*map(convert_state, node, wanted))._converted(wanted)
+
+    nodes, treedef = jax.tree.flatten(state, is_leaf=is_convertible)
+    expected = jax.tree.leaves(like, is_leaf=is_convertible)
+    if len(nodes) != len(expected) or not any(map(is_convertible, nodes)):
         return state
+    return treedef.unflatten(map(convert, nodes, expected))
 
-    def fill(path: tuple[Any, ...], x: Any, wanted: Any) -> Any:
-        is_missing = x is None and wanted is not None and jax.tree_util.GetAttrKey("memory") in path
-        return np.zeros(wanted.shape, wanted.dtype) if is_missing else x
 
-    return treedef.unflatten(fill(*leaf, wanted) for leaf, wanted in zip(leaves, expected, strict=True))
+def match_leaves(state: Any, like: Any, fields: Sequence[str], fill: Callable[..., Any] = np.zeros) -> Any:
+    """Gives these fields an array exactly where `like` has one, making those that are missing by fill(shape, dtype)."""
+
+    def match(tree: PyTree, wanted: PyTree) -> PyTree:
+        leaves = leaves_or_none(tree)
+        expected, treedef = jax.tree.flatten(wanted, is_leaf=lambda x: x is None)
+        if len(leaves) != len(expected) or [x is None for x in leaves] == [x is None for x in expected]:
+            return tree
+        pairs = zip(leaves, expected, strict=True)
+        return treedef.unflatten(
+            y if y is None else fill(y.shape, y.dtype) if x is None else x for x, y in pairs
+        )
+
+    return state._replace(**{name: match(getattr(state, name), getattr(like, name)) for name in fields})
+
+
+def leaves_or_none(tree: PyTree) -> list[Any]:
+    return jax.tree.leaves(tree, is_leaf=lambda x: x is None)
 
 
 def infer_state_layout(
@@ -130,20 +155,26 @@ def _is_round_state(state: OptState) -> bool:
     return {"params", "inner", "outer"} <= set(getattr(type(state), "_fields", ()))
 
 
-def check_local_state(state: OptState, init: Callable[[Any], Any], updates: Grads, parts: Any) -> None:
+def check_local_state(
+    state: OptState, init: Callable[[Any], Any], updates: Grads, parts: Any, converts: bool = True
+) -> Any:
     """Checks at trace time, inside `shard_map`, that `state` matches what `init` creates for these gradients.
 
     parts: as given to `update`; if a worker has several devices, the step has compared the whole state.
+    converts: whether the caller goes on with the returned state, which `convert_state` may then have changed.
 
     Raises:
       ValueError: the state is for another number of workers, for another model, or not sharded over the workers.
     """
     if parts is not None:
-        return
+        return state
     like = jax.eval_shape(init, updates)
+    if converts and tree_signature(state) != tree_signature(like):
+        state = convert_state(state, like)
     if tree_signature(state) != tree_signature(like):
         raise ValueError(
             "the optimizer's state is not one worker's shard for this model and this number of workers: "
             f"{describe_mismatch(state, like)}. Shard it by scape_jax.state_specs(opt_state), and convert a state of "
             "another number of workers by scape_jax.resize_workers."
         )
+    return state

@@ -51,7 +51,7 @@ from scape_jax._core.checks import (
     clamp_decay,
 )
 from scape_jax._core.exchange import Exchange, Implementation
-from scape_jax._core.layout import BLOCK_SIZE
+from scape_jax._core.layout import BLOCK_SIZE, warn_if_dense_by_name
 from scape_jax._core.varying import AxisName, mark_replicated, mark_varying
 from scape_jax._core.wire import wire_bytes
 from scape_jax._onebit.backend import check_implementation, select_passes
@@ -108,6 +108,7 @@ def scale_by_onebit(
     adam = optax.scale_by_adam(b1, b2, usable_eps(eps))
 
     def init(params):
+        warn_if_dense_by_name("onebit", params, row, dense)
         layouts, treedef = quantized_layouts(params, row, dense)
         residual = [jnp.zeros((1, lay.rows * row), jnp.float32) if lay.sparse else None for lay in layouts]
         # At least one: no checkpoint holds an empty array.

@@ -18,7 +18,7 @@ from scape_jax._core.chain import Optimizer
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.flax_boxes import annotate_state
-from scape_jax._core.state_layout import StateLayout, fill_missing_memory, infer_state_layout
+from scape_jax._core.state_layout import StateLayout, convert_state, infer_state_layout
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax import diagnostics
 from scape_jax._optax.gradient_audit import SCOPE, audit_exchange
@@ -72,6 +72,7 @@ class ShardMapDispatcher:
     learning_rate: Any
     compresses: bool
     optimizer: Any = None
+    _has_checked_chain: bool = False
 
     def __post_init__(self) -> None:
         self.workers = axis_tuple(self.axis_name)
@@ -102,9 +103,15 @@ class ShardMapDispatcher:
 
     def call(self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
         """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
+        # Outside jit, once is all that a run can afford.
+        if self.learning_rate is not None and (_is_traced(updates) or not self._has_checked_chain):
+            self._has_checked_chain = True
+            diagnostics.warn_if_reversed(updates)
         if (step := extra.pop("in_step", None)) is not None:
             return step.run(self.optimizer, self.workers, updates, state, params, extra)
         if self.workers:
+            if "nonfinite" not in extra:  # which our own steps compute from all gradients
+                diagnostics.warn_if_partitioned()
             diagnostics.check_not_after_compress(self.axis_name)
         nodes, treedef = jax.tree.flatten(updates, is_leaf=is_per_worker_gradient)
         if is_equinox(params):  # whose leaves without a gradient may be anything
@@ -225,7 +232,7 @@ class ShardMapDispatcher:
             like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[is_per_worker:], g.dtype), grads)
         layout = self._state_layout(placement, like)
         replica, specs = placement.replica(like), placement.param_specs(like)
-        state = fill_missing_memory(state, layout.like)
+        state = convert_state(state, layout.like)
         # Inside, the boxes of Flax are those of the parameters again.
         leaves, treedef = jax.tree.flatten(state)
         if len(leaves) == len(jax.tree.leaves(layout.like)):

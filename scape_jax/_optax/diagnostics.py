@@ -1,5 +1,6 @@
 """Detects silent mistakes in a user-defined step, such as dense traffic, diverging replicas and vanishing updates."""
 
+import concurrent.futures
 import math
 import re
 from typing import Any
@@ -14,7 +15,7 @@ from jax.interpreters import ad, batching, mlir
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.axis import is_simulated
 from _scape_common.mesh.replica import axes_in
-from _scape_common.typing import Grads, OptState, Params, Specs
+from _scape_common.typing import Grads, OptState, Params, PyTree, Specs
 from scape_jax import _compat
 from scape_jax._compat import warn
 from scape_jax._core.exchange import communicating_states
@@ -200,6 +201,69 @@ def check_not_after_compress(axis_name: AxisName) -> None:
                 f"an optimizer with axis_name={axis_name!r} comes after scape_jax.compress and exchanges the gradients "
                 "a second time, so compressing them saves nothing. Build it without axis_name."
             )
+
+
+def warn_if_partitioned() -> None:
+    """Warns if several optimizers in an `optax.partition` would each clip and skip steps alone."""
+    for partition in _compat.running_chains("update_fn", ("partition", "multi_transform")):
+        parts = getattr(partition.get("state"), "inner_states", {}).values()
+        firsts = [x for part in parts for x in communicating_states(part)[:1]]
+        if sum(not getattr(type(x), "hands_on", False) for x in firsts) > 1:
+            warn(
+                "each optimizer in this optax.partition clips by its own norm and decides alone whether to skip a step, so "
+                "a NaN in one part's gradient does not stop the others. To give some parameters another learning rate, "
+                "scale their updates: optax.chain(scape_jax.scape(...), optax.masked(optax.scale(factor), mask)). With "
+                "different methods, scape_jax.make_train_step skips a step for all parts together."
+            )
+
+
+def warn_if_reversed(grads: Grads) -> None:
+    """Warns if the rest of an optax chain reverses the updates of a whole optimizer, as any second optimizer does."""
+    for chain in _compat.running_chains("update_fn"):
+        names = [name for name, _ in chain.get("transforms", ())]
+        links = chain.get("update_fns") or [tx.update for _, tx in chain.get("transforms", ())]
+        states = [chain["state"][name] for name in names] if names else chain.get("state", ())
+        later = list(zip(links, states, strict=False))[len(chain.get("new_state", links)) + 1 :]
+        if not later:
+            continue
+        # A thread of its own is outside the caller's trace and mesh.
+        with concurrent.futures.ThreadPoolExecutor(1) as thread:
+            probe = thread.submit(_reverses, later, grads)
+        # Links that cannot run on a miniature, such as those with collectives, give no advice.
+        if probe.exception() is None and probe.result():
+            warn(
+                "the transformations after this optimizer in optax.chain reverse its updates, so the loss will rise. It "
+                "is a whole optimizer, with its own learning rate: leave out the second optimizer. To keep that one "
+                "instead, chain scape_jax.compress(axis_name) before it."
+            )
+            return
+
+
+def _reverses(links: list[tuple[Any, OptState]], grads: Grads) -> bool:
+    """Returns whether these transformations turn positive updates into negative ones, on a miniature of each array."""
+
+    def miniature(tree: PyTree, value: float) -> Any:
+        def small(x: Any) -> np.ndarray:
+            is_count = jnp.issubdtype(jnp.result_type(x), jnp.integer)  # a warm-up begins at a rate of 0
+            return np.full(
+                np.minimum(np.shape(x), 2).astype(int), 1 if is_count else value, jnp.result_type(x)
+            )
+
+        return jax.tree.map(small, tree)
+
+    def run(updates: Grads, states: list[OptState]) -> jax.Array:
+        params = optax.tree.zeros_like(updates)
+        for (update, _), state in zip(links, states, strict=True):
+            updates, _ = update(updates, state, params)
+        return jnp.stack([x.min() for x in jax.tree.leaves(updates)]).min() < 0
+
+    like = jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape, jnp.float32), grads, is_leaf=is_per_worker_gradient
+    )
+    arguments = miniature(like, 1.0), miniature([state for _, state in links], 0.5)
+    traced = jax.jit(run).trace(*arguments)
+    # A user's callbacks must not see these numbers.
+    return not traced.jaxpr.effects and bool(traced.lower().compile()(*arguments))
 
 
 def check_not_clipped(values: list[Any]) -> None:

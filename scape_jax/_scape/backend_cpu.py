@@ -65,7 +65,7 @@ def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[An
 
     def write(ghats: list[jax.Array], verdict: Decision) -> list[LeafResult]:
         return [
-            _update_leaf(step, index, i, *arrays, verdict.clip_factor, verdict.write)
+            _update_leaf(step, index, i, *arrays, verdict)
             for i, arrays in enumerate(zip(words, ghats, m_prevs, strict=True))
         ]
 
@@ -114,15 +114,13 @@ def _update_leaf(
     words: Any,
     ghat: jax.Array,
     m_prev: jax.Array,
-    clip_factor: jax.Array,
-    ok: jax.Array,
+    verdict: Decision,
 ) -> LeafResult:
-    opts, leaf = step.opts, step.leaves[i]
+    opts, leaf, ok = step.opts, step.leaves[i], verdict.write
     if words is None:
-        return backend_xla.update_dense_leaf(step, i, ghat, clip_factor, ok)
-    rule = functools.partial(
-        update_kept, opts, step.number, ghat, mark_replicated(m_prev, opts.axis_name), clip_factor
-    )
+        return backend_xla.update_dense_leaf(step, i, ghat, verdict, ok)
+    m_prev = verdict.if_agreed(mark_replicated(m_prev, opts.axis_name))
+    rule = functools.partial(update_kept, opts, step.number, ghat, m_prev, verdict.clip_factor)
     rows, age = leaf_rows(step, index, leaf), leaf.age
     m, u = rule(None if age is None else masked.take_bytes(age, words, rows))
     out = update_params(step, i, words, u, rows, ok)

@@ -30,6 +30,7 @@ from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.shared_code import share_trace
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape import backend_xla
+from scape_jax._scape.consistency import add_checksum
 from scape_jax._scape.masks import gather_packed
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.rule import step_length
@@ -152,15 +153,13 @@ def make_passes(
             rule=coefficients(step.number, b1=opts.b1, b2=opts.b2, eps=opts.eps),
         )
         written, offsets, dense_means = [], iter(zip(masks, starts[:-1], strict=True)), iter(means[1])
-        update = functools.partial(_update_sparse_leaf, share_trace(apply_pass), step, index)
+        update = functools.partial(_update_sparse_leaf, share_trace(apply_pass), step, index, verdict)
         for i, leaf in enumerate(step.leaves):
             if leaf.layout.sparse:
                 mask, start = next(offsets)
                 written.append(update(i, mask, sums, start, selected[i], scalars, fuse_select))
             else:
-                written.append(
-                    backend_xla.update_dense_leaf(step, i, next(dense_means), verdict.clip_factor, ok)
-                )
+                written.append(backend_xla.update_dense_leaf(step, i, next(dense_means), verdict, ok))
         return written
 
     dense = [step.clip(leaf.g.astype(jnp.float32)) for leaf in step.leaves if not leaf.layout.sparse]
@@ -216,7 +215,7 @@ def _all_reduce_payload(
     The dense leaves are written after the kept entries, since XLA would otherwise copy everything into one buffer.
     """
     num_workers, one_vector = collectives.axis_size(step.opts.axis_name), _payload_holds_control(step.opts)
-    scalars = pack_control(control)
+    scalars = pack_control(add_checksum(step, control))
     rest = [g.reshape(-1).astype(payload.dtype) for g in dense] + ([scalars] if one_vector else [])
     if rest:
         (tail,) = _as_varying(step, jnp.concatenate(rest))
@@ -243,6 +242,7 @@ def _update_sparse_leaf(
     kernel: Callable[..., Any],
     step: Step,
     index: int,
+    verdict: Decision,
     i: int,
     kept: LeafMask,
     sums: jax.Array,
@@ -258,7 +258,7 @@ def _update_sparse_leaf(
     # An update without decay needs no parameters.
     theta = None if emit.update and emit.lam is None else emit.theta[i]
     theta, h, g, mask, words, sums, age = _as_varying(
-        step, theta, leaf.h, leaf.g, leaf.mask, kept.words, sums, leaf.age
+        step, theta, leaf.h, leaf.g, verdict.if_agreed(leaf.mask), kept.words, sums, leaf.age
     )
     new = kernel(
         theta,

@@ -30,12 +30,13 @@ from pallas_kernels.bits import unpack
 from pallas_kernels.compact import in_turn, is_computed, materialize
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core import collectives
-from scape_jax._core.checks import has_weight_decay
 from scape_jax._core.exchange import pack_control, unpack_control
 from scape_jax._core.leaf_mask import LeafMask, materialize_indices, split_rows
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.backend_xla import increment_age, sequence_after
+from scape_jax._scape.consistency import add_checksum
+from scape_jax._scape.decay_factor import follow_copy
 from scape_jax._scape.masks import gather_masks, selected_columns
 from scape_jax._scape.rule import replay_missed_steps, update_kept
 from scape_jax._scape.selection import make_selector, owned_rows, owned_shard
@@ -92,8 +93,8 @@ def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], se
 
 
 def with_owned_masks(step: Step, masks: list[LeafMask]) -> Step:
-    """Returns the step with the owned shard of M_{t-1} as each leaf's `next_mask`, which it is unless owners rotate."""
-    if step.rotation is None:
+    """Returns the step with the owned shard of M_{t-1} as each leaf's `next_mask`, unless it is that in any case."""
+    if step.rotation is None and step.opts.mask_every == 1:
         return step
     worker, sparse_masks = collectives.worker_index(step.opts.axis_name), iter(masks)
 
@@ -126,7 +127,7 @@ def reduce_to_owners(
     # Clipping needs the norm of all rows, so one all-reduce follows. The dense leaves are sent in it.
     dense = [step.clip(leaf.g).astype(opts.payload_dtype) for leaf in step.leaves if not leaf.layout.sparse]
     squares = sum_of_squares(ghats, _replica_counts(step, sparse=True))
-    scalars = pack_control((*step.control, squares))
+    scalars = pack_control((*add_checksum(step, step.control), squares))
     dense, scalars = collectives.all_reduce_sum((dense, scalars), opts.axis_name)
     dense = [x.astype(jnp.float32) / num_workers for x in dense]
     squares = scalars[len(step.control)] + sum_of_squares(dense, _replica_counts(step, sparse=False))
@@ -168,7 +169,7 @@ def update_and_gather(
                     increment_age(leaf.age, write), jnp.zeros((entries.exists.size,), jnp.uint8), write
                 )
         else:
-            out, new = _update_dense(step, i, next(dense_means), verdict.clip_factor, write)
+            out, new = _update_dense(step, i, next(dense_means), verdict)
         results.append((out, new))
     return results
 
@@ -236,8 +237,9 @@ def _update_shard(
         new["moment"] = entries.put(left_behind, m, write)
     if leaf.master is None:
         return new, u.astype(opts.payload_dtype)
-    scale = scale if emit.lam is not None and has_weight_decay(emit.lam[i]) else 1.0
-    phi = entries.take(leaf.master) - emit.eta * u / scale
+    copy = owned_shard(emit.theta[i], leaf.layout, collectives.worker_index(opts.axis_name))
+    phi = follow_copy(entries.take(leaf.master), entries.take(copy), emit.old_scale)
+    phi -= emit.eta * u / (scale if emit.scaled[i] else 1.0)
     new["master"] = entries.put(leaf.master, phi, write)
     return new, phi.astype(emit.dtypes[i])
 
@@ -259,12 +261,11 @@ def _write_sparse_leaf(
     return out, kept.clear(jnp.where(write, grown, leaf.h), write), kept.words
 
 
-def _update_dense(
-    step: Step, i: int, ghat: jax.Array, clip_factor: jax.Array, write: jax.Array
-) -> LeafResult:
+def _update_dense(step: Step, i: int, ghat: jax.Array, verdict: Decision) -> LeafResult:
     """Updates the dense leaf `i`, identically on all workers."""
     opts, leaf = step.opts, step.leaves[i]
-    m_prev, second = mark_replicated(leaf.h[0], opts.axis_name), None
+    clip_factor, write = verdict.clip_factor, verdict.write
+    m_prev, second = verdict.if_agreed(mark_replicated(leaf.h[0], opts.axis_name)), None
     if leaf.second is None:
         m, u = update_kept(opts, step.number, ghat, m_prev, clip_factor, None)
     else:

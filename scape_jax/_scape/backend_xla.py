@@ -20,6 +20,7 @@ from scape_jax._core.exchange import all_reduce_mean
 from scape_jax._core.leaf_mask import LeafMask, delay_mask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
+from scape_jax._scape.consistency import add_checksum
 from scape_jax._scape.masks import gather_masks
 from scape_jax._scape.rule import update_kept
 from scape_jax._scape.selection import make_selector, owned_shard
@@ -62,7 +63,7 @@ def all_reduce_payload(
 ) -> tuple[list[jax.Array], jax.Array, StepControl]:
     """Averages each leaf's payload in one all-reduce, and returns (means, squared norm, control scalars)."""
     ghats, control = all_reduce_mean(
-        list(payload), control, step.opts.axis_name, step.opts.payload_dtype, bundle
+        list(payload), add_checksum(step, control), step.opts.axis_name, step.opts.payload_dtype, bundle
     )
     return ghats, sum_of_squares(ghats, step.copies), control
 
@@ -78,7 +79,8 @@ def _update_leaves(
     rule = functools.partial(update_kept, step.opts, step.number)
     for i, (leaf, kept, m_prev, ghat) in enumerate(zip(step.leaves, leaf_masks, m_prevs, ghats, strict=True)):
         kept = delay_mask(write, kept, leaf.layout)
-        values = ghat, m_prev, verdict.clip_factor, None if leaf.age is None else kept.take(leaf.age)
+        age = None if leaf.age is None else kept.take(leaf.age)
+        values = ghat, verdict.if_agreed(m_prev), verdict.clip_factor, age
         m, u = rule(*values) if kept.at is None else in_turn(write, rule, *values)
         out = step.emit.leaf(i, kept, u, write)
         h, age = _next_moment_and_residual(step, leaf, kept, m, write), _next_age(leaf, kept, write)
@@ -88,13 +90,11 @@ def _update_leaves(
     return written
 
 
-def update_dense_leaf(
-    step: Step, i: int, ghat: jax.Array, clip_factor: jax.Array, ok: jax.Array
-) -> LeafResult:
+def update_dense_leaf(step: Step, i: int, ghat: jax.Array, verdict: Decision, ok: jax.Array) -> LeafResult:
     """Applies AdamS to the dense leaf `i`, for which there is no kernel."""
     leaf, ghat = step.leaves[i], ghat.reshape(-1)
     m_prev = mark_replicated(leaf.h.reshape(-1), step.opts.axis_name)
-    m, u = update_kept(step.opts, step.number, ghat, m_prev, clip_factor, None)
+    m, u = update_kept(step.opts, step.number, ghat, verdict.if_agreed(m_prev), verdict.clip_factor, None)
     return step.emit.leaf(i, LeafMask(), u, ok), {
         "h": LeafMask().put(leaf.h, m, ok),
         "mask": None,

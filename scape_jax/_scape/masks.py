@@ -17,6 +17,7 @@ from scape_jax._core.layout import INDEX16_MAX_ROW, LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import LeafMask, flat_positions, split_rows
 from scape_jax._core.shared_code import share_trace, split
 from scape_jax._core.varying import mark_replicated
+from scape_jax._scape.consistency import fit_masks
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.types import Step
 
@@ -53,7 +54,7 @@ def current_masks(step: Step, gather: Gather) -> list[LeafMask]:
     codec = _pick_mask_codec(step)
     if step.opts.mask_every == 1:
         return gather(step, codec)
-    return _gather_if_fresh(step, codec, gather, [leaf.mask for leaf in step.sparse])
+    return _gather_if_fresh(step, codec, gather, lambda: fit_masks(step, [leaf.mask for leaf in step.sparse]))
 
 
 def masks_at_level(step: Step, index: int, masks: list[LeafMask], gather: Gather) -> list[LeafMask]:
@@ -65,21 +66,23 @@ def masks_at_level(step: Step, index: int, masks: list[LeafMask], gather: Gather
     # The indices gathered for the final density hold only a part of this larger mask: send its bitmap.
     if step.opts.mask_every == 1:
         return gather(step, "bitmap")
-    return _gather_if_fresh(step, "bitmap", gather, [kept.words for kept in masks])
+    return _gather_if_fresh(step, "bitmap", gather, lambda: [kept.words for kept in masks])
 
 
 def _pick_mask_codec(step: Step) -> str:
     return resolve_codec(step.opts, [leaf.layout for leaf in step.leaves])
 
 
-def _gather_if_fresh(step: Step, codec: str, gather: Gather, otherwise: list[Any]) -> list[LeafMask]:
-    """All-gathers the masks if the last step selected new ones, and otherwise keeps the packed masks `otherwise`."""
+def _gather_if_fresh(
+    step: Step, codec: str, gather: Gather, otherwise: Callable[[], list[Any]]
+) -> list[LeafMask]:
+    """All-gathers the masks if the last step selected new ones, and otherwise takes the packed masks `otherwise()`."""
 
     def gather_packed() -> list[jax.Array]:
         return [kept.packed(leaf.layout) for kept, leaf in zip(gather(step, codec), step.sparse, strict=True)]
 
     is_fresh = (step.count - 1) % step.opts.mask_every == 0
-    return [LeafMask(words) for words in lax.cond(is_fresh, gather_packed, lambda: otherwise)]
+    return [LeafMask(words) for words in lax.cond(is_fresh, gather_packed, otherwise)]
 
 
 def gather_masks(step: Step, codec: str) -> list[LeafMask]:

@@ -30,7 +30,7 @@ from jax.typing import DTypeLike
 
 from _scape_common.typing import LeafMask
 from scape_jax._core.adams import BiasCorrection, output_dtypes
-from scape_jax._core.chain import Optimizer, per_leaf_weight_decay
+from scape_jax._core.chain import Optimizer, decaying_leaves, per_leaf_weight_decay
 from scape_jax._core.checks import check_rates
 from scape_jax._core.exchange import Implementation
 from scape_jax._core.varying import AxisName
@@ -89,12 +89,10 @@ def _make_scape_optimizer(
     decays the rest in the same pass, so no parameter-sized update ever exists.
     """
 
-    decay_fn = functools.partial(per_leaf_weight_decay, weight_decay, weight_decay_mask)
-
     def rates(params, state):
         """Returns the learning rate and each leaf's weight decay. The schedule does not advance in a skipped step."""
         eta = learning_rate(state.count) if callable(learning_rate) else learning_rate
-        return eta, decay_fn(params)
+        return eta, per_leaf_weight_decay(weight_decay, weight_decay_mask, params)
 
     def update(updates, state, params=None, **extra_args):
         leaves, treedef = jax.tree.flatten(updates)
@@ -127,7 +125,8 @@ def _make_scape_optimizer(
         return take_step(opts, emit, updates, state, extra_args)
 
     if opts.sharded:
-        optimizer = sharded_parameters.make_sharded_optimizer(opts, rates, decay_fn)
+        decays = functools.partial(decaying_leaves, weight_decay_mask)
+        optimizer = sharded_parameters.make_sharded_optimizer(opts, rates, decays)
     else:
         optimizer = Optimizer(functools.partial(init, opts), update)
         optimizer.apply = apply
@@ -225,7 +224,8 @@ def scape(
         both) or NotImplementedError. XLA cannot partition kernels by itself, so with several devices give axis_name.
       sharded: True, or the type jnp.bfloat16 (the same) or jnp.float32, shards the float32 master weights and first moments
         over the workers, at 8/W bytes per parameter. The step takes and returns a working copy in this type (Algorithm 2).
-        Use it through make_train_step, whose `weights` gathers the parameters. It has no GPU kernels.
+        Use it through make_train_step, by itself or last in a chain; `step.weights` gathers the exact parameters. It has no
+        GPU kernels.
 
     Returns:
       An ordinary optax transformation. With an axis_name it takes per-worker gradients: under `jax.set_mesh` those of

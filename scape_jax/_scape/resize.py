@@ -1,4 +1,4 @@
-"""Converts SCAPE's state to a different number of workers.
+"""Converts SCAPE's state to a different number of workers, or of sparse leaves.
 
 Residuals keep their mean. On the mask all workers hold the same first moment, and keep it. The rows of the next mask, and
 all else that owners hold, go to their new owners.
@@ -14,6 +14,7 @@ from _scape_common.arrays.resize import resize_worker_axis
 from _scape_common.typing import OptState, PyTree
 from pallas_kernels.bits import unpack
 from scape_jax._core.resize import reshard_flat
+from scape_jax._core.state_layout import leaves_or_none, match_leaves
 
 
 def resize_scape_state(
@@ -66,3 +67,30 @@ def resize_scape_state(
         for v, mask, h in zip(treedef.flatten_up_to(state.second), masks, leaves, strict=True)
     ]
     return state._replace(second=treedef.unflatten(second))
+
+
+def convert_scape_state(state: Any, like: Any) -> Any:
+    """Converts the buffers of leaves that were dense and are sparse in `like`, or the reverse.
+
+    A dense leaf's moment becomes its residual, as that of any entry does that leaves the mask. A sparse leaf's mean residual
+    becomes its moment. Master weights begin as zeros, and so take the values of the working copy.
+    """
+    (leaves, treedef), old, new = (
+        jax.tree.flatten(state.h),
+        leaves_or_none(state.mask),
+        leaves_or_none(like.mask),
+    )
+    if not len(leaves) == len(old) == len(new):
+        return state
+    turns_dense = [x is not None and y is None for x, y in zip(old, new, strict=True)]
+    if any(turns_dense) and jax.tree.leaves(getattr(state, "master", None)):
+        raise ValueError(
+            "with sharded=True, a leaf that is now sent densely would lose its float32 master weights. Keep the density "
+            "below 1 and `dense` as it was, or pass the earlier step's weights(params, opt_state) to this step's init."
+        )
+    h = [
+        jnp.zeros_like(x) + x.mean(0, keepdims=True) if turns else x
+        for x, turns in zip(leaves, turns_dense, strict=True)
+    ]
+    fields = [name for name in ("mask", "next_mask", "age", "moment", "master") if name in state._fields]
+    return match_leaves(state._replace(h=treedef.unflatten(h)), like, fields)

@@ -6,8 +6,8 @@ parameters.
     phi <- phi - eta u_t / s             all-gather, in the type of the working copy
 
 Weight decay shrinks all entries alike, so it is one scalar: theta = s phi with s <- s (1 - eta lam). Entries off the mask
-need no touch, and no decay is lost to the rounding of bfloat16. Long before s would underflow, a power of two moves from phi
-into it, which changes no bit of theta.
+need no touch, and no decay is lost to the rounding of bfloat16. `decay_factor.py` keeps s within 0.4 % of 1, so the working
+copy can serve as the model. Where a user changes that copy, the master weights follow it.
 """
 
 import functools
@@ -17,34 +17,30 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from _scape_common.typing import Grads, Params, PyTree, PyTreeDef
+from _scape_common.typing import Grads, OptState, Params, PyTreeDef
 from scape_jax._core import collectives
 from scape_jax._core.chain import MasterWeightFns, Optimizer
 from scape_jax._core.checks import has_weight_decay
+from scape_jax._core.exchange import communicating_states
 from scape_jax._core.leaf_mask import LeafMask
+from scape_jax._scape.decay_factor import fold_scale, follow_copy
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.state import ShardedScapeState, init
 from scape_jax._scape.step import take_step
 from scape_jax._scape.types import OutputSpec
 
-_MIN_SCALE = 2.0**-16
 
-
-def _renormalize(scale: jax.Array, phi: PyTree) -> tuple[jax.Array, Any]:
-    """Brings s back above `_MIN_SCALE`. Unlike a conditional, a loop that is not entered copies nothing."""
-    return jax.lax.while_loop(
-        lambda x: (abs(x[0]) < _MIN_SCALE) & (x[0] != 0),
-        lambda x: (x[0] / _MIN_SCALE, jax.tree.map(lambda y: y * _MIN_SCALE, x[1])),
-        (scale, phi),
-    )
+def _own_state(opt_state: OptState) -> ShardedScapeState:
+    """Returns the state with the master weights, however optax has nested it."""
+    return next(x for x in communicating_states(opt_state) if "master" in x._fields)
 
 
 def make_sharded_optimizer(
     opts: ScapeOptions,
     rates: Callable[[Any, Any], tuple[Any, Any]],
-    decay_fn: Callable[[Any], list[Any] | None],
+    decays: Callable[[Any], list[bool]],
 ) -> Optimizer:
-    """Builds SCAPE with sharded master weights. `rates` returns (eta, per-leaf decay), and `decay_fn` only the latter."""
+    """Builds SCAPE with sharded master weights. `rates` returns (eta, per-leaf decay), and `decays` the decay's mask."""
 
     @functools.lru_cache(maxsize=8)
     def sparse_leaves(treedef: PyTreeDef, shapes: tuple[Any, ...]) -> list[bool]:
@@ -56,10 +52,8 @@ def make_sharded_optimizer(
         return sparse_leaves(treedef, tuple(x.shape for x in leaves))
 
     def is_scaled(params: Params) -> list[bool]:
-        """Returns for each leaf whether it is stored as s phi, which holds for sparse leaves with weight decay."""
-        sparse = is_sparse(params)
-        lams = decay_fn(params) or [0.0] * len(sparse)
-        return [s and has_weight_decay(lam) for s, lam in zip(sparse, lams, strict=True)]
+        """Returns for each leaf whether it is stored as s phi, also without weight decay: the state may have had some."""
+        return [all(x) for x in zip(is_sparse(params), decays(params), strict=True)]
 
     def copy(params: Params) -> Any:
         leaves, treedef = jax.tree.flatten(params)
@@ -68,9 +62,11 @@ def make_sharded_optimizer(
             [x if x.dtype == d else x.astype(d) for x, d in zip(leaves, dtypes, strict=True)]
         )
 
-    def weights(params: Params, state: ShardedScapeState) -> Any:
+    def weights(params: Params, state: OptState) -> Any:
+        scale = _own_state(state).scale
+
         def for_loss(x: jax.Array, scaled: bool) -> jax.Array:
-            theta = state.scale * x.astype(jnp.float32) if scaled else x.astype(jnp.float32)
+            theta = scale * x.astype(jnp.float32) if scaled else x.astype(jnp.float32)
             # Gradients have their parameter's dtype. An embedding's row occurs many times in a batch, which bfloat16 cannot
             # accumulate. Stacked layers occur once, and in float32 would need a copy of twice the size.
             return theta if x.ndim < 3 else theta.astype(x.dtype)
@@ -78,12 +74,14 @@ def make_sharded_optimizer(
         leaves, treedef = jax.tree.flatten(params)
         return treedef.unflatten([for_loss(*x) for x in zip(leaves, is_scaled(params), strict=True)])
 
-    def gather(params: Params, state: ShardedScapeState) -> Any:
+    def gather(params: Params, state: OptState) -> Any:
+        state = _own_state(state)
+
         def gather_leaf(x: jax.Array, master: jax.Array | None, scaled: bool) -> jax.Array:
             if master is None:
                 return x
             phi = collectives.all_gather(master[0], opts.axis_name).reshape(-1)[: x.size].reshape(x.shape)
-            return state.scale * phi if scaled else phi
+            return (state.scale if scaled else 1.0) * follow_copy(phi, x, state.scale)
 
         leaves, treedef = jax.tree.flatten(params)
         masters = treedef.flatten_up_to(state.master)
@@ -101,21 +99,21 @@ def make_sharded_optimizer(
             change = u if lam is None else u + lam[i] * x
             return jnp.where(ok, x - eta * change, x).astype(theta[i].dtype)
 
-        emit = OutputSpec(dense, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta)
+        scaled = is_scaled(params)
+        emit = OutputSpec(dense, False, [x.dtype for x in theta], eta, lam, theta, scaled, state.scale)
         lams = [x for x in lam or () if has_weight_decay(x)]  # all have one value
         scale = state.scale * (1 - eta * lams[0]) if lams else state.scale
         new, state = take_step(opts, emit, updates, state, extra_args, scale)
         leaves, treedef = jax.tree.flatten(new)
         phi = dict(enumerate(zip(leaves, treedef.flatten_up_to(state.master), strict=True)))
-        scale, scaled = _renormalize(state.scale, {i: phi[i] for i, x in enumerate(is_scaled(params)) if x})
-        new, master = (treedef.unflatten([x[n] for x in (phi | scaled).values()]) for n in range(2))
+        scale, folded = fold_scale(state.scale, {i: x for i, x in phi.items() if scaled[i]})
+        new, master = (treedef.unflatten([x[n] for x in (phi | folded).values()]) for n in range(2))
         return new, state._replace(scale=scale, master=master)
 
     def update(*_: Any, **__: Any) -> Any:
         raise ValueError(
             "scape(..., sharded=True) changes a working copy of the parameters, which no optax update can do. Give it "
-            "to scape_jax.make_train_step by itself, or call its apply(grads, state, params). In an optax.chain leave "
-            "sharded out."
+            "to scape_jax.make_train_step, by itself or last in an optax.chain, or call its apply(grads, state, params)."
         )
 
     optimizer = Optimizer(functools.partial(init, opts), update)

@@ -13,9 +13,9 @@ from jax.typing import DTypeLike
 from _scape_common.typing import Params
 from scape_jax._core import collectives
 from scape_jax._core.exchange import StepStats
-from scape_jax._core.layout import LeafLayout
+from scape_jax._core.layout import LeafLayout, warn_if_dense_by_name
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.resize import resize_scape_state
+from scape_jax._scape.resize import convert_scape_state, resize_scape_state
 from scape_jax._scape.selection import owned_shard
 
 
@@ -40,6 +40,9 @@ class ScaleByScapeState(NamedTuple):
 
     def _resized(self, num_workers: int, block_size: int | None) -> Any:
         return resize_scape_state(self, num_workers, block_size, owners_hold_m=False)
+
+    def _converted(self, like: Any) -> Any:
+        return convert_scape_state(self, like)
 
 
 # These fields differ between workers, and have a leading worker axis.
@@ -78,6 +81,9 @@ class ShardedScapeState(NamedTuple):
     def _resized(self, num_workers: int, block_size: int | None) -> Any:
         return resize_scape_state(self, num_workers, block_size, owners_hold_m=True)
 
+    def _converted(self, like: Any) -> Any:
+        return convert_scape_state(self, like)
+
 
 ShardedScapeState.per_worker = ("h", "next_mask", "moment", "master", "age", "second")  # type: ignore[attr-defined]
 
@@ -100,6 +106,9 @@ class CompensatedState(NamedTuple):
     def _resized(self, num_workers: int, block_size: int | None) -> Any:
         return resize_scape_state(self, num_workers, block_size, owners_hold_m=False)
 
+    def _converted(self, like: Any) -> Any:
+        return convert_scape_state(self, like)
+
 
 class ShardedCompensatedState(NamedTuple):
     """Extends `ShardedScapeState` in the same way. Only `next_mask` rotates; moments and masters keep their owners."""
@@ -119,6 +128,9 @@ class ShardedCompensatedState(NamedTuple):
     def _resized(self, num_workers: int, block_size: int | None) -> Any:
         return resize_scape_state(self, num_workers, block_size, owners_hold_m=True)
 
+    def _converted(self, like: Any) -> Any:
+        return convert_scape_state(self, like)
+
 
 CompensatedState.per_worker = ScaleByScapeState.per_worker  # type: ignore[attr-defined]
 ShardedCompensatedState.per_worker = ShardedScapeState.per_worker  # type: ignore[attr-defined]
@@ -128,6 +140,8 @@ SCAPE_STATES = ScaleByScapeState, ShardedScapeState, CompensatedState, ShardedCo
 def init(opts: ScapeOptions, params: Params) -> Any:
     """Initializes one worker's SCAPE state. With sharded=True, the master weights start from `params`."""
     layouts, treedef = opts.layouts(params)
+    if opts.rule == "replay_adam" and opts.density < 1:
+        warn_if_dense_by_name("rule='replay_adam'", params, opts.block_size, opts.dense)
     worker = collectives.worker_index(opts.axis_name)
 
     def map_leaves(make: Callable[[LeafLayout, jax.Array], Any], sparse_only: bool = True) -> Any:

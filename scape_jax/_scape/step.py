@@ -27,6 +27,7 @@ from scape_jax._scape.backend_sharded import sharded_backend
 from scape_jax._scape.backend_sharded_cpu import sharded_cpu_backend
 from scape_jax._scape.backend_xla import XLA_BACKEND, sequence_after
 from scape_jax._scape.clipping import clip_locally, decide_step
+from scape_jax._scape.consistency import compare_checksums, with_checksum, with_fitted_masks
 from scape_jax._scape.masks import current_masks, masks_at_level
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import next_masks, next_rotation, with_next_masks
@@ -53,7 +54,7 @@ def take_step(
       scale: s after the step, if parameters are sharded; see `sharded.py`.
     """
     nonfinite, value, parts = (extra_args.get(name) for name in ("nonfinite", "value", "parts"))
-    opts.check(updates, state, functools.partial(init, opts), parts)
+    state = opts.check(updates, state, functools.partial(init, opts), parts)
     layouts, treedef = opts.layouts(updates)
     grads = jax.tree.leaves(updates)
     backend, has_kernels = _select_backend(opts, emit, layouts, grads, scale)
@@ -77,6 +78,7 @@ def take_step(
     step = Step(
         opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"), rotation
     )
+    step = with_checksum(with_fitted_masks(step))
     if not has_kernels:  # which check the gradients while they read them
         step = dataclasses.replace(step, control=step.checked_control())
     written, stats, ok = _run_backend(backend, step, extra_args.get("level"))
@@ -130,8 +132,9 @@ def _exchange_and_update(
 ) -> tuple[list[LeafResult], StepStats, jax.Array]:
     """Runs the exchange, decides on clipping and skipping, and writes the results, for any backend and density."""
     means, squares, control = passes.exchange()
+    control, moments_agree = compare_checksums(step, control)
     stats, ok, clip_factor = decide_step(step, squares, control)
     write = sequence_after(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
     # These depend on all leaves, and XLA would compute them again in the kernels of each: a quadratic compile time.
-    verdict = materialize(Decision(ok, write, clip_factor))
+    verdict = materialize(Decision(ok, write, clip_factor, moments_agree))
     return passes.write(means, verdict), stats, verdict.ok

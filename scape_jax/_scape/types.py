@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -50,6 +50,9 @@ class OutputSpec:
     eta: Any
     lam: list[Any] | None  # weight decay of each leaf; None if there is none
     theta: list[jax.Array]  # may be missing for an update without decay
+    # With master weights: whether each leaf is stored as s phi, and s before the step.
+    scaled: Sequence[bool] = ()
+    old_scale: Any = None
 
 
 class ClippedControl(NamedTuple):
@@ -80,6 +83,7 @@ class Step:
     after: jax.Array | None
     # int32 (), if owners rotate: worker n selected its rows of M_{t-1} in shard (n + rotation) mod W.
     rotation: jax.Array | None
+    checksum: jax.Array | None = None  # int32 (), of this worker's moment; see `consistency.py`
 
     @functools.cached_property
     def sparse(self) -> list[Leaf]:
@@ -122,6 +126,13 @@ class Decision(NamedTuple):
     # The same, but known only once the buffers have been read, so that they are overwritten in place.
     write: jax.Array
     clip_factor: jax.Array
+    moments_agree: jax.Array | None  # bool (), on all workers; None if they were not compared
+
+    def if_agreed(self, moment: jax.Array) -> jax.Array:
+        """Returns m_{t-1}, or the mask of where it is held, but zeros if a step is taken and the workers' differ."""
+        if self.moments_agree is None:
+            return moment
+        return jnp.where(self.moments_agree | ~self.ok, moment, jnp.zeros_like(moment))
 
 
 # One leaf's output, and the new fields of its `Leaf` by name.

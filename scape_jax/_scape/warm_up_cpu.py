@@ -19,6 +19,7 @@ from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape import backend_cpu, backend_xla
+from scape_jax._scape.consistency import add_checksum
 from scape_jax._scape.masks import masks_at_level
 from scape_jax._scape.rule import update_kept
 from scape_jax._scape.types import Decision, Leaf, LeafResult, Passes, Step, StepControl
@@ -26,7 +27,7 @@ from scape_jax._scape.types import Decision, Leaf, LeafResult, Passes, Step, Ste
 
 def make_passes(step: Step, masks: list[LeafMask]) -> Passes:
     """Builds the exchange and write passes for any warm-up level, given the masks gathered for the final one."""
-    control = step.checked_control()
+    control = add_checksum(step, step.checked_control())
     exchanges = [
         functools.partial(_all_reduce_at_level, step, i, masks, control) for i in range(step.densities.last)
     ]
@@ -45,7 +46,7 @@ def _update_leaves(
     for i, (leaf, mask, ghat) in enumerate(zip(step.leaves, *means, strict=True)):
         m_prev = mark_replicated(_dense_moment_and_gradient(step, leaf)[0], opts.axis_name)
         age = None if leaf.age is None else leaf.age.reshape(-1)
-        m, u = update_kept(opts, step.number, ghat, m_prev, verdict.clip_factor, age)
+        m, u = update_kept(opts, step.number, ghat, verdict.if_agreed(m_prev), verdict.clip_factor, age)
         if mask is not None:
             on = unpack(mask, leaf.layout.size)
             waiting = backend_xla.semi_updated_moment(step, leaf.h, leaf.g.astype(jnp.float32), leaf.mask)

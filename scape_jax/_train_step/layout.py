@@ -72,7 +72,6 @@ class StepLayout:
         self.workers, self.mesh, self.axis_name, self.offload = workers, mesh, axis_name, offload
         self._tx, self.replica_axes = tx, replica_axes
         self._axes = axis_tuple(axis_name)
-        self._sharded: Any = getattr(tx, "sharded", None)
         self._input_structs = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params
         )
@@ -99,7 +98,7 @@ class StepLayout:
     def place_working_copy(self, params: Params) -> Any:
         """Places the parameters on the mesh, cast to the working copy's dtype if the master weights are sharded."""
         params = self.place(params)
-        return params if self._sharded is None else self._sharded.copy(params)
+        return params if self.sharded is None else self.sharded.copy(params)
 
     @property
     def inner_sizes(self) -> dict[str, int]:
@@ -168,6 +167,11 @@ class StepLayout:
         return recover_optimizer(self._tx, self.axis_name, self.replica, trace)
 
     @property
+    def sharded(self) -> Any:
+        """Returns the optimizer's `MasterWeightFns` if the step takes a working copy of the parameters, and else None."""
+        return getattr(self.tx, "sharded", None)
+
+    @property
     def has_other_transformations(self) -> bool:
         """Returns whether the optax chain contains transformations other than one of our optimizers."""
         return self.tx is not self._tx and self.tx.apply is None
@@ -206,14 +210,14 @@ class StepLayout:
         """Returns the ShapeDtypeStructs of the parameters that the step takes."""
         return (
             self._input_structs
-            if self._sharded is None
-            else jax.eval_shape(self._sharded.copy, self._input_structs)
+            if self.sharded is None
+            else jax.eval_shape(self.sharded.copy, self._input_structs)
         )
 
     @property
     def update(self) -> Callable:
         """Returns the optimizer's `update`, or its fused `apply` if the master weights are sharded."""
-        return optax.with_extra_args_support(self.tx).update if self._sharded is None else self.tx.apply
+        return optax.with_extra_args_support(self.tx).update if self.sharded is None else self.tx.apply
 
     @functools.cached_property
     def on_host(self) -> Any:
@@ -248,7 +252,7 @@ class StepLayout:
     @functools.cached_property
     def gather(self) -> Callable[[Any, Any], Any]:
         """Returns a jitted function that gathers the sharded master weights, given the working copy and the state."""
-        gather = self.shard_map(self._sharded.gather, (self.param_specs, self.state.specs), self.param_specs)
+        gather = self.shard_map(self.sharded.gather, (self.param_specs, self.state.specs), self.param_specs)
         return jax.jit(
             lambda params, state: gather(params, self.move_offloaded(state, jax.memory.Space.Device))
         )

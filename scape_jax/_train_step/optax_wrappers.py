@@ -14,12 +14,13 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.collectives.hierarchical import shard_messages
 from _scape_common.mesh.replica import Replica, unused_axes
 from _scape_common.typing import Grads, OptState, Params, PyTree, PyTreeDef
 from scape_jax._compat import warn
-from scape_jax._core.chain import Optimizer, chain_with_metadata
+from scape_jax._core.chain import Optimizer, chain_with_metadata, select_state, step_was_taken
 from scape_jax._core.density import WARM_UP, Level
 from scape_jax._core.exchange import communicating_states, extra_args_after_exchange
 from scape_jax._core.varying import AxisName, axis_tuple
@@ -63,9 +64,11 @@ class _StepContext:
         for call in self.calls:
             if call.workers and not call.tx.in_front and names(grads) & names(call.grads):
                 extra = extra_args_after_exchange(extra, call.new_state)
+        extra.setdefault("nonfinite", None)
         if self.level is not None:
             extra["level"] = WARM_UP if self.level == WARM_UP else tx.final_level
-        update = tx.update
+        # With master weights there are no updates. The new working copy takes their place on the way out of the wrappers.
+        update: Any = tx.apply if tx.sharded else tx.update
         if self.replica is not None:
             replica = _replica_of(self.replica, grads)
             if set(replica.axes) <= set(jax.sharding.get_abstract_mesh().manual_axes):
@@ -128,6 +131,8 @@ def recover_optimizer(
         results = update(grads, state, params, calls=calls)
         if sum(not call.tx.in_front for call in calls) == len(communicating_states(state)):
             _copy_metadata(optimizer, calls, (grads, state, params), results)
+            if any(call.tx.sharded for call in calls):
+                _adopt_master_weights(optimizer, calls[-1], params, results[0], replica)
             if replica is not None:
                 again: list[_RecordedCall] = []
                 update(grads, state, params, calls=again)
@@ -163,6 +168,30 @@ def _copy_metadata(
         sending = [call for call in calls if call.workers] or calls
         formulas = [(call.tx, jax.tree.map(lambda _: 0, call.grads)) for call in sending]
         optimizer.wire = functools.partial(_total_wire_bytes, formulas)
+
+
+def _adopt_master_weights(
+    optimizer: Optimizer, last: _RecordedCall, params: Params, results: Any, replica: Replica | None
+) -> None:
+    """Makes the wrapper take and return the working copy of the `scape(..., sharded=True)` at its end."""
+    if not (last.tx.sharded and _have_identical_leaves((params, last.params), (results, last.results))):
+        raise ValueError(
+            "scape(..., sharded=True) writes all parameters itself, so it must be last in its optax.chain and outside "
+            "optax.partition. Leave out what follows it, or leave out sharded. To freeze parameters use wrt=."
+        )
+    if optimizer.apply is None and replica is not None:
+        raise ValueError(
+            "with param_specs, only scape_jax.whiten may come before scape(..., sharded=True). Leave out the other "
+            "transformations, or sharded."
+        )
+    wrapped = optimizer.update
+
+    def apply(grads: Grads, state: OptState, params: Params, **extra: Any) -> tuple[Any, Any]:
+        # Checked before the chain, whose parts before the exchange may hide that a gradient is not finite.
+        params, new = wrapped(grads, state, params, nonfinite=any_nonfinite(jax.tree.leaves(grads)), **extra)
+        return params, select_state(step_was_taken(state, new), new, state)
+
+    optimizer.apply, optimizer.sharded = optimizer.apply or apply, last.tx.sharded
 
 
 def _have_identical_leaves(*pairs: tuple[Any, Any]) -> bool:

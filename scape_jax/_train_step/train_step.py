@@ -20,6 +20,7 @@ from _scape_common.mesh.shared_mesh import Workers, check_unshared, device_mesh,
 from _scape_common.typing import Batch, Filter, OptState, Params, PyTree, Shaped, Specs
 from scape_jax._core.checks import check_integer
 from scape_jax._core.density import Level
+from scape_jax._core.exchange import communicating_states
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._core.wire import WireBytes
 from scape_jax._optax import diagnostics
@@ -81,7 +82,6 @@ class TrainStep:
         self._loss_fn, self._wrt, self._has_aux = loss_fn, wrt, has_aux
         self._with_telemetry = with_telemetry
         self._offload = has_host_memory(mesh, offload)
-        self._sharded = getattr(tx, "sharded", None)
         self._reset_layout(None)
 
     def _reset_layout(self, layout: StepLayout | None) -> None:
@@ -116,7 +116,7 @@ class TrainStep:
         specs = layout.state.specs
         warn_if_devices_repeat(self.mesh, axis_tuple(self.axis_name), layout.inner_sizes)
         diagnostics.warn_if_unsharding(params, layout.param_specs)
-        if self._sharded is None:
+        if layout.sharded is None:
             diagnostics.warn_if_updates_underflow(params, getattr(layout.tx, "learning_rate", None))
         params = layout.place(params)
         check_equal_on_workers(params, self.mesh, self.axis_name, layout.param_specs)
@@ -162,11 +162,13 @@ class TrainStep:
 
         The latter communicates 4 bytes a parameter.
         """
-        if self._sharded is None:
+        if not any("master" in x._fields for x in communicating_states(opt_state)):
             return params
-        params, rest = partition_model(params, self._wrt)
-        layout, opt_state = self._validate_against_layout(params, opt_state)
-        return rest.join(layout.gather(params, opt_state))
+        trained, rest = partition_model(params, self._wrt)
+        layout, opt_state = self._validate_against_layout(trained, opt_state)
+        if layout.sharded is None:
+            return params
+        return rest.join(layout.gather(layout.place_working_copy(trained), opt_state))
 
     def __call__(
         self, params: Params, opt_state: OptState, batch: Batch

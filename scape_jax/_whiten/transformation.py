@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import lax
 
@@ -34,7 +35,7 @@ from pallas_kernels._gram import gram
 from scape_jax._compat import warn
 from scape_jax._core.checks import check_integer, check_number
 from scape_jax._core.matrices import Matrices, leaf_matrices
-from scape_jax._core.state_layout import check_local_state
+from scape_jax._core.state_layout import check_local_state, match_leaves
 from scape_jax._core.varying import AxisName, varying_like
 from scape_jax._optax.preprocessor import make_preprocessor
 from scape_jax._whiten.inverse_root import FLOOR, MARGIN, NARROW, inverse_root, newton_schulz_scales
@@ -68,6 +69,12 @@ class WhitenState(NamedTuple):
         buffers = {name: getattr(self, name) for name in ("factor", "root", "columns")}
         return self._replace(**jax.tree.map(lambda x: tile_worker_axis(x, num_workers), buffers))
 
+    def _converted(self, like: Any) -> Any:
+        def identities(shape: tuple[int, ...], dtype: Any) -> np.ndarray:
+            return np.broadcast_to(np.eye(shape[-1], dtype=dtype), shape)
+
+        return match_leaves(match_leaves(self, like, ("factor", "columns")), like, ("root",), identities)
+
 
 WhitenState.per_worker = WhitenState.per_device = ("factor", "root", "columns")  # type: ignore[attr-defined]
 WhitenState.in_front = True  # type: ignore[attr-defined]
@@ -95,8 +102,7 @@ def whiten(
 
     State on each worker: 6 n^2 + 4 m bytes for a matrix of n by m entries, n <= m. That is about 2.5 bytes a parameter for a
     Llama. In a step that the optimizer skips, `make_train_step` keeps this state as it was. In your own step it still
-    learns from the matrices that are finite. `scape(sharded=True)` cannot be chained; shard the parameters inside the
-    workers instead.
+    learns from the matrices that are finite.
 
     Args:
       decay: of F, in [0, 1).
@@ -124,7 +130,7 @@ def whiten(
         check_integer("every", every, 1, f"{EVERY} is usual.")
 
     def update(updates, state, params=None, **extra_args):
-        check_local_state(state, _init, updates, extra_args.get("parts"))
+        state = check_local_state(state, _init, updates, extra_args.get("parts"))
         grads, treedef = jax.tree.flatten(updates)
         count = optax.safe_increment(state.count)
         refresh = (count <= FIRST_STEPS) | (count % every == 0)

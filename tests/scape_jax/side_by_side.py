@@ -22,7 +22,7 @@ SHAPES = {
     "embedding/table": (37, 19),
     "layer/bias": (70,),
     "layer/v": (3, 33),
-    "norm/kernel": (4, 32),
+    "norm/weight": (4, 32),
     "small": (3, 5),
     "temperature": (),
 }

@@ -255,7 +255,9 @@ def weights(tx, params, state):
         if master is not None:
             copy = params[path]
             params[path] = master.reshape(-1)[: copy.size].reshape(copy.shape)
-            assert_close(copy, params[path], "f32" if copy.dtype == np.float32 else "bf16", dtype=copy.dtype)
+            np.testing.assert_allclose(
+                np.float32(copy), params[path], rtol=0.012 * (copy.dtype != np.float32)
+            )
     return on_host(tx.sharded.weights(params, state))
 
 

@@ -26,7 +26,7 @@ from tests.scape_jax.side_by_side import (
 )
 
 # Five rows of 256, the last one short, and one; two more are filling where four workers own them. The rest travels whole.
-SHAPES = {"a": (6, 180), "b": (16, 16), "bias": (7,), "norm/kernel": (16, 32), "small": (3, 5)}
+SHAPES = {"a": (6, 180), "b": (16, 16), "bias": (7,), "norm/weight": (16, 32), "small": (3, 5)}
 ROWS = {"a": 5, "b": 1}
 BLOCK = 256
 

@@ -1,0 +1,169 @@
+"""Keeps the workers' parameters equal when a SCAPE state was made with other settings or on another mesh.
+
+A state cannot record its settings, since stored ones restore only into the same fields. So every step checks the two
+invariants that it relies on, and repairs a state that breaks them. Neither check changes a bit of one that fits.
+
+1. Each row of a mask has exactly k entries. After a change of density it has not, and is cut or filled up.
+2. All workers hold the same moment on the last mask. After a change of sharding, that mask's bits point at other entries,
+   which hold residuals. The workers compare a checksum, and if it differs, all restart the moment from zero.
+"""
+
+import dataclasses
+import math
+from typing import Any, TypeVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from pallas_kernels.bits.reference import WORD_BITS
+from pallas_kernels.compact import word_starts
+from scape_jax._core import collectives
+from scape_jax._core.layout import LeafLayout, group_leaves
+from scape_jax._core.leaf_mask import split_rows
+from scape_jax._core.varying import mark_replicated
+from scape_jax._scape.types import Leaf, Step, StepControl
+
+_Control = TypeVar("_Control", bound=StepControl)
+
+# Entries of the moment that enter the checksum, over all leaves and at least in each.
+_SAMPLES, _MIN_SAMPLES = 512, 8
+# Only sign and exponent are compared, since workers on unlike hardware may round the moment differently.
+_MANTISSA_BITS = 23
+_EXACT_SUM = 1 << 24  # float32 adds whole numbers exactly up to here
+
+
+# Masks -----------------------------------------------------------------------------------------------------------------
+
+
+def with_fitted_masks(step: Step) -> Step:
+    """Returns the step with exactly k entries in each row of the next masks that this worker holds."""
+    if not step.sparse:
+        return step
+    axis_name = step.opts.axis_name
+    shard = collectives.worker_index(axis_name)
+    if step.rotation is not None:
+        shard = (shard + step.rotation) % collectives.axis_size(axis_name)
+    fitted = iter(fit_masks(step, [leaf.next_mask for leaf in step.sparse], shard))
+    leaves = [dataclasses.replace(x, next_mask=next(fitted)) if x.layout.sparse else x for x in step.leaves]
+    return dataclasses.replace(step, leaves=leaves)
+
+
+def fit_masks(step: Step, masks: list[jax.Array], shard: jax.Array | None = None) -> list[jax.Array]:
+    """Cuts or fills the rows of each sparse leaf's packed mask, whole or one `shard` of it, to this step's density."""
+    layouts, fitted = [leaf.layout for leaf in step.sparse], []
+    for group in group_leaves(layouts, [x.size for x in masks]):
+        width = layouts[group[0]].row_words
+        rows = [jnp.pad(masks[i].reshape(-1), (0, -masks[i].size % width)).reshape(-1, width) for i in group]
+        counts = [len(x) for x in rows]
+        keep, length = _row_sizes(step, [layouts[i] for i in group], counts, 0 if shard is None else shard)
+        # No mask has been selected before the first step.
+        words = _fit_rows(jnp.concatenate(rows), keep * (step.count > 0), length)
+        for i, x in zip(group, split_rows(words, counts), strict=True):
+            fitted.append(x.reshape(-1)[: masks[i].size].reshape(masks[i].shape))
+    return fitted
+
+
+def _row_sizes(
+    step: Step, layouts: list[LeafLayout], counts: list[int], shard: Any
+) -> tuple[jax.Array, jax.Array]:
+    """Returns k and the length of `counts` rows of each leaf, in its `shard`-th such part. Both are 0 for padding."""
+
+    def per_row(values: Any) -> np.ndarray:
+        return np.repeat(np.array(values, np.int32), counts, axis=-1)
+
+    row = shard * per_row(counts) + np.concatenate([np.arange(n, dtype=np.int32) for n in counts])
+    last = per_row([lay.rows - 1 for lay in layouts])
+
+    def choose(full: Any, short: Any) -> jax.Array:
+        return jnp.where(row < last, full, jnp.where(row == last, short, 0))
+
+    # One row of the table for each level of the warm-up.
+    table = np.array([[lay.kept(d)[:2] for lay in layouts] for d in step.densities.levels], np.int32)
+    keeps = jnp.asarray(table)[step.densities.index_after(step.count)][per_row(range(len(layouts)))]
+    return choose(keeps[:, 0], keeps[:, 1]), choose(layouts[0].row, per_row([x.last_row for x in layouts]))
+
+
+def _fit_rows(words: jax.Array, keep: jax.Array, length: jax.Array) -> jax.Array:
+    """Clears each row's first surplus bits, or sets its first clear ones, so that `keep` of its `length` bits are set."""
+
+    def count(x: jax.Array) -> jax.Array:
+        return lax.population_count(x).astype(jnp.int32)
+
+    def fit() -> jax.Array:
+        valid = _low_bits(length[:, None] - WORD_BITS * np.arange(words.shape[1], dtype=np.int32)[None])
+        surplus = count(words & valid).sum(axis=1, keepdims=True) - keep[:, None]
+        candidates = jnp.where(surplus > 0, words, ~words) & valid
+        wanted = abs(surplus) - word_starts(candidates, 0)
+        # Bisection for the most low bits of each word that hold no more candidates than are still wanted.
+        width = jnp.zeros_like(wanted)
+        for stride in (32, 16, 8, 4, 2, 1):
+            width += stride * (count(candidates & _low_bits(width + stride)) <= wanted)
+        return (words & valid) ^ (candidates & _low_bits(width))
+
+    # On a GPU a conditional would wait for the host, which costs more than this pass.
+    fits = jnp.all(count(words).sum(axis=1) == keep)
+    return lax.platform_dependent(cpu=lambda: lax.cond(fits, lambda: words, fit), default=fit)
+
+
+def _low_bits(n: jax.Array) -> jax.Array:
+    """Returns words whose lowest `n` bits are set, for any `n`."""
+    below = (jnp.uint32(1) << jnp.clip(n, 0, WORD_BITS - 1).astype(jnp.uint32)) - 1
+    return jnp.where(n >= WORD_BITS, ~jnp.uint32(0), below)
+
+
+# Moments ---------------------------------------------------------------------------------------------------------------
+
+
+def with_checksum(step: Step) -> Step:
+    """Returns the step with a checksum of its moment, if there are workers to compare it with.
+
+    It is sent inside the non-finite flag, and so costs no bytes. Written in base W + 1, the flag is the last digit and each
+    bit of the checksum is another. The sum over W workers then has no carry, and is W times a worker's own number exactly
+    if all agree. So all reach the same verdict.
+    """
+    base = collectives.axis_size(step.opts.axis_name) + 1
+    places = np.array([base**i for i in range(1, 24) if base ** (i + 1) <= _EXACT_SUM], np.uint32)
+    # Vectors are dense with any settings.
+    matrices = [leaf for leaf in step.leaves if len(leaf.layout.shape) > 1 and leaf.layout.size >= WORD_BITS]
+    if base == 2 or not places.size or not matrices:
+        return step
+    samples = max(_MIN_SAMPLES, _SAMPLES // len(matrices))
+    moments = jnp.concatenate([_sample_moment(leaf, samples, step.opts.density) for leaf in matrices])
+    factors = np.random.default_rng(0).integers(1 << 32, size=moments.size, dtype=np.uint32) | 1
+    digest = jnp.sum((lax.bitcast_convert_type(moments, jnp.uint32) >> _MANTISSA_BITS) * factors)
+    bits = digest >> (31 - np.arange(places.size, dtype=np.uint32)) & 1
+    return dataclasses.replace(step, checksum=jnp.sum(bits * places).astype(jnp.int32))
+
+
+def _sample_moment(leaf: Leaf, samples: int, density: float) -> jax.Array:
+    """Returns the moment at the first entry on the last mask in each of some evenly spaced windows, or 0 if it has none."""
+    h = leaf.h.reshape(-1)
+    if leaf.mask is None:
+        return h[np.linspace(0, h.size - 1, samples).astype(np.int32)]
+    window = min(math.ceil(2 / (WORD_BITS * density)), leaf.mask.size)
+    starts = np.linspace(0, leaf.mask.size - window, samples).astype(np.int32)
+    at = starts[:, None] + np.arange(window, dtype=np.int32)
+    words = leaf.mask[at]
+    lowest = lax.population_count(~words & (words - 1)).astype(jnp.int32)
+    first = jnp.where(words == 0, h.size, WORD_BITS * at + lowest).min(axis=1)
+    return h.at[first].get(mode="fill", fill_value=0.0)
+
+
+def add_checksum(step: Step, control: _Control) -> _Control:
+    """Returns the control scalars as they are sent."""
+    if step.checksum is None:
+        return control
+    flag = (control.nonfinite != 0) + step.checksum
+    return control._replace(nonfinite=flag.astype(jnp.float32))  # type: ignore[return-value]
+
+
+def compare_checksums(step: Step, control: _Control) -> tuple[_Control, jax.Array | None]:
+    """Returns the reduced control scalars without the checksums, and whether these were all equal."""
+    if step.checksum is None:
+        return control, None
+    num_workers, total = collectives.axis_size(step.opts.axis_name), control.nonfinite.astype(jnp.int32)
+    flags = total % (num_workers + 1)
+    agree = mark_replicated(total - flags == num_workers * step.checksum, step.opts.axis_name)
+    return control._replace(nonfinite=flags.astype(jnp.float32)), agree  # type: ignore[return-value]

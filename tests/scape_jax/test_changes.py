@@ -1,0 +1,334 @@
+"""A user changes something between two steps: a setting, the mesh or the weights. The run stays right, or is refused."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import orbax.checkpoint as ocp
+import pytest
+from flax import serialization
+
+import scape_jax
+from pallas_kernels import _dispatch
+from scape_jax._core.exchange import communicating_states
+from scape_jax._scape import consistency, decay_factor
+from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
+from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.scape_jax.own_steps import tree_step
+from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, make_step, on_host
+
+SHAPES = {"kernel": (37, 19), "bias": (7,)}
+SCAPE = functools.partial(scape_jax.scape, 0.01, density=0.25, block_size=64, axis_name="data")
+METHODS = {
+    "scape": SCAPE,
+    "scape xla": functools.partial(SCAPE, implementation="xla", codec="index"),
+    "scape pallas": functools.partial(SCAPE, implementation="pallas"),
+    "compensated": functools.partial(SCAPE, rule="compensated", density_warmup_steps=0),
+    "sharded": functools.partial(SCAPE, sharded=True),
+    "replay": functools.partial(SCAPE, rule="replay"),
+    "replay_adam": functools.partial(SCAPE, rule="replay_adam"),
+    "onebit": functools.partial(scape_jax.onebit, 0.01, density=0.5, block_size=128, axis_name="data"),
+    **{
+        name: functools.partial(getattr(scape_jax, name), 0.01, density=0.25, block_size=64, axis_name="data")
+        for name in ("topk", "demo", "sparseloco")
+    },
+    **{
+        name: functools.partial(getattr(scape_jax, name), 0.01, axis_name="data")
+        for name in ("adams", "adamw", "distributed_lion")
+    },
+    "compress": lambda bits=2: optax.chain(scape_jax.compress("data", bits), optax.adam(0.01)),
+}
+# Setting -> another value. The first is the riskiest, and is always tried.
+CHANGES = {
+    "density": 0.0625,
+    "bits": 4,
+    "block_size": 32,
+    "codec": "bitmap",
+    "mask_every": 4,
+    "density_warmup_steps": 9,
+    "dense": lambda path: True,
+    "weight_decay": 0.5,
+    "b1": 0.5,
+    "skip_spike": 100.0,
+    "payload_dtype": jnp.bfloat16,
+    "staleness_power": 1.0,
+}
+
+
+@_dispatch.interpret_mode()
+def train(tx, params, state=None, steps=3, shapes=SHAPES):
+    step = make_step(tx, 2)
+    state = step.init(params) if state is None else state
+    for batch in make_batches(2, steps, shapes=shapes):
+        params, state, _ = step(params, state, batch)
+    return params, state
+
+
+def assert_replicas_equal(params):
+    for x in jax.tree.leaves(params):
+        first, *others = (np.asarray(shard.data) for shard in x.addressable_shards)
+        assert np.isfinite(first.astype("f")).all()
+        assert others and all(np.array_equal(first, other) for other in others)
+
+
+def accepts(method, name):
+    try:
+        return bool(method(**{name: CHANGES[name]}))
+    except (TypeError, ValueError):
+        return False
+
+
+@pytest.mark.parametrize("name", marked_long(METHODS, *list(METHODS)[1:]))
+def test_after_any_change_of_a_setting_the_workers_stay_equal_or_it_is_refused(name):
+    method, rng = METHODS[name], np.random.default_rng(list(METHODS).index(name))
+    first, *others = [x for x in CHANGES if accepts(method, x)]
+    converted = 0
+    for setting in (first, *rng.permutation(others)[: 2 * (name != "scape")]):
+        for before, after in (({}, {setting: CHANGES[setting]}), ({setting: CHANGES[setting]}, {})):
+            params, state = train(method(**before), make_params(shapes=SHAPES))
+            try:
+                assert_replicas_equal(train(method(**after), params, state)[0])
+                converted += 1
+            except ValueError as error:
+                assert setting != "density" and ("does not fit" in str(error) or "master" in str(error))
+    assert converted >= 2
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("density", [0.05, 0.9])
+@pytest.mark.parametrize("name", ["scape xla", "scape", "compensated"])
+def test_no_gradient_is_lost_or_sent_twice_when_the_density_changes(name, density):
+    """With b1 = 0, what a step sends and what it keeps add up to its gradient and the residual."""
+    method = functools.partial(METHODS[name], b1=0.0, clip_norm=None)
+    params, old = on_host(train(method(), make_params(shapes=SHAPES)))
+    new = on_host(train(method(density=density), params, old, steps=1)[1])
+    was_sent = np.unpackbits(old.mask["kernel"].view(np.uint8), bitorder="little")[: 37 * 19].reshape(37, 19)
+    unsent = np.where(was_sent, 0.0, old.h["kernel"].mean(0)) + make_batches(2, 1, shapes=SHAPES)[0][
+        "kernel"
+    ].mean(0)
+    np.testing.assert_allclose(new.h["kernel"].mean(0), unsent, atol=1e-5)
+    assert np.bitwise_count(new.mask["kernel"]).sum() == 10 * round(64 * density) + round(63 * density)
+
+
+def test_rows_are_cut_or_filled_from_their_start():
+    rng = np.random.default_rng(0)
+    bits, length = rng.random((200, 96)) < rng.random((200, 1)), rng.integers(0, 97, 200, np.int32)
+    keep = rng.integers(0, length + 1).astype(np.int32)
+    pack = lambda x: np.packbits(x, axis=1, bitorder="little").view(np.uint32)  # noqa: E731
+    fitted = jax.jit(consistency._fit_rows)(pack(bits), keep, length)
+    for row, k, n in zip(bits, keep, length, strict=True):
+        row[n:] = False
+        surplus = row.sum() - k
+        row[np.flatnonzero(row == (surplus > 0))[: abs(surplus)]] ^= True
+    np.testing.assert_array_equal(fitted, pack(bits))
+
+
+def restore(store, saved, like, folder):
+    if store == "flax":
+        return serialization.from_bytes(like, serialization.to_bytes(saved))
+    with ocp.StandardCheckpointer() as checkpointer:
+        checkpointer.save(folder / "state", saved)
+        return checkpointer.restore(folder / "state", like)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("store", ["orbax", "flax"])
+@pytest.mark.parametrize(("before", "after"), [(0.25, 1.0), (1.0, 0.25)])
+def test_a_dense_run_goes_on_as_a_sparse_one_and_back(before, after, store, tmp_path):
+    """Orbax drops the masks without a word, and leaves the residuals where the dense run has its moment."""
+    params, state = train(SCAPE(density=before), make_params(shapes=SHAPES))
+    state = restore(store, state, make_step(SCAPE(density=after), 2).init(params), tmp_path)
+    params, state = train(SCAPE(density=after), params, state)
+    assert_replicas_equal(params)
+    assert state.count == 6
+
+
+@pytest.mark.parametrize(
+    "name", marked_long(["scape", "scape xla", "scape pallas"], "scape xla", "scape pallas")
+)
+@_dispatch.interpret_mode()
+def test_a_state_of_workers_with_two_devices_goes_on_with_one(name):
+    shapes, tx = {"kernel": (64, 64)}, METHODS[name]()
+    mesh = jax.sharding.Mesh(np.reshape(jax.devices()[:4], (2, 2)), ("data", "model"))
+    step = scape_jax.make_train_step(linear_loss, tx, mesh, param_specs=jax.P(None, "model"))
+    params = make_params(shapes=shapes)
+    state = step.init(params)
+    for batch in make_batches(2, 3, shapes=shapes):
+        params, state, _ = step(params, state, batch)
+    assert_replicas_equal(train(tx, *on_host((params, state)), shapes=shapes)[0])
+
+
+@long
+def test_moments_that_differ_only_by_rounding_are_kept():
+    """Workers on unlike hardware must not restart their momentum in every step."""
+    params, state = on_host(train(SCAPE(), make_params(shapes=SHAPES)))
+    rounded = state._replace(h={k: np.stack([x[0], np.nextafter(x[1], 9)]) for k, x in state.h.items()})
+    assert_close(*(on_host(train(SCAPE(), params, x, steps=1)[0]) for x in (rounded, state)), "params")
+
+
+# Which leaves are norms ------------------------------------------------------------------------------------------------
+
+PRE_NORM = {"PreNorm_0/Dense_0/kernel": (32, 32), "PreNorm_0/LayerNorm_0/scale": (4, 32)}
+
+
+@pytest.mark.parametrize("name", ["scape", "topk", "demo", "sparseloco"])
+def test_kernels_below_a_module_that_is_named_like_a_norm_are_compressed(name):
+    params = make_params(shapes=PRE_NORM)
+    renamed = {path.replace("PreNorm", "Block"): x for path, x in params.items()}
+    assert METHODS[name]().wire(params, num_workers=2) == METHODS[name]().wire(renamed, num_workers=2)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("store", ["orbax", "flax"])
+@pytest.mark.parametrize("sharded", [False, True])
+def test_a_stored_state_in_which_they_were_dense_and_not_whitened_goes_on(sharded, store, tmp_path):
+    params, whiten = make_params(shapes=PRE_NORM), scape_jax.whiten(axis_name="data")
+    params, state = train(SCAPE(sharded=sharded, dense=lambda path: True), params, shapes=PRE_NORM)
+    old, tx = on_host(params), optax.chain(whiten, SCAPE(sharded=sharded))
+    like = make_step(tx, 2).init(params)
+    unwhitened = scape_jax.WhitenState(state.count, *[dict.fromkeys(params)] * 3)
+    params, state = train(tx, params, restore(store, (unwhitened, state), like, tmp_path), shapes=PRE_NORM)
+    assert jax.tree.structure(state) == jax.tree.structure(like)
+    assert_replicas_equal(params)
+    assert all(0.01 < np.abs(np.float32(params[path]) - x).max() < 0.2 for path, x in old.items())
+
+
+@pytest.mark.parametrize("name", ["onebit", "replay_adam"])
+def test_methods_whose_stored_shapes_depend_on_it_send_them_densely_and_say_so(name):
+    params = make_params(shapes=PRE_NORM)
+    with pytest.warns(UserWarning, match="1 matrices densely, such as 'PreNorm_0/Dense_0/kernel'"):
+        METHODS[name](axis_name=None).init(params)
+    METHODS[name](axis_name=None, dense=lambda path: "PreNorm" in path).init(params)
+
+
+# Sharded master weights ------------------------------------------------------------------------------------------------
+
+
+def test_any_number_of_ticks_adds_one_rounding_error():
+    start = np.arange(0x3000, 0x3200, dtype=np.uint16).view(jnp.bfloat16) * np.array(
+        [[1], [-1]], jnp.bfloat16
+    )
+    fold, x = jax.jit(decay_factor.fold_scale), start
+    for ticks in range(1, 200):
+        scale, x = fold(np.float32(2 ** (-1 / 88)), x)
+        np.testing.assert_allclose(np.float64(x) * scale, np.float64(start) * 2 ** (-ticks / 88), rtol=0.0075)
+    special = np.array([0.0, -0.0, np.inf, np.nan], jnp.bfloat16)
+    assert_bit_equal(fold(np.float32(0.5), special)[1], special)
+
+
+def test_the_returned_copy_is_the_model_whatever_the_decay_was_and_becomes():
+    params, state, decayed = make_params(shapes=SHAPES), None, 1.0
+    for decay in (3.0, 0.0):
+        tx = SCAPE(sharded=True, weight_decay=decay, density=0.02)
+        params, state = train(tx, params, state, steps=20)
+        exact, decayed = make_step(tx, 2).weights(params, state), decayed * (1 - 0.01 * decay) ** 20
+        assert np.linalg.norm(np.float32(params["kernel"]) - exact["kernel"]) < 0.006 * np.linalg.norm(
+            exact["kernel"]
+        )
+        assert np.median(exact["kernel"] / make_params(shapes=SHAPES)["kernel"]) == pytest.approx(
+            decayed, rel=0.02
+        )
+
+
+@long
+@pytest.mark.parametrize("decay", [0.1, 0.0])
+def test_a_stored_copy_that_the_whole_decay_divided_goes_on(decay):
+    tx = SCAPE(sharded=jnp.float32, weight_decay=decay)
+    params, state = on_host(train(tx, make_params(shapes=SHAPES)))
+    stored = state._replace(
+        scale=state.scale / 8, master=state.master | {"kernel": 8 * state.master["kernel"]}
+    )
+    results = [train(tx, *x) for x in ((params | {"kernel": 8 * params["kernel"]}, stored), (params, state))]
+    assert_close(*(on_host(x[0]) for x in results), "params")
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float32])
+def test_weights_that_are_loaded_after_init_are_trained(dtype):
+    tx, loaded = SCAPE(sharded=dtype), {k: 1.01 * x for k, x in make_params(shapes=SHAPES).items()}
+    step = make_step(tx, 2)
+    state = step.init(make_params(shapes=SHAPES))
+    np.testing.assert_allclose(step.weights(loaded, state)["kernel"], loaded["kernel"], rtol=0.004)
+    got, want = (step.weights(*train(tx, loaded, x))["kernel"] for x in (state, None))
+    np.testing.assert_allclose(got, want, rtol=0.004, atol=1e-3)
+
+
+SHARDED = functools.partial(SCAPE, sharded=True, weight_decay=0.5)
+CHAINS = {
+    "after another": lambda: optax.chain(optax.scale(1.0), SHARDED()),
+    "alone": lambda: optax.chain(SHARDED()),
+    "injected": lambda: optax.inject_hyperparams(lambda eps: SHARDED(eps=eps))(1e-8),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", CHAINS)
+def test_sharded_weights_in_a_chain_train_as_they_do_alone(name):
+    params = make_params(shapes=SHAPES)
+    got, want = (on_host(make_step(tx, 2).weights(*train(tx, params))) for tx in (CHAINS[name](), SHARDED()))
+    assert_close(got, want, "params")
+
+
+def test_nothing_may_follow_sharded_weights():
+    with pytest.raises(ValueError, match="must be last"):
+        make_step(optax.chain(SHARDED(), optax.scale(2.0)), 2).init(make_params(shapes=SHAPES))
+
+
+# The optimizers that people write --------------------------------------------------------------------------------------
+
+EMBEDDED = {"embed": (16, 8), "kernel": (8, 16)}
+
+
+def own_steps(tx, batches):
+    with jax.set_mesh(make_mesh(2)):
+        params = jax.device_put(make_params(shapes=EMBEDDED), jax.P())
+        state, step = tx.init(params), tree_step(tx, linear_loss)
+        for batch in batches:
+            params, state, _ = step(params, state, batch)
+    return on_host((params, state))
+
+
+@long
+def test_a_rate_for_the_embedding_a_decay_mask_and_a_schedule_clip_and_skip_once():
+    def tx(factor):
+        options = dict(weight_decay=0.1, weight_decay_mask={"embed": False, "kernel": True}, block_size=64)
+        scape = scape_jax.scape(optax.cosine_decay_schedule(0.01, 10), axis_name="data", **options)
+        return optax.chain(scape, optax.masked(optax.scale(factor), {"embed": True, "kernel": False}))
+
+    batches, start = make_batches(2, 3, shapes=EMBEDDED), make_params(shapes=EMBEDDED)
+    batches[2]["embed"][1, 0, 0] = np.nan
+    (fast, state), (slow, _) = own_steps(tx(5.0), batches), own_steps(tx(1.0), batches[:2])
+    assert communicating_states(state)[0].stats.skipped == 1
+    np.testing.assert_allclose(
+        fast["embed"] - start["embed"], 5 * (slow["embed"] - start["embed"]), atol=1e-5
+    )
+    assert_close(fast["kernel"], slow["kernel"], "params")
+
+
+def trace_own_step(tx):
+    with jax.set_mesh(make_mesh(2)):
+        params, (batch,) = make_params(shapes=EMBEDDED), make_batches(2, 1, shapes=EMBEDDED)
+        jax.eval_shape(tree_step(tx, linear_loss), params, jax.eval_shape(tx.init, params), batch)
+
+
+def test_two_optimizers_in_a_partition_get_advice():
+    labels = {"embed": "a", "kernel": "b"}
+    with pytest.warns(UserWarning, match="decides alone whether to skip.*optax.masked"):
+        trace_own_step(optax.partition({"a": SCAPE(), "b": SCAPE()}, labels))
+    trace_own_step(optax.partition({"a": SCAPE(), "b": optax.set_to_zero()}, labels))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "second", [optax.adamw(optax.linear_schedule(0, 1e-3, 100)), optax.sgd(0.1), optax.lion(0.1)]
+)
+@pytest.mark.parametrize("name", ["scape", "onebit"])
+def test_a_second_optimizer_gets_advice(name, second):
+    with pytest.warns(UserWarning, match="leave out the second optimizer"):
+        trace_own_step(optax.chain(METHODS[name](), second))
+    with pytest.warns(UserWarning, match="leave out the second optimizer"):
+        tx = optax.named_chain(("first", optax.chain(METHODS[name]())), ("second", second))
+        make_step(tx, 2).abstract_state(make_params(shapes=EMBEDDED))
+    trace_own_step(optax.chain(METHODS[name](), optax.clip(1.0), optax.ema(0.5)))
