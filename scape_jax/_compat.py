@@ -39,6 +39,14 @@ def running_chains(
             yield dict(frame.f_locals)
 
 
+def is_in_nnx_optimizer() -> bool:
+    """Returns whether `nnx.Optimizer.update` is on the stack, since it passes plain trees."""
+    return any(
+        package == "flax" and frame.f_code.co_qualname == "Optimizer.update"
+        for package, frame in iter_frames()
+    )
+
+
 def is_in_pmap() -> bool:
     """Returns whether `pmap` is on the stack, since from the inside it looks like any `shard_map`."""
     return any(Path(frame.f_code.co_filename).match("jax/_src/pmap.py") for _, frame in iter_frames())

@@ -300,7 +300,7 @@ class Replay(_Method):
         super().__init__(params, settings)
         self.adam = adam
         self.dense = {
-            path: is_dense(path, p.shape, settings, by_name=adam) for path, p in self.params.items()
+            path: is_dense(path, p.shape, settings, by_name=True) for path, p in self.params.items()
         }
         self.v = self._zeros()  # Adam's; AdamS has none
         self.r = [self._zeros() for _ in range(settings.num_workers)]

@@ -66,6 +66,7 @@ class _Value:
       trains: the arrays for which it counts as a gradient or an update, or _ANY.
       conditions: the origins of the predicates that may choose another value in its place.
       difference: a and b, if it is a - b.
+      is_magnitude: whether it is a square, an absolute value, or a sum of these.
     """
 
     origin: int
@@ -73,6 +74,7 @@ class _Value:
     trains: Indices = frozenset()
     conditions: frozenset[int] = frozenset()
     difference: "tuple[_Value, _Value] | None" = None
+    is_magnitude: bool = False
 
 
 class _Flow:
@@ -142,6 +144,17 @@ class _Flow:
         elif getattr(aval, "shape", ()) and name not in ("reshape", "broadcast_in_dim"):
             counted = [x for x, v in zip(operands, eqn.invars, strict=True) if getattr(v.aval, "shape", ())]
         result = self._combine(*counted)
+        is_square = name in ("mul", "dot_general") and operands[0].origin == operands[1].origin
+        is_reduced = (
+            name == "dot_general" if is_square else name.startswith("reduce_") and operands[0].is_magnitude
+        )
+        if (
+            is_reduced and result.trains and aval.shape == ()
+        ):  # a gradient's norm is a statistic, and no update
+            return _Value(result.origin, result.sources | {_DATA})
+        is_sum = name == "add" and all(x.is_magnitude for x in operands)
+        if is_square or is_sum or name in ("abs", "square", "integer_pow"):
+            return dataclasses.replace(result, is_magnitude=True)
         if name == "sub":
             return dataclasses.replace(result, difference=(operands[0], operands[1]))
         # An optax transformation that holds master weights can only set a parameter p to p + (master - p).

@@ -17,7 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from _scape_common._compat import warn
-from _scape_common.arrays.trees import path_name
+from _scape_common.adapters.flatten import nnx
+from _scape_common.arrays.trees import named_leaves, path_name
 from _scape_common.typing import PyTree, Shaped
 
 BLOCK_SIZE = 4096
@@ -41,20 +42,28 @@ def has_norm_in_path(path: str) -> bool:
     return bool(_DENSE_NAME.search(path))
 
 
-def dense_below_norms(dense: Callable[[str], bool] | None) -> Callable[[str], bool]:
-    """Extends `dense` to all leaves with a norm in their path, for states whose stored shapes depend on that."""
-    return lambda path: has_norm_in_path(path) or (dense is not None and dense(path))
+def goes_by_name(tree: PyTree) -> bool:
+    """Returns whether every leaf with a norm in its path must count as one, whatever its own name and shape.
+
+    flax.nnx stores no placeholder for a buffer that a dense leaf lacks, so states of earlier releases would not restore.
+    """
+    return nnx() is not None and isinstance(tree, nnx().State)
 
 
-def warn_if_dense_by_name(
-    method: str, params: PyTree, block_size: int, dense: Callable[[str], bool] | None
-) -> None:
-    """Warns of the matrices that only `dense_below_norms` keeps from being compressed."""
-    layouts, _ = leaf_layouts(params, density=0.5, block_size=block_size, dense=dense)
-    if found := [lay.path for lay in layouts if lay.sparse and has_norm_in_path(lay.path)]:
+def warn_if_dense_by_name(method: str, params: PyTree, dense: Callable[[str], bool] | None = None) -> None:
+    """Warns of the matrices that a method treats as norms only because it goes by their path."""
+    found = [
+        name
+        for name, x in named_leaves(params)
+        if has_norm_in_path(name)
+        and not is_norm_or_bias(name, jnp.shape(x))
+        and jnp.ndim(x) > 1
+        and not (dense and dense(name))
+    ]
+    if found:
         warn(
-            f"{method} sends {len(found)} matrices densely, such as {found[0]!r}, since a part of their path is named like "
-            "a norm or a bias. Rename that module to have them compressed, or list them in dense= to silence this warning."
+            f"{method} treats {len(found)} matrices like norm scales, such as {found[0]!r}, since a part of their path is "
+            "named like a norm or a bias. They are neither compressed nor whitened. Rename that module to change this."
         )
 
 
@@ -137,17 +146,18 @@ def leaf_layouts(
     selection: str = "block",
     dense: Callable[[str], bool] | None = None,
     num_workers: int = 1,
+    by_name: bool = False,
 ) -> tuple[list[LeafLayout], Any]:
     """Returns the row layout of every leaf, in tree order, and the tree's structure.
 
     Dense are scalars, vectors, leaves named as norm scales or biases, leaves smaller than one block, and leaves whose
-    path `dense` returns True for.
+    path `dense` returns True for. `by_name` is for methods whose stored states depend on `goes_by_name`'s rule in any tree.
 
     Raises:
       TypeError: a leaf is not a real floating-point array; names its path.
     """
     flat, treedef = jax.tree_util.tree_flatten_with_path(tree)
-    layouts = []
+    layouts, by_name = [], by_name or goes_by_name(tree)
     for path, leaf in flat:
         name = path_name(path)
         check_real(name, leaf)
@@ -157,7 +167,7 @@ def leaf_layouts(
             density < 1
             and len(shape) > 1
             and size >= block_size
-            and not is_norm_or_bias(name, shape)
+            and not (has_norm_in_path(name) if by_name else is_norm_or_bias(name, shape))
             and not (dense is not None and dense(name))
         )
         if sparse:

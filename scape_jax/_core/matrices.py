@@ -9,7 +9,7 @@ from jax.typing import DTypeLike
 
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import PyTree
-from scape_jax._core.layout import is_norm_or_bias
+from scape_jax._core.layout import goes_by_name, has_norm_in_path, is_norm_or_bias
 
 _EMBEDDING = re.compile(r"(?<!un)embed|(^|/)w[tp]e($|/)", re.IGNORECASE)
 _TO_HEADS = re.compile(r"(^|/)(query|key|value|[qkv]_proj)/kernel")
@@ -44,10 +44,9 @@ class Matrices:
 
 def leaf_matrices(tree: PyTree) -> list[Matrices | None]:
     """Returns each leaf's view as matrices, or None for vectors, norm scales, biases and non-floating arrays."""
+    is_norm = (lambda name, _: has_norm_in_path(name)) if goes_by_name(tree) else is_norm_or_bias
     return [
-        None
-        if is_norm_or_bias(name, jnp.shape(x))
-        else infer_matrices(name, jnp.shape(x), jnp.result_type(x))
+        None if is_norm(name, jnp.shape(x)) else infer_matrices(name, jnp.shape(x), jnp.result_type(x))
         for name, x in named_leaves(tree)
     ]
 

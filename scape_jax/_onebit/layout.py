@@ -7,7 +7,7 @@ from _scape_common.typing import Params, PyTree
 from pallas_kernels import touched
 from scape_jax._core.checks import check_density, check_integer
 from scape_jax._core.density import DensityLevels
-from scape_jax._core.layout import BLOCK_SIZE, LeafLayout, dense_below_norms, leaf_layouts
+from scape_jax._core.layout import BLOCK_SIZE, LeafLayout, leaf_layouts
 from scape_jax._core.wire import WireBytes, register_wire_bytes, scatter_gather_method_bytes
 
 REVISION = 2
@@ -38,7 +38,7 @@ def quantized_layouts(
     tree: PyTree, block_size: int, dense: Callable[[str], bool] | None
 ) -> tuple[list[LeafLayout], Any]:
     """Returns leaf layouts in which `sparse` marks the leaves that are quantized to one bit, at any density."""
-    return leaf_layouts(tree, density=0.5, block_size=block_size, dense=dense_below_norms(dense))
+    return leaf_layouts(tree, density=0.5, block_size=block_size, dense=dense, by_name=True)
 
 
 def rows_per_worker(layouts: Sequence[LeafLayout], num_workers: int) -> int:

@@ -108,7 +108,7 @@ def scale_by_onebit(
     adam = optax.scale_by_adam(b1, b2, usable_eps(eps))
 
     def init(params):
-        warn_if_dense_by_name("onebit", params, row, dense)
+        warn_if_dense_by_name("onebit", params, dense)
         layouts, treedef = quantized_layouts(params, row, dense)
         residual = [jnp.zeros((1, lay.rows * row), jnp.float32) if lay.sparse else None for lay in layouts]
         # At least one: no checkpoint holds an empty array.

@@ -132,7 +132,8 @@ class ShardMapDispatcher:
             elif warns:
                 diagnostics.check_not_averaged(updates, self.workers)
             with jax.named_scope(SCOPE):
-                results, state = getattr(self.tx, method)(updates, state, params, **extra)
+                results, new_state = getattr(self.tx, method)(updates, state, params, **extra)
+            state = diagnostics.check_state_may_grow(state, new_state)
             if returns_mean and self.workers and jax.lax.axis_size(self.workers) > 1:
                 results = audit_exchange(values, results, is_per_worker)
             return results, diagnostics.warn_if_state_unmapped(state, self.workers)
@@ -141,13 +142,12 @@ class ShardMapDispatcher:
         elif warns and any(placement.mesh.shape[a] > 1 for a in self.workers or placement.mesh.axis_names):
             diagnostics.warn_already_summed(self.axis_name or "data")
         check_replicated_over_workers(params, self.workers, placement.mesh)
-        if "value" not in extra and any(s.stats.usual_loss is not None for s in communicating_states(state)):
-            raise ValueError("skip_spike needs the loss: call update(grads, state, params, value=loss).")
         scalars = {name: extra[name] for name in ("value", "nonfinite") if name in extra}
         call = self._call_preprocessor if self.optimizer.in_front else self._call
         level, grads = extra.get("level"), treedef.unflatten(values)
         with jax.named_scope(SCOPE):
-            results, state = call(placement, method, is_per_worker, level, grads, state, params, scalars)
+            results, new_state = call(placement, method, is_per_worker, level, grads, state, params, scalars)
+        state = diagnostics.check_state_may_grow(state, new_state)
         if returns_mean and any(placement.mesh.shape[a] > 1 for a in self.workers):
             results = audit_exchange(values, results, is_per_worker)
         if is_per_worker and self.optimizer.in_front:
@@ -233,6 +233,10 @@ class ShardMapDispatcher:
         layout = self._state_layout(placement, like)
         replica, specs = placement.replica(like), placement.param_specs(like)
         state = convert_state(state, layout.like)
+        if "value" not in scalars and any(
+            s.stats.usual_loss is not None for s in communicating_states(state)
+        ):
+            raise ValueError("skip_spike needs the loss: call update(grads, state, params, value=loss).")
         # Inside, the boxes of Flax are those of the parameters again.
         leaves, treedef = jax.tree.flatten(state)
         if len(leaves) == len(jax.tree.leaves(layout.like)):

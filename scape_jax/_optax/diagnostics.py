@@ -266,6 +266,16 @@ def _reverses(links: list[tuple[Any, OptState]], grads: Grads) -> bool:
     return not traced.jaxpr.effects and bool(traced.lower().compile()(*arguments))
 
 
+def check_state_may_grow(old: OptState, new: OptState) -> OptState:
+    """Returns the new state. Raises ValueError if a conversion has added arrays that an `nnx.Optimizer` cannot take."""
+    if len(jax.tree.leaves(new)) > len(jax.tree.leaves(old)) and _compat.is_in_nnx_optimizer():
+        raise ValueError(
+            "these settings need further arrays in the optimizer's state, as after a change from density 1 or with a new "
+            "skip_spike, and an nnx.Optimizer cannot add them. Make a new nnx.Optimizer, whose moments and step restart."
+        )
+    return new
+
+
 def check_not_clipped(values: list[Any]) -> None:
     """Raises ValueError if the gradients (W, ...) were scaled by a norm over those of all workers."""
     if not any(isinstance(x, jax.core.Tracer) for x in values):

@@ -27,10 +27,8 @@ from scape_jax._scape.types import Leaf, Step, StepControl
 
 _Control = TypeVar("_Control", bound=StepControl)
 
-# Entries of the moment that enter the checksum, over all leaves and at least in each.
-_SAMPLES, _MIN_SAMPLES = 512, 8
-# Only sign and exponent are compared, since workers on unlike hardware may round the moment differently.
-_MANTISSA_BITS = 23
+# Entries of each leaf's moment that enter the checksum. All would cost another pass over the state.
+_SAMPLES = 256
 _EXACT_SUM = 1 << 24  # float32 adds whole numbers exactly up to here
 
 
@@ -129,22 +127,22 @@ def with_checksum(step: Step) -> Step:
     matrices = [leaf for leaf in step.leaves if len(leaf.layout.shape) > 1 and leaf.layout.size >= WORD_BITS]
     if base == 2 or not places.size or not matrices:
         return step
-    samples = max(_MIN_SAMPLES, _SAMPLES // len(matrices))
-    moments = jnp.concatenate([_sample_moment(leaf, samples, step.opts.density) for leaf in matrices])
-    factors = np.random.default_rng(0).integers(1 << 32, size=moments.size, dtype=np.uint32) | 1
-    digest = jnp.sum((lax.bitcast_convert_type(moments, jnp.uint32) >> _MANTISSA_BITS) * factors)
+    moments = jnp.concatenate([_sample_moment(leaf, step.opts.density) for leaf in matrices])
+    # Only signs are compared, since workers on unlike hardware may round the moment differently.
+    signs = ((moments > 0) + 2 * (moments < 0)).astype(jnp.uint32)
+    digest = jnp.sum(signs * np.random.default_rng(0).integers(1 << 32, size=moments.size, dtype=np.uint32))
     bits = digest >> (31 - np.arange(places.size, dtype=np.uint32)) & 1
     return dataclasses.replace(step, checksum=jnp.sum(bits * places).astype(jnp.int32))
 
 
-def _sample_moment(leaf: Leaf, samples: int, density: float) -> jax.Array:
+def _sample_moment(leaf: Leaf, density: float) -> jax.Array:
     """Returns the moment at the first entry on the last mask in each of some evenly spaced windows, or 0 if it has none."""
     h = leaf.h.reshape(-1)
     if leaf.mask is None:
-        return h[np.linspace(0, h.size - 1, samples).astype(np.int32)]
-    window = min(math.ceil(2 / (WORD_BITS * density)), leaf.mask.size)
-    starts = np.linspace(0, leaf.mask.size - window, samples).astype(np.int32)
-    at = starts[:, None] + np.arange(window, dtype=np.int32)
+        return h[np.linspace(0, h.size - 1, min(_SAMPLES, h.size)).astype(np.int32)]
+    window = min(math.ceil(1 / (WORD_BITS * density)), leaf.mask.size)
+    starts = np.linspace(0, leaf.mask.size - window, min(_SAMPLES, leaf.mask.size)).astype(np.int32)
+    at = starts[:, None] + jnp.arange(window, dtype=jnp.int32)[None]
     words = leaf.mask[at]
     lowest = lax.population_count(~words & (words - 1)).astype(jnp.int32)
     first = jnp.where(words == 0, h.size, WORD_BITS * at + lowest).min(axis=1)

@@ -14,7 +14,7 @@ from scape_jax._core import collectives
 from scape_jax._core.adams import BiasCorrection
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.exchange import Exchange, Implementation
-from scape_jax._core.layout import BLOCK_SIZE, DENSITY, LeafLayout, dense_below_norms, leaf_layouts
+from scape_jax._core.layout import BLOCK_SIZE, DENSITY, LeafLayout, leaf_layouts
 
 ClipOrder = Literal["before", "paper"]
 Codec = Literal["auto", "bitmap", "index"]
@@ -192,8 +192,8 @@ class ScapeOptions(Exchange):
             density=self.density,
             block_size=self.block_size,
             selection=self.selection,
-            # Only this rule has a buffer whose shape differs between dense and sparse leaves.
-            dense=dense_below_norms(self.dense) if self.rule == "replay_adam" else self.dense,
+            dense=self.dense,
+            by_name=self.shards_moments,  # whose stored buffers have another shape or scale for a dense leaf
             num_workers=collectives.axis_size(self.axis_name) if num_workers is None else num_workers,
         )
 

@@ -13,7 +13,7 @@ from jax.typing import DTypeLike
 from _scape_common.typing import Params
 from scape_jax._core import collectives
 from scape_jax._core.exchange import StepStats
-from scape_jax._core.layout import LeafLayout, warn_if_dense_by_name
+from scape_jax._core.layout import LeafLayout, goes_by_name, warn_if_dense_by_name
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.resize import convert_scape_state, resize_scape_state
 from scape_jax._scape.selection import owned_shard
@@ -140,8 +140,8 @@ SCAPE_STATES = ScaleByScapeState, ShardedScapeState, CompensatedState, ShardedCo
 def init(opts: ScapeOptions, params: Params) -> Any:
     """Initializes one worker's SCAPE state. With sharded=True, the master weights start from `params`."""
     layouts, treedef = opts.layouts(params)
-    if opts.rule == "replay_adam" and opts.density < 1:
-        warn_if_dense_by_name("rule='replay_adam'", params, opts.block_size, opts.dense)
+    if opts.density < 1 and (opts.shards_moments or goes_by_name(params)):
+        warn_if_dense_by_name("scape", params, opts.dense)
     worker = collectives.worker_index(opts.axis_name)
 
     def map_leaves(make: Callable[[LeafLayout, jax.Array], Any], sparse_only: bool = True) -> Any:

@@ -34,6 +34,7 @@ from pallas_kernels._cpu_dispatch import run_on_own_device
 from pallas_kernels._gram import gram
 from scape_jax._compat import warn
 from scape_jax._core.checks import check_integer, check_number
+from scape_jax._core.layout import goes_by_name, warn_if_dense_by_name
 from scape_jax._core.matrices import Matrices, leaf_matrices
 from scape_jax._core.state_layout import check_local_state, match_leaves
 from scape_jax._core.varying import AxisName, varying_like
@@ -155,6 +156,8 @@ def whiten(
 
 
 def _init(params: Params) -> WhitenState:
+    if goes_by_name(params):
+        warn_if_dense_by_name("whiten", params)
     pairs = zip(named_leaves(params), leaf_matrices(params), strict=True)
     if unclear := [name for (name, _), kind in pairs if kind and kind.is_unclear]:
         warn(

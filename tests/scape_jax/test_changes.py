@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import orbax.checkpoint as ocp
 import pytest
-from flax import serialization
+from flax import nnx, serialization
 
 import scape_jax
 from pallas_kernels import _dispatch
@@ -182,11 +182,10 @@ def test_kernels_below_a_module_that_is_named_like_a_norm_are_compressed(name):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("store", ["orbax", "flax"])
-@pytest.mark.parametrize("sharded", [False, True])
-def test_a_stored_state_in_which_they_were_dense_and_not_whitened_goes_on(sharded, store, tmp_path):
+def test_a_stored_state_in_which_they_were_dense_and_not_whitened_goes_on(store, tmp_path):
     params, whiten = make_params(shapes=PRE_NORM), scape_jax.whiten(axis_name="data")
-    params, state = train(SCAPE(sharded=sharded, dense=lambda path: True), params, shapes=PRE_NORM)
-    old, tx = on_host(params), optax.chain(whiten, SCAPE(sharded=sharded))
+    params, state = train(SCAPE(dense=lambda path: True), params, shapes=PRE_NORM)
+    old, tx = on_host(params), optax.chain(whiten, SCAPE())
     like = make_step(tx, 2).init(params)
     unwhitened = scape_jax.WhitenState(state.count, *[dict.fromkeys(params)] * 3)
     params, state = train(tx, params, restore(store, (unwhitened, state), like, tmp_path), shapes=PRE_NORM)
@@ -195,12 +194,29 @@ def test_a_stored_state_in_which_they_were_dense_and_not_whitened_goes_on(sharde
     assert all(0.01 < np.abs(np.float32(params[path]) - x).max() < 0.2 for path, x in old.items())
 
 
-@pytest.mark.parametrize("name", ["onebit", "replay_adam"])
+@pytest.mark.parametrize("name", ["onebit", "replay_adam", "sharded"])
 def test_methods_whose_stored_shapes_depend_on_it_send_them_densely_and_say_so(name):
     params = make_params(shapes=PRE_NORM)
-    with pytest.warns(UserWarning, match="1 matrices densely, such as 'PreNorm_0/Dense_0/kernel'"):
+    with pytest.warns(UserWarning, match="1 matrices like norm scales, such as 'PreNorm_0/Dense_0/kernel'"):
         METHODS[name](axis_name=None).init(params)
     METHODS[name](axis_name=None, dense=lambda path: "PreNorm" in path).init(params)
+
+
+def test_a_module_of_nnx_keeps_the_arrays_that_its_stored_state_has():
+    model = nnx.Dict(PreNorm=nnx.Linear(16, 16, rngs=nnx.Rngs(0)))
+    with pytest.warns(UserWarning, match="PreNorm/kernel"):
+        optimizer = nnx.Optimizer(
+            model, optax.chain(scape_jax.whiten(), SCAPE(axis_name=None)), wrt=nnx.Param
+        )
+    assert not [path for path, _ in nnx.to_flat_state(nnx.state(optimizer)) if {"mask", "factor"} & {*path}]
+
+
+def test_an_optimizer_of_nnx_whose_state_would_grow_gets_advice():
+    model = nnx.Linear(16, 16, rngs=nnx.Rngs(0))
+    optimizer = nnx.Optimizer(model, SCAPE(density=1.0, axis_name=None), wrt=nnx.Param)
+    optimizer.tx = SCAPE(axis_name=None)
+    with pytest.raises(ValueError, match=r"Make a new nnx\.Optimizer"):
+        nnx.jit(lambda model, optimizer: optimizer.update(model, nnx.state(model)))(model, optimizer)
 
 
 # Sharded master weights ------------------------------------------------------------------------------------------------
@@ -311,6 +327,15 @@ def trace_own_step(tx):
     with jax.set_mesh(make_mesh(2)):
         params, (batch,) = make_params(shapes=EMBEDDED), make_batches(2, 1, shapes=EMBEDDED)
         jax.eval_shape(tree_step(tx, linear_loss), params, jax.eval_shape(tx.init, params), batch)
+
+
+def test_skip_spike_is_switched_off_together_with_the_loss():
+    with jax.set_mesh(make_mesh(2)):
+        params, (batch,) = make_params(shapes=EMBEDDED), make_batches(2, 1, shapes=EMBEDDED)
+        state = jax.eval_shape(SCAPE(skip_spike=1.0).init, params)
+        assert (
+            jax.eval_shape(tree_step(SCAPE(), linear_loss), params, state, batch)[1].stats.usual_loss is None
+        )
 
 
 def test_two_optimizers_in_a_partition_get_advice():
