@@ -15,6 +15,7 @@ import hashlib
 import itertools
 import math
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -32,10 +33,14 @@ from scape_gasloc.config import Config, _stored_settings, dotted, preset
 from scape_gasloc.config._outer_section import WITHOUT_STEP
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.report import CONFIG_FILE, read_run
-from scape_gasloc.train import preflight
+from scape_gasloc.report.progress import amount
+from scape_gasloc.train import _disk_space, preflight
 
 _Settings = dict[str, Any]
 _SCRIPTS = Path(__file__).resolve().parent
+_TOO_LONG = (
+    "for ever, since it asks for more than the partition's time limit. Cancel it, and add a --time to --slurm"
+)
 _PAIRS: _Settings = {"outer.name": "gasloc", "outer.topology": "random_pairs"}
 _ONE_STEP: _Settings = {"outer.local_steps": 1, "outer.learning_rate": 0.9, "outer.momentum": 0.2}
 _SPARSE: _Settings = {"outer.topology": "random_ring", "outer.peers": 4, "outer.payload_density": 0.09}
@@ -204,11 +209,26 @@ def _queued_jobs() -> dict[str, str]:
     """Returns the number and state of this user's jobs, by their names."""
     # A user's default filters could hide a job.
     variables = {key: x for key, x in os.environ.items() if not key.startswith("SQUEUE_")}
-    command = ["squeue", "--me", "--all", "--noheader", "--format=%j|job %i is %T"]
+    command = ["squeue", "--me", "--all", "--noheader", "--format=%j|job %i is %T (%r)"]
     done = subprocess.run(command, env=variables, capture_output=True, text=True)
     if done.returncode:
         raise ValueError(f"squeue failed, so it is unknown which rows are queued: {done.stderr.strip()}")
-    return dict(line.rpartition("|")[::2] for line in done.stdout.lower().splitlines())
+    lines = (line.rpartition("|") for line in done.stdout.lower().splitlines())
+    return {
+        name: state.removesuffix(" (none)").replace("(partitiontimelimit)", _TOO_LONG)
+        for name, _, state in lines
+    }
+
+
+def _resources(row: _Row, options: list[str]) -> list[str]:
+    """Returns the options of sbatch for a row's nodes. The user's own come after them, and so override them."""
+    tasks = re.findall(r"--ntasks-per-node[= ](\d+)", " ".join(options))
+    nodes = f"--nodes={-(-row.config.mesh.devices // int(tasks[-1] if tasks else 1))}"
+    if not shutil.which("scontrol"):
+        return [nodes]
+    site = subprocess.run(["scontrol", "show", "config"], capture_output=True, text=True).stdout
+    # Where Slurm manages no GPUs, it refuses the batch script's request for one.
+    return [nodes, *["--gpus-per-node=0"] * bool(re.search(r"GresTypes\s*=\s*\(null\)", site))]
 
 
 def _submit(row: _Row, options: argparse.Namespace) -> tuple[bool, str]:
@@ -220,13 +240,15 @@ def _submit(row: _Row, options: argparse.Namespace) -> tuple[bool, str]:
     if row.config.mesh.platform != "auto":  # a requeued job drops its flags
         variables["PLATFORM"] = row.config.mesh.platform
     row.logs.mkdir(parents=True, exist_ok=True)
+    given = shlex.split(options.slurm)
     command = [
-        "sbatch", f"--nodes={row.config.mesh.devices}", *shlex.split(options.slurm), "--parsable", "--export=ALL",
+        "sbatch", *_resources(row, given), *given, "--parsable", "--export=ALL",
         f"--job-name={row.job_name}", f"--chdir={row.logs}", str(_SCRIPTS / "slurm" / f"{script}.sbatch"),
         *["--resume", str(row.folder)] * row.has_begun, *row.flags,
     ]  # fmt: skip
     done = subprocess.run(command, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
     if done.returncode:
+        print(done.stdout, end="", flush=True)  # where some sites give their reasons
         return False, "FAILED in sbatch, whose message is above"
     # Some sites print a banner before the number.
     return True, "submitted as job " + done.stdout.strip().rpartition("\n")[2]
@@ -265,7 +287,7 @@ def _result(row: _Row) -> tuple[bool, str] | None:
 def _advance(row: _Row, options: argparse.Namespace, queued: dict[str, str]) -> tuple[bool, str]:
     """Starts a row if it needs that. Returns whether all is well with it, and a line for the user."""
     if row.job_name in queued:
-        return True, queued[row.job_name]
+        return _TOO_LONG not in queued[row.job_name], queued[row.job_name]
     if result := _result(row):
         return result
     jobs = [int(path.name) for path in row.logs.glob("*") if path.name.isdecimal()]
@@ -291,6 +313,13 @@ def _main(arguments: list[str] | None = None) -> int:
     except (ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
+    needed = sum(_disk_space.run_bytes(row.config) for row in rows if not row.has_begun)
+    if needed:
+        print(
+            f"The checkpoints of the rows that have not begun take up to {amount(needed)} in {options.out}."
+        )
+    if warning := _disk_space.space_warning(needed, options.out):
+        print(f"WARNING: {warning}")
     states = {}
     for row in rows:
         try:

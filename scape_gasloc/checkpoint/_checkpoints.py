@@ -38,7 +38,7 @@ from scape_gasloc.config import Config, dotted
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._peer_errors import lost_peer
 
-CHECKPOINT_FOLDER, DAMAGED_FOLDER = "checkpoints", "damaged"
+CHECKPOINT_FOLDER, DAMAGED_FOLDER, _REWOUND_FOLDER = "checkpoints", "damaged", "rewound"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,7 +61,7 @@ class Checkpoints:
 
     Args:
       folder: of the run, on a disk or in a bucket.
-      keep, keep_every: the newest `keep` checkpoints stay, and those of every `keep_every`-th step. 0 disables the latter.
+      keep, keep_every: the newest `keep` checkpoints stay, and the first from each multiple of a nonzero `keep_every` on.
       own: whether this run is the only writer, and so removes what is left of an unfinished save.
       held: the folder's lock, from `runs.held`. It knows whether the hosts have separate disks.
     """
@@ -144,6 +144,9 @@ class Checkpoints:
 
     def set_aside(self, after: int, note: Callable[[str], Any] = print) -> None:
         """Moves checkpoints of later steps to FOLDER/damaged and tells `note`, since a resumed run saves them again."""
+        self._set_aside(after, note, DAMAGED_FOLDER)
+
+    def _set_aside(self, after: int, note: Callable[[str], Any], aside: str) -> None:
         if not self._disks.are_separate and all(step <= after for step in self.steps):
             return
 
@@ -151,10 +154,10 @@ class Checkpoints:
             # What a disk has in place of the resumed checkpoint may be another run's, and must not be pruned.
             steps = [x for x in self._store.committed_steps() if x > after or after in self._not_on_this_disk]
             for step in steps:
-                self._store.move(step, DAMAGED_FOLDER)
+                self._store.move(step, aside)
             which = f"checkpoint{'s' * (len(steps) > 1)} {', '.join(map(str, steps))}"
             disk = f" on the disk of process {jax.process_index()}" * self._disks.are_separate
-            return f"moved {which} to {self.folder.parent / DAMAGED_FOLDER}{disk}" if steps else ""
+            return f"moved {which} to {self.folder.parent / aside}{disk}" if steps else ""
 
         with self._writer.clearly():
             moves = self._disks.on_each(move)
@@ -298,10 +301,13 @@ class Checkpoints:
     ) -> tuple[Saved, dict[str, Any] | None]:
         """Validates a checkpoint against this run. Returns it, and the trees to read if they need resizing."""
         saved = self._load_metadata(step)
-        if saved.switches_bits(config):
+        if saved.restarts_optimizer(config):
+            saved.restart_optimizer(wanted["opt_state"])
+        elif saved.switches_bits(config):
             saved.switch_bits(wanted["opt_state"], config)
         if saved.switches_payload(config):
             saved.switch_payload(wanted["opt_state"], config)
+        saved.match_scalars(wanted["opt_state"])
         saved.check_sharding(config)
         to_resize = saved.trees_to_resize(wanted, config) if resize else None
         resized = None

@@ -75,7 +75,7 @@ def _restore_masters(read: Read, meta: Mapping[str, Any], params: Mapping[str, A
     found = read("opt_state", wanted, None)
     config = meta["config"]
     skips_decay = path_predicate(tuple(config["optimizer.no_decay"]))
-    decaying = [path for path in paths if config["optimizer.weight_decay"] and not skips_decay(path)]
+    decaying = [path for path in paths if not skips_decay(path)]
     shardings = {path: params[path].sharding for path in paths}
     sizes = {path: params[path].shape for path in paths}
     splits = _saved_splits(config, paths)

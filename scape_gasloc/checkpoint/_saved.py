@@ -1,7 +1,7 @@
 """Validates a saved checkpoint's metadata against the current run, without reading arrays."""
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import jax
@@ -20,17 +20,20 @@ _RESUME = (
 )
 # These have no effect on what the buffers mean.
 _MAY_CHANGE = (
-    "outer.local_steps",
-    "outer.adapt",
-    "outer.fewest_steps",
-    "outer.measure",
-    "outer.evaluate_workers",
-    "outer.leaving_drift",
-    "outer.random_signs",
-    "optimizer.bits",
-)
+    "model.remat", "model.loss_chunk", "model.attention", "model.dtype",
+    "optimizer.implementation", "optimizer.offload", "optimizer.codec", "optimizer.payload_dtype", "optimizer.bits",
+    "optimizer.b1", "optimizer.b2", "optimizer.eps", "optimizer.bias_correction", "optimizer.embedding_factor",
+    "optimizer.weight_decay", "optimizer.clip_norm", "optimizer.clip_order",
+    "optimizer.skip_spike", "optimizer.skip_nonfinite", "optimizer.finite_check",
+    "optimizer.density", "optimizer.density_warmup_fraction", "optimizer.mask_every",
+    "outer.learning_rate", "outer.momentum", "outer.local_steps", "outer.adapt", "outer.fewest_steps", "outer.measure",
+    "outer.evaluate_workers", "outer.leaving_drift", "outer.random_signs",
+)  # fmt: skip
+# A run can change between these methods, and between SCAPE's rules.
+_RESTARTABLE = ("adams", "adamw", "scape")
 _PAYLOAD = ("outer.payload_dtype", "outer.payload_density")
 _OUTER_RESIDUAL = "outer/residual/"
+_SPIKE_EMA = "stats/usual_loss"
 _OF_COMPRESS = "0/usual_norm"  # the end of a path that only the state of `compress` has
 
 
@@ -140,6 +143,42 @@ class Saved:
             added
         )
 
+    def restarts_optimizer(self, config: Config) -> bool:
+        """Returns whether the run goes on with another method, and can do so without losing parameters or gradients."""
+        runs = self.config, config
+        methods = {
+            (x.optimizer.name, x.optimizer.rule, x.optimizer.name == "scape" and x.optimizer.density < 1)
+            for x in runs
+        }
+        return len(methods) > 1 and all(
+            x.optimizer.name in _RESTARTABLE
+            and x.outer.name == "none"
+            and not (x.optimizer.sharded or x.optimizer.overlap)
+            for x in runs
+        )
+
+    def restart_optimizer(self, opt_state: OptState) -> None:
+        """Lets all of `opt_state` restart, except for the schedule's step and the number of skipped steps."""
+        saved, wanted = self.leaves["opt_state"], shapes(by_path(opt_state))
+        self.stored_paths["opt_state"] = {_last(wanted, x): _last(saved, x) for x in ("count", "skipped")}
+        self.leaves["opt_state"] = wanted
+
+    def match_scalars(self, opt_state: OptState) -> None:
+        """Follows the scalars that come, go or move when `skip_spike` or the weight decay is switched on or off."""
+        leaves, stored, wanted = (
+            self.leaves["opt_state"],
+            self.stored_paths["opt_state"],
+            shapes(by_path(opt_state)),
+        )
+        old, new = _last(leaves, "count"), _last(wanted, "count")
+        if old in stored and old not in wanted and new and new not in leaves:
+            leaves[new], stored[new] = leaves.pop(old), stored.pop(old)
+        for path in [x for x in leaves if x.endswith(_SPIKE_EMA) and x not in wanted]:
+            del leaves[path], stored[path]
+        for path in (x for x in wanted if x.endswith(_SPIKE_EMA) and x not in leaves):
+            # It has the shape of its neighbour, with the saved number of workers.
+            leaves[path] = leaves.get(path.removesuffix(_SPIKE_EMA) + "stats/loss", wanted[path])
+
     def switches_payload(self, config: Config) -> bool:
         return bool(self.workers and changed(self.settings, dotted(config), _PAYLOAD))
 
@@ -168,7 +207,9 @@ class Saved:
     def change_notes(self, config: Config) -> list[str]:
         """Says if bits or the payload were switched, or if the run has another number of processes."""
         notes, now = [], jax.process_count()
-        if self.switches_bits(config):
+        if self.restarts_optimizer(config):
+            notes.append("the optimizer's moments and residuals restart; the step and the schedule go on")
+        elif self.switches_bits(config):
             how = "on, with a new residual" if config._bits else "off, and its residual is dropped"
             notes.append(f"optimizer.bits is now {how}; the optimizer keeps its moments")
         if self.switches_payload(config) and self.config.outer.has_residual and self.workers > 1:
@@ -188,6 +229,7 @@ class Saved:
         before, now = (tuple(settings[key] for key in keys) for settings in (self.settings, dotted(config)))
         is_sharded = max(before[:2]) > 1 or max(now[:2]) > 1
         is_per_device = all(x.optimizer._depends_on_sharding for x in (self.config, config))
+        is_per_device &= not self.restarts_optimizer(config)
         if before != now and is_sharded and (has_residual or is_per_device):
             raise ValueError(
                 f"{', '.join(keys)} cannot change from {before} to {now}, since the optimizer state in {self._name} is "
@@ -199,13 +241,11 @@ class Saved:
         """Raises ValueError if other settings would give the same buffers another meaning, which no shape shows."""
         free: tuple[str, ...] = _MAY_CHANGE + _PAYLOAD
         if self.switches_bits(config):
-            free += ("optimizer.payload_dtype", "optimizer.dense")  # bits allow only their defaults
-        found = changed(self.settings, dotted(config), ("model.", "optimizer.", "outer."), free)
-        warmups = self.config._density_warmup_steps, config._density_warmup_steps
-        if warmups[0] != warmups[1] and self.step < max(warmups):
-            before, now = warmups
-            found.append(f"steps of density warm-up: {before} -> {now}, not over at step {self.step}")
-        if found:
+            free += ("optimizer.dense",)  # bits allow only its default
+        if not config.optimizer.sharded:  # whose master weights may be stored divided by their decay
+            free += ("optimizer.no_decay",)
+        sections = ("model.",) if self.restarts_optimizer(config) else ("model.", "optimizer.", "outer.")
+        if found := changed(self.settings, dotted(config), sections, free):
             raise ValueError(
                 f"{self._name} was made with other settings (nothing was loaded), checkpoint -> now:{_indent_lines(found)}\n"
                 f"{_RESUME}"
@@ -224,6 +264,12 @@ class Saved:
             f"checkpoint.parameters_worker must be in 0..{self.workers - 1}, got {worker}: {self.run} had {self.workers} "
             "workers. Leave it out for their mean."
         )
+
+
+def _last(paths: Iterable[str], name: str) -> str:
+    """Returns the last of the inner optimizer's paths that ends in `name`, or "". Its last count is the schedule's."""
+    found = [x for x in paths if x.rpartition("/")[2] == name and not x.startswith("outer/")]
+    return found[-1] if found else ""
 
 
 def _indent_lines(lines: list[str]) -> str:

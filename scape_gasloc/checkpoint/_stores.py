@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from scape_gasloc._buckets import BucketPath
-from scape_gasloc._files import Place, write_whole
+from scape_gasloc._files import Place, names_below, write_whole
 from scape_gasloc.checkpoint import _arrays, _integrity, _shared_fs
 from scape_gasloc.checkpoint._integrity import ORBAX_DONE, Sums
 from scape_gasloc.checkpoint._run_lock import scratch_dir
@@ -69,6 +69,17 @@ class FolderStore:
         with contextlib.suppress(FileNotFoundError):
             (self.folder / str(step)).rename(gone)
         shutil.rmtree(gone, ignore_errors=True)
+
+    def copy_in(self, source: Place, step: int) -> None:
+        """Commits a copy of another run's checkpoint."""
+        staged = self.staging_dir(step, 0)
+        for name in names_below(source):
+            (staged / name).parent.mkdir(parents=True, exist_ok=True)
+            if isinstance(source, Path):
+                shutil.copyfile(source / name, staged / name)
+            else:
+                (staged / name).write_bytes((source / name).read_bytes())
+        staged.rename(self.folder / str(step))
 
     def move(self, step: int, aside: str) -> None:
         """Moves a checkpoint into the run's subfolder `aside`."""
@@ -133,6 +144,11 @@ class BucketStore:
         for mark in (_integrity.FILE, ORBAX_DONE):
             (folder / mark).unlink()
         folder.remove_all()
+
+    def copy_in(self, source: Place, step: int) -> None:
+        marks = ["", ORBAX_DONE, _integrity.FILE]  # which come last, in this order
+        for name in sorted(names_below(source), key=lambda name: marks.index(name if name in marks else "")):
+            (self.folder / str(step) / name).write_bytes((source / name).read_bytes())
 
     def move(self, step: int, aside: str) -> None:
         folder, source = self.folder.parent / aside, self.folder / str(step)

@@ -7,6 +7,7 @@ processes synchronize through JAX's coordination service, since the devices are 
 import contextlib
 import dataclasses
 import errno
+import itertools
 import json
 import logging
 import math
@@ -203,8 +204,10 @@ class Writer:
             self._error = error
 
     def _prune(self, also_keep: Collection[int]) -> None:
-        for old in self._store.committed_steps()[: -self._keep]:
-            if old not in also_keep and (not self._keep_every or old % self._keep_every):
+        for before, old in itertools.pairwise([0, *self._store.committed_steps()[: -self._keep]]):
+            # Rounds end between the multiples of keep_every, so the first checkpoint from each multiple on stays.
+            is_milestone = self._keep_every and old // self._keep_every > before // self._keep_every
+            if old not in also_keep and not is_milestone:
                 self._store.remove(old)
 
     def check(self) -> None:

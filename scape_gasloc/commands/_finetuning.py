@@ -34,7 +34,7 @@ def _print_on_rank_zero(text: str) -> None:
 
 
 def with_model(base: Config, source: str, is_finetune: bool) -> Config:
-    """Returns `base` with the architecture of `source`. That of a run is used only for `finetune`, Mistral and Qwen."""
+    """Returns `base` with the architecture of `source`. A run's shape is used only for `finetune`, Mistral and Qwen."""
     if source and trained.is_hf(source):
         return trained.start_from(place(source), base)
     run, _ = trained._run_and_step(source)
@@ -43,7 +43,14 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     model = runs.load_config(run).model
     # A Mistral's parameters would fit a Llama, without its window.
     if not is_finetune and model.family is None:
-        return base
+        # No shape shows these, so nothing else would notice that the same parameters compute another model.
+        own, theirs = base.model.build(), model.build()
+        names = [
+            x for x in ("rope_theta", "rope_scaling", "norm_eps") if hasattr(own, x) and hasattr(theirs, x)
+        ]
+        return update(
+            base, {f"model.{x}": getattr(theirs, x) for x in names if getattr(own, x) != getattr(theirs, x)}
+        )
     length = min(base.data.length, model.build().max_length)
     return update(base, {"model": to_dict(model), "data.length": length})
 

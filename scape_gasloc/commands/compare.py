@@ -82,6 +82,8 @@ def main(arguments: list[str] | None = None) -> int:
         print(f"error: {error}", file=sys.stderr)
         return 2
     _show(runs)
+    if note := compare._unlike_note(runs):
+        print(note)
     print(f"picture: {picture}\npage: {page}")
     return 0
 

@@ -32,6 +32,7 @@ from pallas_kernels._dispatch import MIN_CAPABILITY
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc._broken_pipe import exit_if_closed
+from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here
 from scape_gasloc.commands import _finetuning, pretrain
 from scape_gasloc.commands._cli import print_anywhere, program, with_paths
@@ -54,6 +55,7 @@ from scape_gasloc.simulate import _plan as planning
 from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest
 from scape_gasloc.simulate.compiled_memory import compiled_memory
+from scape_gasloc.train import _disk_space
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, device_of, usable_share
 from scape_gasloc.train._memory import estimate_memory
 
@@ -189,6 +191,8 @@ def _memory_text(
 
     gpu, estimate = _gpu_spec(options), estimate_memory(config, on_gpu=True)
     flags_for_train = f" For this run, also give train {as_flags(added)}." * bool(added)
+    warning = _disk_space.space_warning(_disk_space.run_bytes(config), place(config.run.folder or "runs"))
+    yield f"Disk space: {_disk_space.describe(config)}." + f" WARNING: {warning}" * bool(warning)
     yield f"Memory as configured: {estimate}.{flags_for_train}"
     if gpu is None:
         yield f"To see whether it fits, give the memory of {options.device}, as in --device 80gb."

@@ -10,8 +10,9 @@
 listed below, override both. The results go to a new folder in runs/.
 
 Ctrl-C or SIGTERM saves a checkpoint after the current step and ends the run; a second one ends it at once. --resume FOLDER
-resumes a run from its newest checkpoint with its saved settings, and --resume alone resumes the newest run. --run.folder,
---resume and --data.source also take s3://BUCKET/NAME and gs://BUCKET/NAME.
+resumes a run from its newest checkpoint with its saved settings, and --resume alone resumes the newest run. --resume
+FOLDER/checkpoints/STEP rewinds it to that step. With another --run.folder, it goes on there and FOLDER stays as it is.
+--run.folder, --resume and --data.source also take s3://BUCKET/NAME and gs://BUCKET/NAME.
 
 To train on several machines, start the same command on each. They need not share a disk. Under srun and mpirun
 the processes find each other. Otherwise add --coordinator HOST:PORT --processes N --process I, or set
@@ -31,7 +32,7 @@ import sys
 import time
 import traceback
 import warnings
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
 
 import jax
@@ -42,10 +43,10 @@ from _scape_common.legacy import legacy_getattr
 from _scape_common.mesh.nodes import FLAT_MESH
 from scape_gasloc import config as settings
 from scape_gasloc._broken_pipe import exit_if_closed
-from scape_gasloc._files import Place, place
+from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here
-from scape_gasloc.checkpoint import runs
-from scape_gasloc.commands import _finetuning, _new_host
+from scape_gasloc.checkpoint import _branch, finished, runs
+from scape_gasloc.commands import _exit_immediately, _finetuning, _new_host
 from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._flag_values import parse_flags
 from scape_gasloc.commands._swarm_advice import swarm_commands
@@ -61,6 +62,8 @@ from scape_gasloc.distributed._host_collectives import is_first
 from scape_gasloc.distributed._join import call_off
 from scape_gasloc.distributed._peer_errors import Missing, lost_peer
 from scape_gasloc.distributed._peers import EXIT_CODE
+from scape_gasloc.distributed._signals import StopSignals
+from scape_gasloc.distributed._watchdog import HangReporter, Watchdog
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import REPORT_FILE, summary_rows
@@ -69,10 +72,12 @@ from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, prefli
 from scape_gasloc.train._gloo_warmup import connect
 from scape_gasloc.train._nodes import node_rule
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
+from scape_gasloc.train._train import _train
 from scape_gasloc.train.summary import worse_warning
 
 _NEWEST = "newest"
 _LOST_SECS = 5.0
+_FIRST_EXCHANGE_SECS = 600.0
 __getattr__ = legacy_getattr(__name__)
 
 
@@ -133,10 +138,17 @@ def main(arguments: list[str] | None = None) -> int:
             raise ValueError(f"{error}\n{_suggestions.commands(config, rest)}".rstrip()) from None
         # First, since it waits for hosts that still download them.
         preflight.require_same_tokens(config, setup.data)
-        connect(setup, peers())
-        preflight.agree_on_kernels(config)
-        folder = resumed or runs._new_folder_for_all(config)
-        outcome = train(setup, folder, resume=resumed is not None)
+        with _watched(config):
+            connect(setup, peers())
+            preflight.agree_on_kernels(config)
+        step = trained._run_and_step(given.resume)[1] if given.resume else None
+        if resumed and _branch.is_branch(resumed, config):
+            with _branch.branch(resumed, step, config) as folder:
+                outcome = train(setup, folder, resume=True)
+        elif resumed and step is not None:
+            outcome = _train(setup, resumed, resume=True, rewind_to=step)
+        else:
+            outcome = train(setup, resumed or runs._new_folder_for_all(config), resume=resumed is not None)
     except (ValueError, OSError) as error:
         exit_if_closed(error)
         if os.environ.get("SCAPE_TRACEBACK") or (peers() is not None and lost_peer(error)):
@@ -157,11 +169,29 @@ def main(arguments: list[str] | None = None) -> int:
     return outcome.exit_code
 
 
+@contextlib.contextmanager
+def _watched(config: settings.Config) -> Iterator[None]:
+    """Lets a signal or the watchdog end a first exchange that hangs in native code, where no Python handler runs."""
+    if (others := peers()) is None:
+        yield
+        return
+    limits = {
+        "least_secs": config.run.hang_secs,
+        "rare_secs": max(config.run.hang_secs, _FIRST_EXCHANGE_SECS),
+    }
+    with (
+        StopSignals(lambda number: _exit_immediately(number, None)),
+        Watchdog(HangReporter(others, lambda: 0).report, **limits) as watchdog,  # type: ignore[arg-type]
+    ):
+        watchdog.begin_phase("first exchange")
+        yield
+
+
 def _prepare_start(given: _Arguments, flags: Flags) -> tuple[_resolver.Request | None, Place | None]:
     """Checks the settings and fetches the model. The request is None on a host that lacks the run to resume."""
-    resume = given.resume
-    if resume is not None and resume != _NEWEST and _new_host.lacks_run(place(resume), flags):
-        return None, place(resume)
+    run = None if given.resume in (None, _NEWEST) else trained._run_and_step(str(given.resume))[0]
+    if run is not None and _new_host.lacks_run(run, flags):
+        return None, run
     request, resumed = _request(given)
     source = _resolver.resolve(request).config.checkpoint.parameters_from
     if not resumed and source and trained.is_hf(source):
@@ -175,11 +205,17 @@ def _join(
     request: _resolver.Request | None, resumed: Place | None, given: _Arguments, flags: Flags, secs: float
 ) -> tuple[_resolver.Request, int]:
     """Joins the other processes. Returns the settings, from rank 0 if this host has none, and the number of processes."""
-    facts: dict[str, object] = {NO_SETTINGS: True, "run.folder": resumed}
+    facts: dict[str, object] = {NO_SETTINGS: True}
+    if not any(flag.startswith("--run.folder") for flag in given.flags):
+        facts["run.folder"] = resumed
     if config := _resolver.resolve(request).config if request else None:
         keep_heap_for(config)  # before the threads that join the processes
         facts = settings.dotted(config)
-    processes = join(flags=flags, settings=facts | {"--resume": resumed is not None}, timeout_secs=secs)
+    processes = join(
+        flags=flags,
+        settings=facts | {"--resume": resumed is not None} | _resumed_step(given),
+        timeout_secs=secs,
+    )
     if resumed and processes > 1:
         first = _new_host.settings_of_first(config)
         if config is None:
@@ -189,6 +225,10 @@ def _join(
             keep_heap_for(config)
     assert request is not None
     return request, processes
+
+
+def _resumed_step(given: _Arguments) -> dict[str, int | None]:
+    return {"the step of --resume": trained._run_and_step(given.resume)[1] if given.resume else None}
 
 
 def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
@@ -218,7 +258,7 @@ def _request(
     if given.resume is not None:
         if given.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
-        folder = runs.latest() if given.resume == _NEWEST else place(given.resume)
+        folder = runs.latest() if given.resume == _NEWEST else trained._run_and_step(given.resume)[0]
         stored = stored or runs.load_config(folder)
     request = _resolver.Request(
         stored or given.config or "demo", given.file, {}, functools.cache(_finetuning.with_model)
@@ -228,6 +268,14 @@ def _request(
     description = f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
     shown = _resolver.resolve(request).config if {"-h", "--help"} & {*given.flags} else settings.Config()
     flags = parse_flags(given.flags, default=shown, prog=program(), description=description)
+    if stored and folder:
+        asked, before = {**given.file.values, **flags}, settings.dotted(stored)
+        for key in ("checkpoint.parameters_from", "checkpoint.parameters_worker"):
+            if asked.get(key, before[key]) != before[key] and finished(folder):
+                raise ValueError(
+                    f"{key} has no effect on a run that has begun. To go back to one of its checkpoints with the whole "
+                    f"state, give --resume {folder}/checkpoints/STEP. To start from other parameters, leave out --resume."
+                )
     return request._replace(flags=flags), folder
 
 

@@ -48,6 +48,18 @@ def resolve(request: Request) -> Resolution:
     explained = [_name_cause(problem, request, now) for problem in now.checked[1]]
     with gathered() as problems:
         problems += explained
+    if (
+        isinstance(stored := request.start, Config)
+        and stored._density_warmup_steps != now.config._density_warmup_steps
+    ):
+        if (stored.optimizer.name, stored.optimizer.rule) == (
+            now.config.optimizer.name,
+            now.config.optimizer.rule,
+        ):
+            fraction = min(1.0, stored._density_warmup_steps / now.config.run.steps)
+            now = now.derive(
+                {"optimizer.density_warmup_fraction": fraction}, "a density warm-up of unchanged length"
+            )
     if request.file.is_whole or now.preset in ("", "finetune"):
         return now
     if (
@@ -86,8 +98,18 @@ def layer(request: Request) -> Resolution:
         model = update(
             Config(), {k: x for k, x in now.values.items() if k.startswith(("model.", "data.length"))}
         )
-        now = now.set(changes(model, with_model(model, source, name == "finetune")), "derived", source)
+        taken = changes(model, with_model(model, source, name == "finetune"))
+        # A stage with a longer context has positions of its own.
+        now = now.set(
+            {k: x for k, x in taken.items() if not (k.startswith("model.rope_") and k in file.values)},
+            "derived",
+            source,
+        )
     flagged = now.set(flags, "flag")
+    if not name and flags.get("optimizer.name", "scape") != "scape":  # only SCAPE has rules
+        flagged = flagged.derive(
+            {"optimizer.rule": "paper"} if now.values["optimizer.rule"] != "paper" else {}, "this optimizer"
+        )
     # No run stores invalid settings. So a problem that no flag caused is the user's edit, which no rule may undo.
     faults = ({key for text in x.checked[1] for key in _blamed(text)} for x in (now, flagged))
     return (

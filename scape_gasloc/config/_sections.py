@@ -78,6 +78,8 @@ class DataConfig(Settings):
     for chats."""
     shuffle_near: int = 0
     """Shuffle each sequence among this many neighbours, for slow disks. 0 shuffles among all."""
+    skip_batches: int = 0
+    """Total number of batches that the run leaves out. Raise it at a resume to skip the next ones, as after a loss spike."""
     cache: str = ""
     """Folder for the token files that a run makes or downloads. The default is $XDG_CACHE_HOME/scape-gasloc if that variable
     is set, and else ./data."""
@@ -107,6 +109,7 @@ class DataConfig(Settings):
             self.shuffle_near == 0 or self.shuffle_near > 1,
             f"data.shuffle_near must be 0 or at least 2, got {self.shuffle_near}. 0 shuffles among all.",
         )
+        self._require_min(0, skip_batches="0 skips none.")
         self._require_min(
             1,
             global_batch="Give the sequences of all workers together.",
@@ -250,7 +253,7 @@ class CheckpointConfig(Settings):
     keep: int = 2
     """Number of newest checkpoints to keep."""
     keep_every: int = 0
-    """Also keep the checkpoints of every n-th step. 0 disables this."""
+    """Also keep the first checkpoint at or after every n-th step. 0 disables this."""
     parameters_from: str = ""
     """Folder of another run or of one of its checkpoints, or folder or hub name of a Hugging Face model, from whose
     parameters this run starts. It also takes the shape of a Hugging Face model."""

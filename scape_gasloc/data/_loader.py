@@ -10,7 +10,7 @@ decide where and when a window is read, not which. Worker w reads the w-th block
 
 import dataclasses
 import logging
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import grain
@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data._packing import RowLayout
-from scape_gasloc.data._shuffle import Order
+from scape_gasloc.data._shuffle import Cursor, Order, new_cursors
 from scape_gasloc.data.token_file import TokenFile
 
 _log = logging.getLogger(__name__)
@@ -126,10 +126,14 @@ class BatchLoader(Iterator[Batch]):
         self.sequences = sum(layout.sizes(short_rows=False))
         self.batches_per_epoch = self.sequences // global_batch
         self.unused_per_epoch = self.sequences % global_batch if len(text.files) == 1 else 0
-        self._identity = identity
+        self._identity, self._order, self._sizes = identity, order, layout.sizes(short_rows=False)
+        self._shares = text.shares
+        self._dropped: dict[
+            str, Cursor
+        ] = {}  # of the files that the run has read earlier, which may come back
 
         def read(batch: int) -> Batch:
-            files, windows = order(batch)
+            files, windows = self._order(batch)
             files, windows = files[rows], windows[rows]
             tokens = text.read_windows(files, layout.starts(files, windows), length + 1)
             return {"tokens": tokens, **layout(tokens, files, windows)}
@@ -168,12 +172,21 @@ class BatchLoader(Iterator[Batch]):
 
     def get_state(self) -> dict[str, Any]:
         """Returns the position after the last returned batch, whatever was read ahead, as plain JSON."""
-        return {"step": self._step, "data": dict(self._identity)}
+        cursors = self._dropped | dict(zip(_file_keys(self._identity), self._order.cursors, strict=True))
+        order = {"since": self._order.since, "files": {key: list(x) for key, x in cursors.items()}}
+        return {"step": self._step, "data": dict(self._identity), "order": order}
 
     def set_state(self, state: dict[str, Any]) -> None:
         """Continues from a position that `get_state` returned, in this or another process.
 
         Workers, processes, threads and prefetching may differ. Data, length, global batch and seed must not.
+        """
+        self._go_on_from(state)
+
+    def _go_on_from(self, state: dict[str, Any], may_change: Collection[str] = (), skip: int = 0) -> None:
+        """Continues `skip` batches after a position, whose files, shares or batch differ if `may_change` names them.
+
+        Each file goes on with the first window that was not read from it.
         """
         step, saved = state.get("step"), state.get("data")
         if not isinstance(step, int) or step < 0 or not isinstance(saved, dict):
@@ -181,15 +194,36 @@ class BatchLoader(Iterator[Batch]):
                 f"the loader's saved position is malformed: its step is {step!r}, and its data are {saved!r}. Pass what "
                 "get_state returned."
             )
-        if saved != self._identity:
-            names = sorted(saved.keys() | self._identity.keys())
-            values = ((name, saved.get(name), self._identity.get(name)) for name in names)
-            changed = [f"{name} was {old!r}, is {new!r}" for name, old, new in values if old != new]
+        now = self._identity
+        values = ((name, saved.get(name), now.get(name)) for name in sorted({*saved, *now} - {*may_change}))
+        if changed := [f"{name} was {old!r}, is {new!r}" for name, old, new in values if old != new]:
             raise ValueError(
                 "a data position is valid only for the data and settings it was saved with; "
                 f"{'; '.join(changed)}. Resume with the saved settings, or start a new run."
             )
-        self._seek(step)
+        keys, order = _file_keys(now), state.get("order", {"since": 0})
+        if "files" in order:
+            cursors = {key: Cursor(*x) for key, x in order["files"].items()}
+        else:
+            sizes = dict(zip(keys, self._sizes, strict=True))
+            # A file that has left the mixture has no size here, and needs none.
+            old_sizes = [sizes.get(key, 0) for key in _file_keys(saved)]
+            legacy = new_cursors(old_sizes, saved["global_batch"], now["seed"], legacy=True)
+            cursors = dict(zip(_file_keys(saved), legacy, strict=True))
+        since = order["since"]
+        if saved != now:
+            old = [cursors[key] for key in _file_keys(saved)]
+            before = Order(
+                [0] * len(old), saved.get("shares", [1.0]), saved["global_batch"], 0, 0, old, since
+            )
+            cursors |= zip(_file_keys(saved), before.cursors_before(step), strict=True)
+            since = step
+        fresh = new_cursors(self._sizes, now["global_batch"], now["seed"] + since)
+        pairs = [(cursors.pop(key, x), x) for key, x in zip(keys, fresh, strict=True)]
+        kept = [x._replace(epoch_size=x.epoch_size or new.epoch_size) for x, new in pairs]
+        near, self._dropped = now.get("shuffle_near", 0), cursors
+        self._order = Order(self._sizes, self._shares, now["global_batch"], now["seed"], near, kept, since)
+        self._seek(step + skip)
 
     def _seek(self, step: int) -> None:
         self._batches.set_state({"next_index": step})
@@ -204,6 +238,12 @@ class BatchLoader(Iterator[Batch]):
 
     def __exit__(self, *unused: object) -> None:
         self.close()
+
+
+def _file_keys(identity: dict[str, Any]) -> list[str]:
+    """Names the files of a mixture by their checksums, and numbers those that occur twice."""
+    checksums = identity["checksum"].split()
+    return [f"{x}-{checksums[:i].count(x)}" for i, x in enumerate(checksums)]
 
 
 def eval_batches(

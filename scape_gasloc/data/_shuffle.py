@@ -6,6 +6,7 @@ any few batches contain them by their shares; each file has its own epochs, and 
 
 import functools
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 from grain.experimental import index_shuffle
@@ -14,47 +15,80 @@ from numpy.typing import NDArray
 _PERIOD = 2**20
 """The turns of the files repeat after this many sequences, so shares are rounded to 1 / `_PERIOD`."""
 
+# Four rounds of the index shuffle mix a larger file unevenly. Smaller files, and stored runs, keep the order that they had.
+_FEW_ROUNDS, _MORE_ROUNDS, _MAX_FOR_FEW = 4, 8, 1_500_000
+
+
+class Cursor(NamedTuple):
+    """Holds the endless order of one file's windows, and how many of them were read. It outlives a change of the batch."""
+
+    seed: int
+    epoch_size: int
+    rounds: int
+    read: int = 0
+
+
+def new_cursors(sizes: Sequence[int], global_batch: int, seed: int, legacy: bool = False) -> list[Cursor]:
+    """Returns the cursors of files that nothing was read from. `legacy` is for runs that stored none."""
+    # Epoch e is shuffled by seed + e. Without this step, neighbouring seeds would share orders.
+    seeds = np.random.SeedSequence(seed).generate_state(len(sizes)).tolist()
+    epochs = [sizes[0] // global_batch * global_batch] if len(sizes) == 1 else sizes
+    rounds = [_FEW_ROUNDS if legacy or size <= _MAX_FOR_FEW else _MORE_ROUNDS for size in sizes]
+    return list(map(Cursor, seeds, map(int, epochs), rounds))
+
 
 class Order:
     """Maps the number of a batch to its windows.
 
     `sizes` has the number of windows in each file, and `shares` are those of the `Mixture`. The other arguments are those
-    of `make_loader`, where `near` is called `shuffle_near`.
+    of `make_loader`, where `near` is called `shuffle_near`. `cursors` are those of the files before batch `since`.
     """
 
     def __init__(
-        self, sizes: Sequence[int], shares: Sequence[float], global_batch: int, seed: int, near: int = 0
+        self,
+        sizes: Sequence[int],
+        shares: Sequence[float],
+        global_batch: int,
+        seed: int,
+        near: int = 0,
+        cursors: Sequence[Cursor] = (),
+        since: int = 0,
     ):
         self._sizes, self._batch, self._near = list(sizes), global_batch, near
-        # Epoch e is shuffled by seed + e. Without this step, neighbouring seeds would share orders.
-        self._seeds = np.random.SeedSequence(seed).generate_state(len(sizes)).tolist()
-        self._epoch_sizes = [sizes[0] // global_batch * global_batch] if len(sizes) == 1 else self._sizes
+        self.cursors, self.since = list(cursors) or new_cursors(sizes, global_batch, seed), since
         self._turns, self._before = _interleave_files(shares)
         self._turns_per_period = np.bincount(self._turns, minlength=len(sizes))
 
     def __call__(self, batch: int) -> tuple[NDArray[np.integer], NDArray[np.int64]]:
         """Returns the file of each row, and the window in that file."""
-        rows = np.arange(batch * self._batch, (batch + 1) * self._batch)
+        rows = (batch - self.since) * self._batch + np.arange(self._batch)
         if len(self._sizes) > 1:
             # Turns are regular: without a shuffle, all rows of a worker could come from the same file.
-            rows = np.random.default_rng((*self._seeds, batch)).permutation(rows)
+            rows = np.random.default_rng((*(x.seed for x in self.cursors), batch)).permutation(rows)
         period, place = np.divmod(rows, _PERIOD)
         files = self._turns[place]
         numbers = period * self._turns_per_period[files] + self._before[place]
         windows = map(self._window, files.tolist(), numbers.tolist())
         return files, np.fromiter(windows, np.int64, len(files))
 
+    def cursors_before(self, batch: int) -> list[Cursor]:
+        periods, place = divmod((batch - self.since) * self._batch, _PERIOD)
+        counts = periods * self._turns_per_period + np.bincount(
+            self._turns[:place], minlength=len(self._sizes)
+        )
+        return [x._replace(read=x.read + int(n)) for x, n in zip(self.cursors, counts, strict=True)]
+
     def _window(self, file: int, number: int) -> int:
-        """Returns the `number`th window that is read from a file, counted over all epochs."""
-        epoch, place = divmod(number, self._epoch_sizes[file])
-        size, seed = self._sizes[file], self._seeds[file]
+        """Returns the `number`th window that is read from a file after its cursor, counted over all epochs."""
+        size, (seed, epoch_size, rounds, read) = self._sizes[file], self.cursors[file]
+        epoch, place = divmod(read + number, epoch_size)
         if self._near:
             # The remainder that is left out moves on from epoch to epoch.
-            place = (place + epoch * (size - self._epoch_sizes[file])) % size
+            place = (place + epoch * (size - epoch_size)) % size
             group, place = divmod(place, self._near)
             first = group * self._near
             return first + int(_group_permutation(seed, epoch, group, min(self._near, size - first))[place])
-        return index_shuffle(place, max_index=size - 1, seed=(seed + epoch) % 2**32, rounds=4)
+        return index_shuffle(place, max_index=size - 1, seed=(seed + epoch) % 2**32, rounds=rounds)
 
 
 @functools.lru_cache(maxsize=64)  # Neighbouring batches fall into the same few groups.

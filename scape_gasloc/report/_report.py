@@ -77,7 +77,7 @@ def read_run(folder: str | Place) -> RunResults:
         raise ValueError(
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
-    records, path = metrics.read(folder), folder / SUMMARY_FILE
+    records, path = metrics._thinned(folder), folder / SUMMARY_FILE
     summary = _json.loads(path.read_bytes()) if path.is_file() else {}
     if summary and records and records[-1]["step"] > summary["steps"]:
         summary = {}  # earlier versions kept it when a run was extended
@@ -93,7 +93,7 @@ def write_report(folder: str | Path) -> Path:
     # The tests start hundreds of small runs, of which drawing would take a third.
     figure = "" if os.environ.get("_SCAPE_NO_FIGURE") else svg(run_figure(run))
     body = (
-        f"{_html_table(summary_rows(run.summary))}{_swarm_table(run)}{figure}"
+        f"{_html_table(summary_rows(run.summary))}{_swarm_table(run)}{_changes_table(run)}{figure}"
         f"<h2>Made by</h2>{_html_table([(key, _format_value(value)) for key, value in made_by.items()])}"
         f"<h2>Settings</h2><pre>{html.escape(_json.dumps(settings, indent=1, ensure_ascii=False))}</pre>"
     )
@@ -109,6 +109,16 @@ def _swarm_table(run: RunResults) -> str:
     rows += [("td", *members.cells(member), str(step)) for step, member in seen.values()]
     lines = ("".join(f"<{tag}>{html.escape(cell)}</{tag}>" for cell in cells) for tag, *cells in rows)
     return f"<h2>Swarm</h2><table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>" if seen else ""
+
+
+def _changes_table(run: RunResults) -> str:
+    """Renders the settings that resumes have changed as HTML, or returns "" if there are none."""
+    rows = [
+        (f"from step {step}", x)
+        for step, found in zip(*metrics.series(run.records, "changes"), strict=True)
+        for x in found
+    ]
+    return f"<h2>Changes, dashed in the plots</h2>{_html_table(rows)}" if rows else ""
 
 
 def _format_value(value: Any) -> str:
@@ -210,6 +220,10 @@ def run_figure(run: RunResults) -> Figure:
     figure = Figure(figsize=(11, 3.6 * rows), layout="constrained")
     for number, (panel, curves) in enumerate(drawn):
         axes = figure.add_subplot(rows, 2, number + 1)
+        parts = {key for record in run.records for key in record if key.startswith(f"{curves[-1][0]}/")}
+        curves += [(key, key.partition("/")[2]) for key in sorted(parts)]
+        for step in metrics.series(run.records, "changes")[0] if panel.over == "step" else ():
+            axes.axvline(step, color="grey", linestyle="--", linewidth=0.8)
         series = [(label, *metrics.series(run.records, key, panel.over)) for key, label in curves]
         unit, meaning = "step" if panel.over == "step" else "seconds", panel.meaning
         if panel.by_worker:

@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
 
 from scape_gasloc.report import metrics
-from scape_gasloc.report._labels import labels
+from scape_gasloc.report._labels import labels, names
 from scape_gasloc.report._report import RunResults, _format_training, html_page, log_ticks, svg, write_page
 from scape_gasloc.report.progress import amount, quantity
 
@@ -39,8 +39,37 @@ def table(runs: Sequence[RunResults]) -> list[tuple[str, ...]]:
 
 
 def _ranked(runs: Sequence[RunResults]) -> list[RunResults]:
+    return [run for group in _alike(runs) for run in sorted(group, key=_rank)]
+
+
+def _rank(run: RunResults) -> tuple[bool, float]:
     # NaN is neither above nor below a number, and would leave the order to chance.
-    return sorted(runs, key=lambda run: (math.isnan(loss := _validation_loss(run)), loss))
+    return math.isnan(loss := _validation_loss(run)), loss
+
+
+def _alike(runs: Sequence[RunResults]) -> list[list[RunResults]]:
+    """Groups the runs by their validation data: by checksums if all runs have recorded them, and else by settings."""
+    has_checksums = all("validation_data" in run.summary for run in runs)
+    groups: dict[str, list[RunResults]] = {}
+    for run in runs:
+        data = run.config.get("data", {})
+        text = (
+            run.summary["validation_data"]
+            if has_checksums
+            else (data.get("source"), data.get("weights") or None)
+        )
+        groups.setdefault(repr((text, data.get("length"))), []).append(run)
+    return list(groups.values())
+
+
+def _unlike_note(runs: Sequence[RunResults]) -> str:
+    """Returns a warning if not all validation losses compare, and else ""."""
+    groups, name_of = _alike(runs), dict(zip(map(id, runs), names(runs), strict=True))
+    listed = "; ".join(", ".join(name_of[id(run)] for run in group) for group in groups)
+    return (
+        "WARNING: the runs were validated on different data, mixtures or sequence lengths, so they are ranked only within "
+        f"these groups: {listed}."
+    ) * (len(groups) > 1)
 
 
 def _validation_loss(run: RunResults) -> float:
@@ -114,8 +143,8 @@ def figure(runs: Sequence[RunResults]) -> Figure:
         axes.set_ylabel("nats per token")
         axes.grid(alpha=0.3)
     # Given by hand, since matplotlib would leave out a name that begins with _, and read one with $ as a formula.
-    names = [label.encode(errors="replace").decode() for label in labels(runs)]
-    legend = drawing.legend(by_step.lines, names, loc="outside lower center", ncols=min(3, len(runs)))
+    entries = [label.encode(errors="replace").decode() for label in labels(runs)]
+    legend = drawing.legend(by_step.lines, entries, loc="outside lower center", ncols=min(3, len(runs)))
     for text in legend.get_texts():
         text.set_parse_math(False)
     return drawing
@@ -135,6 +164,6 @@ def write(runs: Sequence[RunResults], picture: str | Path) -> tuple[Path, Path]:
     cells = ("".join(f"<td>{html.escape(cell)}</td>" for cell in row) for row in table(runs))
     body = "".join(f"<tr>{row}</tr>" for row in cells)
     page = picture.with_suffix(".html")
-    content = f"{image}<table><tr>{head}</tr>{body}</table>"
+    content = f"{image}<table><tr>{head}</tr>{body}</table><p>{html.escape(_unlike_note(runs))}</p>"
     write_page(page, html_page(f"Comparison of {len(runs)} runs", _STYLE, content))
     return picture, page

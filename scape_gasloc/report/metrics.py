@@ -7,20 +7,23 @@ by a crash are removed, so that each step appears once.
 from __future__ import annotations
 
 import contextlib
+import io
+import itertools
 import json
 import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, BinaryIO
 
 from scape_gasloc import _json
-from scape_gasloc._files import Place, place, write_whole
+from scape_gasloc._files import Place, place, replace_atomically, write_whole
 from scape_gasloc.report._segments import SUFFIX, read_joined
 from scape_gasloc.report.trackers import TensorBoard, Tracker
 
 METRICS_FILE = "metrics.jsonl"
+_TRAINING, _MOST_RECORDS = b'"loss_mean"', 25_000
 
 
 class MetricsWriter:
@@ -97,27 +100,85 @@ def truncate_after(path: Path, step: int) -> None:
     if (segments := path.with_name(path.name + SUFFIX)).is_dir():  # the run was copied from a bucket
         write_whole(path, read_joined(path))
         shutil.rmtree(segments)
+    if (end := _end_of_step(path, step)) < path.stat().st_size:
+        with path.open("r+b") as file:
+            file.truncate(end)
+
+
+def _thinned(folder: Place) -> list[dict[str, Any]]:
+    """Reads a run's records, but of a very long log only evenly spaced lines of the training loss, and the last."""
+    path = folder / METRICS_FILE
+    if not path.is_file():
+        return []
+    count = sum(_TRAINING in line for line in _lines(path))
+    stride, kept = count // _MOST_RECORDS + 1, []
+    for number, line in enumerate(_lines(path), start=1):
+        count -= _TRAINING in line
+        if _TRAINING not in line or count % stride == 0:
+            kept.append(_parse(path, number, line))
+    return kept
+
+
+def _copy_until(origin: Place, folder: Place, step: int) -> None:
+    """Copies the log of the run in `origin` up to a step."""
+    path = origin / METRICS_FILE
+    if path.is_file():
+        end = _end_of_step(path, step)
+        with _opened(path) as source:
+            _write_part(source, end, folder / METRICS_FILE)
+
+
+def _keep_later(folder: Path, aside: str, step: int) -> None:
+    """Copies the log into a subfolder if it goes beyond `step`, since a rewind is about to truncate it."""
+    path = folder / METRICS_FILE
+    if path.is_file() and _end_of_step(path, step) < path.stat().st_size:
+        names = (folder / aside / f"metrics-{n}.jsonl" for n in itertools.count(1))
+        with _opened(path) as source:
+            _write_part(source, path.stat().st_size, next(x for x in names if not x.exists()))
+
+
+def _write_part(source: BinaryIO, size: int, path: Place) -> None:
+    if not isinstance(path, Path):
+        path.write_bytes(source.read(size))
+        return
+    with replace_atomically(path) as file:
+        shutil.copyfileobj(source, file)
+        file.truncate(size)
+
+
+def _end_of_step(path: Place, step: int) -> int:
+    """Returns the offset at which the records after `step` begin."""
     end = 0
     for record, end_of_line in _records(path):
         if record["step"] > step:
             break
         end = end_of_line
-    if end < path.stat().st_size:
-        with path.open("r+b") as file:
-            file.truncate(end)
+    return end
+
+
+def _opened(path: Place) -> BinaryIO:
+    is_whole = isinstance(path, Path) and not path.with_name(path.name + SUFFIX).is_dir()
+    return open(str(path), "rb") if is_whole else io.BytesIO(read_joined(path))
+
+
+def _lines(path: Place) -> Iterator[bytes]:
+    """Yields the complete lines of a log."""
+    with _opened(path) as file:
+        yield from (line for line in file if line.endswith(b"\n"))
 
 
 def _records(path: Place) -> Iterator[tuple[dict[str, Any], int]]:
-    """Yields (record, offset of the end of its line). Stops before an incomplete last line."""
+    """Yields (record, offset of the end of its line)."""
     offset = 0
-    for number, line in enumerate(read_joined(path).splitlines(keepends=True), start=1):
+    for number, line in enumerate(_lines(path), start=1):
         offset += len(line)
-        if not line.endswith(b"\n"):
-            return
-        try:
-            record = _json.loads(line)
-        except json.JSONDecodeError as error:
-            raise ValueError(
-                f"{path} line {number} is not valid JSON ({error}). Remove the line to continue."
-            ) from None
-        yield record, offset
+        yield _parse(path, number, line), offset
+
+
+def _parse(path: Place, number: int, line: bytes) -> dict[str, Any]:
+    try:
+        return _json.loads(line)
+    except json.JSONDecodeError as error:
+        raise ValueError(
+            f"{path} line {number} is not valid JSON ({error}). Remove the line to continue."
+        ) from None

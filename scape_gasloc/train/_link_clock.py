@@ -15,7 +15,7 @@ import gasloc_jax
 from scape_gasloc.config import Config
 from scape_gasloc.network import _collectives as collectives
 from scape_gasloc.network._links import Links, Network
-from scape_gasloc.train._overlap import hidden_secs, overlap_start
+from scape_gasloc.train._overlap import exposed_despite_delay, hidden_secs, overlap_start
 from scape_gasloc.train.outer import make_outer
 
 SIMULATED = "simulated_secs"  # in metrics.jsonl, summary.json and the totals of a checkpoint
@@ -34,6 +34,7 @@ class LinkClock:
         self._pool = (
             gasloc_jax.complete().build(workers) if outer.name == "none" else make_outer(config).pool(workers)
         )
+        self._never_hidden = exposed_despite_delay(config) if outer.delay else 1.0
         self._round = -(-step // outer.steps_per_round)
         self._now = np.full(workers, totals.setdefault(SIMULATED, 0.0))
         self._step_secs: collections.deque[float] = collections.deque(maxlen=_RECENT)
@@ -68,7 +69,8 @@ class LinkClock:
         ready = self._now if delay else self._now + steps * step_secs
         done = collectives.gossip_round(self._links, ready, pool, graph, sent_bytes)
         if delay:
-            done = np.maximum(done, ready + delay * step_secs) + (steps - delay) * step_secs
+            exposed = np.maximum(done - ready - delay * step_secs, (done - ready) * self._never_hidden)
+            done = ready + steps * step_secs + exposed
         elif self._config.optimizer.overlap and self._round >= overlap_start(self._config):
             done = done - hidden_secs(self._config, float(np.min(done - ready)), step_secs, on_gpu=True)
         self._now, self._round = done, self._round + 1

@@ -21,7 +21,7 @@ from scape_gasloc.train._replica_check import ReplicaChecker
 from scape_gasloc.train._run_context import Outcome, Run
 from scape_gasloc.train._state import SkipStreak, State, save
 from scape_gasloc.train._step_log import RunLog
-from scape_gasloc.train._validation import record_validation, validate
+from scape_gasloc.train._validation import record_validation, validate, validate_sources
 from scape_gasloc.train.method import Sent
 from scape_gasloc.train.summary import BEFORE, resume_hint, startup_text
 
@@ -146,8 +146,9 @@ class Loop:
         run.watchdog.begin_phase("evaluation")
         with announced("evaluating", self._run.progress.note):
             result = validate(run.setup, self._state, batches, should_stop)
+            by_source = validate_sources(run.setup, self._state, batches, should_stop) if result else {}
         if result is not None:
-            record_validation(self._state, result, self._writer, run.progress)
+            record_validation(self._state, result, self._writer, run.progress, by_source)
             if self._report is not None and 0 < self._state.step < self._config.run.steps:
                 self._report.refresh()
         return result

@@ -11,8 +11,10 @@ import jax
 from scape_gasloc import models
 from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import Checkpoints, Restored, runs
+from scape_gasloc.checkpoint._checkpoints import _REWOUND_FOLDER
 from scape_gasloc.checkpoint._common_step import identity_of
-from scape_gasloc.config import update
+from scape_gasloc.checkpoint._leaves import changed
+from scape_gasloc.config import dotted, update
 from scape_gasloc.data import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
 from scape_gasloc.train import _last_good
@@ -22,6 +24,8 @@ from scape_gasloc.train._swarm_member import MemberRounds
 from scape_gasloc.train.method import DataParallel, Method
 from scape_gasloc.train.rounds import Rounds, split
 from scape_gasloc.train.schedules import change_of_rate
+
+_OF_THE_RESULT = ("run.steps", "model.", "data.", "optimizer.", "schedule.", "mesh.", "outer.")
 
 
 @dataclasses.dataclass
@@ -35,6 +39,7 @@ class State:
         what `_last_good` remembers.
       source: the run or model that the first parameters come from; empty if they are new.
       told: a note for the user on what a resumed run does differently, such as another number of workers.
+      changes: the settings that differ from those of the checkpoint.
       method: how the workers train, with what it has counted and decided so far.
     """
 
@@ -46,6 +51,7 @@ class State:
     source: str = ""
     told: str = ""
     method: Any = None
+    changes: list[str] = dataclasses.field(default_factory=list)
 
     @property
     def bytes_so_far(self) -> dict[str, float]:
@@ -96,6 +102,7 @@ def _make_loader(setup: Setup) -> BatchLoader:
         global_batch=config.data.global_batch,
         length=config.data.length,
         seed=config.run.seed,
+        start_step=config.data.skip_batches,
         num_workers=config.mesh.batch_parts,
         vocab_size=setup.model.vocab_size,
         shuffle_near=config.data.shuffle_near,
@@ -131,26 +138,45 @@ class SkipStreak:
 
 
 def restore(
-    setup: Setup, checkpoints: Checkpoints, note: Callable[[str], Any] = print, back: SkipStreak | None = None
+    setup: Setup,
+    checkpoints: Checkpoints,
+    note: Callable[[str], Any] = print,
+    back: SkipStreak | None = None,
+    rewind_to: int | None = None,
 ) -> State:
     """Restores the newest intact checkpoint. An incompatible one is rejected before anything is allocated.
 
     back: take the newest checkpoint from before this streak, and the data that come after it.
+    rewind_to: take the checkpoint of this step, and set the later ones aside.
     """
     method = make_method(setup)
+    steps = checkpoints.steps
+    if rewind_to is not None:
+        checkpoints.steps = [rewind_to]  # no other may stand in for a damaged one
     step = checkpoints.newest_whole(note, before=None if back is None else back.first_step)
+    checkpoints.steps = steps
     saved = _read_checkpoint(setup, method, checkpoints, step)
     method.check(saved.step, note)
     loader = _make_loader(setup)
-    loader.set_state(saved.data_state if back is None else saved.data_state | back.data_state)
+    if back is None:
+        _seek_data(setup, loader, saved, checkpoints.folder.parent)
+    else:
+        loader.set_state(back.data_state)
+    if rewind_to is not None:
+        checkpoints._set_aside(saved.step, note, _REWOUND_FOLDER)
     checkpoints.go_on_from(saved.step, note)
     method.set_state(saved.data_state.get("method", {}))
     totals = {"rollbacks": 0.0} | saved.totals  # checkpoints of earlier versions have no count of rollbacks
     params, opt_state = saved.params, saved.opt_state
     if isinstance(method, Rounds):
         params, opt_state = split(method._resume(saved))
+    changes = []
     if back is None:
-        notes = (saved.told, change_of_rate(saved.config, setup.config, saved.step))
+        changes = changed(
+            dotted(saved.config), dotted(setup.config), _OF_THE_RESULT, ("run.folder", "data.cache")
+        )
+        listed = f"changed after step {saved.step}: {'; '.join(changes)}" * bool(changes)
+        notes = (listed, saved.told, change_of_rate(saved.config, setup.config, saved.step))
         text = "\n".join(filter(None, notes))
     else:
         totals["rollbacks"] = back.rollbacks + 1
@@ -160,7 +186,26 @@ def restore(
         if setup.config.optimizer.overlap:
             # The pending gradients may have begun the streak, and must not count towards another.
             params, opt_state = setup.step.flush(params, opt_state)
-    return State(saved.step, params, opt_state, loader, totals, told=text, method=method)
+    return State(saved.step, params, opt_state, loader, totals, told=text, method=method, changes=changes)
+
+
+def _seek_data(setup: Setup, loader: BatchLoader, saved: Restored, folder: Place) -> None:
+    """Moves the loader to the checkpoint's position. The data may differ only as far as the user's settings do."""
+    before, now = saved.config.data, setup.config.data
+    if (skip := now.skip_batches - before.skip_batches) < 0:
+        raise ValueError(
+            f"data.skip_batches counts all batches that the run leaves out, which were {before.skip_batches} by step "
+            f"{saved.step}. To skip {now.skip_batches} more, give {before.skip_batches + now.skip_batches}."
+        )
+    may_change = ["global_batch", "shares"]
+    known = str(saved.data_state.get("data", {}).get("checksum")).split()
+    files = dict(zip(now.sources, setup.data.train.files, strict=True))
+    # Other tokens under an old name are an accident, such as a text that was prepared again.
+    if all(x.header.checksum in known for name, x in files.items() if name in before.sources):
+        may_change += ["checksum", "count"]
+        for file in (x for x in files.values() if x.header.checksum not in known):
+            trained.check_tokens(folder, file)
+    loader._go_on_from(saved.data_state, may_change, skip)
 
 
 def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, step: int) -> Restored:

@@ -18,6 +18,8 @@ from typing import Any, TextIO
 from scape_gasloc import _json, report
 from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished, runs
+from scape_gasloc.checkpoint._branch import require_step
+from scape_gasloc.checkpoint._checkpoints import _REWOUND_FOLDER
 from scape_gasloc.checkpoint._common_step import require_first_is_newest
 from scape_gasloc.checkpoint._writer import NotWritten, explain_save_error
 from scape_gasloc.config import dotted
@@ -48,7 +50,12 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
     After config.run.most_skipped skipped steps in a row the run ends too. If config.run.rollbacks allows it, it instead
     rolls back to the last checkpoint before them, and resumes with the data after them.
     """
-    folder = place(folder)
+    return _train(setup, place(folder), resume, out)
+
+
+def _train(
+    setup: Setup, folder: Place, resume: bool, out: TextIO | None = None, rewind_to: int | None = None
+) -> Outcome:
     with contextlib.ExitStack() as stack:
         if not is_first():
             out = stack.enter_context(open(os.devnull, "w"))
@@ -60,7 +67,7 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
         with contextlib.ExitStack() as training:
             run = begin_run(setup, folder, held, out, training)
             try:
-                result = _attempt(run, resume)
+                result = _attempt(run, resume, rewind_to=rewind_to)
                 while isinstance(result, SkipStreak):
                     result = _attempt(run, True, back=result)
             except NotWritten as error:
@@ -80,7 +87,9 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
         if isinstance(result, Outcome):
             try_write_report(files)
         else:
-            outcome = dataclasses.replace(outcome, summary=summarise(run.setup, *result, metrics.read(files)))
+            outcome = dataclasses.replace(
+                outcome, summary=summarise(run.setup, *result, metrics._thinned(files))
+            )
             write_whole(files / report.SUMMARY_FILE, (_json.dumps(outcome.summary, indent=2) + "\n").encode())
             report.write_report(files)
         run.held.publish(final=True)
@@ -121,7 +130,7 @@ def _discard_if_refused(run: Run, is_new: bool) -> Iterator[None]:
 
 
 def _attempt(
-    run: Run, resume: bool, back: SkipStreak | None = None
+    run: Run, resume: bool, back: SkipStreak | None = None, rewind_to: int | None = None
 ) -> Outcome | SkipStreak | tuple[State, Evaluation]:
     """Trains from the start or a checkpoint until the end, or until a rollback is needed."""
     began, setup, folder, note = time.perf_counter(), run.setup, run.folder, run.progress.note
@@ -129,7 +138,9 @@ def _attempt(
     with contextlib.ExitStack() as stack:
         limits = {"keep": config.checkpoint.keep, "keep_every": config.checkpoint.keep_every}
         checkpoints = stack.enter_context(Checkpoints(folder, **limits, own=True, held=run.held))
-        if resume and run.held.disks.are_separate:
+        if rewind_to is not None:
+            from_first(lambda: str(require_step(folder, rewind_to)))
+        elif resume and run.held.disks.are_separate:
             require_first_is_newest(checkpoints.folder, checkpoints.steps, run.held.disks)
         if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
             note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
@@ -137,7 +148,11 @@ def _attempt(
         is_new = not resume and not checkpoints.steps
         with _discard_if_refused(run, is_new), announced("setting up the parameters", note):
             is_stored = resume and checkpoints.steps
-            state = restore(setup, checkpoints, run.note, back) if is_stored else start(setup, run.note)
+            state = (
+                restore(setup, checkpoints, run.note, back, rewind_to)
+                if is_stored
+                else start(setup, run.note)
+            )
         stack.callback(state.loader.close)
         if state.step > total:
             raise ValueError(
@@ -162,6 +177,8 @@ def _attempt(
                     run.held.remove(outdated)
                 runs.save_config(config, files)
             if is_first():
+                if rewind_to is not None:
+                    metrics._keep_later(files, _REWOUND_FOLDER, state.step)
                 if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated
                     metrics.truncate_after(files / metrics.METRICS_FILE, -1)
                 started = trackers.start(config.log.trackers, files, dotted(config))
@@ -170,6 +187,10 @@ def _attempt(
                     files, start_step=state.step, tensorboard=board, trackers=started, secs=secs
                 )
                 stack.enter_context(writer)
+                if (
+                    state.changes
+                ):  # with the first step that they affect, so that a repeated resume replaces the record
+                    writer.write({"step": min(state.step + 1, total), "changes": state.changes})
             loop = Loop(run, state, checkpoints, writer, began)
             streak = loop.steps()
             if streak is not None and loop.can_roll_back(streak):

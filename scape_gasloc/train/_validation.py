@@ -2,12 +2,14 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import jax
 
 from scape_gasloc.data import EvalBatches, eval_batches
+from scape_gasloc.data._mixture import mixture
 from scape_gasloc.data._text_bytes import TextBytes
 from scape_gasloc.data._tokenizer_comparison import source_tokenizer
 from scape_gasloc.data.token_file import open_tokens
@@ -42,6 +44,30 @@ def validate(
     return None if disagreement is None else dataclasses.replace(result, disagreement=disagreement)
 
 
+def validate_sources(
+    setup: Setup, state: State, batches: int, should_stop: Callable[[], bool]
+) -> dict[str, float]:
+    """Returns the metrics of each source in a mixture, evaluated on its share of the batches."""
+    text, losses = setup.data.validation, {}
+    if len(text.files) == 1:
+        return {}
+    params, names = (
+        state.method.model(state.params, state.opt_state),
+        [Path(x).name for x in setup.config.data.sources],
+    )
+    for i, (name, file, share) in enumerate(zip(names, text.files, text.shares, strict=True)):
+        alone = dataclasses.replace(setup, data=dataclasses.replace(setup.data, validation=mixture([file])))
+        rows = _validation_batches(
+            alone, math.ceil(share * batches), jax.process_index(), jax.process_count()
+        )
+        mesh, axes = setup.step.workers, setup.batch_axes
+        if result := evaluate(
+            setup.model, params, rows, mesh, axes, division=setup.division, should_stop=should_stop
+        ):
+            losses[f"validation_loss/{name}{f'-{i}' * (names.count(name) > 1)}"] = result.loss
+    return losses
+
+
 @functools.lru_cache(maxsize=1)
 def _byte_counter(tokenizer_name: str, tokens: Path) -> TextBytes | None:
     """Returns the text byte counter for a token file, or None if the file came without its tokenizer."""
@@ -68,14 +94,18 @@ def _validation_batches(setup: Setup, batches: int, process_index: int, process_
 
 
 def record_validation(
-    state: State, result: Evaluation, writer: MetricsWriter | NoWriter, progress: Progress
+    state: State,
+    result: Evaluation,
+    writer: MetricsWriter | NoWriter,
+    progress: Progress,
+    by_source: Mapping[str, float] = {},
 ) -> None:
     """Writes the result to metrics.jsonl and prints it."""
     record = {"step": state.step, "validation_loss": result.loss, "validation_perplexity": result.perplexity}
     if result.bits_per_byte is not None:
         record["bits_per_byte"] = result.bits_per_byte
     spread = result.disagreement
-    writer.write({**record, **spread, **state.bytes_so_far, **state.simulated_time})
+    writer.write({**record, **by_source, **spread, **state.bytes_so_far, **state.simulated_time})
     text = f"step {state.step}  validation loss {result.loss:.4f} ({quantity(result.tokens)} tokens)"
     if spread:
         progress.consensus_distance = spread["consensus_distance"]
@@ -84,6 +114,7 @@ def record_validation(
             lowest, highest = spread["validation_loss_worker_min"], spread["validation_loss_worker_max"]
             text += f", single workers {lowest:.4f} to {highest:.4f}"
         text += f", consensus distance {spread['consensus_distance']:.3g}"
+    text += "".join(f", {key.partition('/')[2]} {loss:.4f}" for key, loss in by_source.items())
     for secs in state.simulated_time.values():
         text += f", after {duration(secs)} over the simulated links"
     progress.note(text)

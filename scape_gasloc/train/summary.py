@@ -20,6 +20,7 @@ from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
 from scape_gasloc.report._units import ESTIMATED, EXPOSED, SHARE
 from scape_gasloc.report.progress import amount
+from scape_gasloc.train import _disk_space
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._nodes import flat_mesh_warning
 from scape_gasloc.train._setup import Setup
@@ -61,6 +62,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     if config.link.rates:
         rows.append(("links", f"simulated: {', '.join(config.link.rates)}, latency {config.link.latency}"))
     warnings = [config.optimizer.decay_warning(), *idle_words(config)]
+    warnings.append(_disk_space.space_warning(_disk_space.run_bytes(config, step), folder))
     if isinstance(folder, Path) and folder.parts[:1] in (("s3:",), ("gs:",)):
         warnings.append(f"{folder.absolute()} is in no bucket: an earlier version made it on this machine.")
     if not config.swarm.is_on and config.swarm != SwarmConfig():
@@ -71,6 +73,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
         ("batch", f"{config.tokens_per_step:,} tokens per step, {config.run.steps:,} steps"),
         *([("rate", f"{config.schedule.learning_rate:g} at its peak")] if start else []),
         ("memory", f"about {estimate_memory(config, devices=setup.mesh.size)}"),
+        ("disk", _disk_space.describe(config, step)),
         ("curves", f"{folder / REPORT_FILE}{tensorboard}"),
     ]
     return "\n".join(f"{name:<10} {text}" for name, text in rows)
@@ -162,6 +165,10 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
         "train_loss": statistics.fmean(r["loss_mean"] for r in tail) if logged else None,
         **({BEFORE: state.totals[BEFORE]} if BEFORE in state.totals else {}),
         "validation_loss": final.loss,
+        "validation_data": [
+            setup.data.validation.checksum,
+            [round(x, 6) for x in setup.data.validation.shares],
+        ],
         "perplexity": final.perplexity,
         "bits_per_byte": final.bits_per_byte,
         "tokens_per_sec": statistics.median(r["tokens_per_sec"] for r in logged) if logged else None,

@@ -27,4 +27,4 @@ OUT=${OUT:-$CODE/runs/slurm} # a folder for each job: its logs, and its own runs
 CONFIG=${CONFIG:-gasloc551m}
 
 source "$CODE/scripts/slurm/gh200.sh"
-train --mesh.worker "$SLURM_NNODES" "$@"
+train --mesh.worker "${SLURM_NTASKS:-$SLURM_NNODES}" "$@"

@@ -30,10 +30,18 @@ has_run() {
 sys.exit(not (place(sys.argv[1]) / "config.json").is_file())' "$1"
 }
 
+# newest_step FOLDER: the step of a run's newest checkpoint, or 0. Without a folder, it looks at the runs of this job.
+newest_step() {
+    PYTHONPATH=$CODE "$PYTHON" -c 'import glob, sys; from scape_gasloc._files import place
+folders = [place(x) / "checkpoints" for x in ([sys.argv[1]] if sys.argv[1] else glob.glob("runs/*"))]
+names = [name for x in folders for name in (x.names() if hasattr(x, "names") else (y.name for y in x.glob("*")))]
+print(max((int(step) for name in names if (step := name.split("/")[0]).isdecimal()), default=0))' "$1"
+}
+
 # train FLAGS: starts a new run, or after a requeue with the same job id resumes the run of this job; one log for each task.
 # With --resume FOLDER among the flags, it continues the run of an earlier job.
 train() {
-    local code=0 folder="" before="" resumes="" word
+    local code=0 folder="" before="" resumes="" resumed="" word
     # The tasks run in the job's folder. DATA may also be a bucket, or stdlib.
     if [[ $CODE != /* ]]; then CODE=$PWD/$CODE; fi
     if [[ $PYTHON != /* && $PYTHON == */* ]]; then PYTHON=$PWD/$PYTHON; fi
@@ -41,14 +49,22 @@ train() {
     for word; do
         if [[ $before == --run.folder || $word == --run.folder=* ]]; then folder=${word#--run.folder=}; fi
         if [[ $word == --resume || $word == --resume=* ]]; then resumes=1; fi
+        if [[ ($before == --resume && $word != -*) || $word == --resume=* ]]; then resumed=${word#--resume=}; fi
         before=$word
     done
     mkdir -p "$OUT/$SLURM_JOB_ID"
     cd "$OUT/$SLURM_JOB_ID"
     # Name the platform, because JAX itself uses the CPU if it cannot start the GPUs.
     local platform=(--mesh.platform "${PLATFORM:-gpu}")
+    local run=${folder:-${resumed%/checkpoints/[0-9]*}} started_at
+    started_at=$(newest_step "$run") || true
+    if [[ ! -f .first_step ]]; then echo "$started_at" > .first_step; fi
     if [[ -n $resumes ]]; then
         set -- "${platform[@]}" "$@"
+        # A requeued job must not branch or rewind again. The last --resume counts.
+        if [[ -n $run && $run != "$resumed" && $started_at != "$(< .first_step)" ]] && has_run "$run"; then
+            set -- "$@" --resume "$run"
+        fi
     elif [[ -n $folder && ${SLURM_RESTART_COUNT:-0} -gt 0 ]] && has_run "$folder"; then
         set -- --resume "$folder" "${platform[@]}"
     elif compgen -G "runs/*/checkpoints/[0-9]*" > /dev/null; then
@@ -60,12 +76,16 @@ train() {
     local cores=(${SLURM_CPUS_PER_TASK:+"--cpus-per-task=$SLURM_CPUS_PER_TASK"})
     # --wait: seconds after the end of the first task until the others are ended.
     srun "${cores[@]}" --wait=300 --open-mode=append --output=task-%t.log "$PYTHON" "$CODE/scripts/pretrain.py" "$@" || code=$?
-    # 143 means SIGTERM before the time limit, with a checkpoint. If a task is lost, the others end with 75, and srun with the
-    # highest code, which is 128 plus the signal that ended the lost one; a task that hangs gives 75. Such a loss is requeued ten
-    # times at most.
-    local lost=$(((code == 75 || (code >= 128 && code != 130)) && ${SLURM_RESTART_COUNT:-0} < 10))
-    if [ "$code" = 143 ] || [ "$lost" = 1 ]; then
-        scontrol requeue "$SLURM_JOB_ID"
+    # 143 means SIGTERM before the time limit. If a task is lost, the others end with 75, and srun with the highest code, which
+    # is 128 plus the signal that ended the lost one; a task that hangs gives 75. The job is requeued after all these, but
+    # only ten times in a row without a new checkpoint.
+    if ((code == 75 || (code >= 128 && code != 130))); then
+        if [[ $(newest_step "$run") == "$started_at" ]]; then echo "$code" >> .stalls; else : > .stalls; fi
+        if (($(wc -l < .stalls) <= 10)); then
+            scontrol requeue "$SLURM_JOB_ID"
+        else
+            echo "Not requeued: the job has ended eleven times in a row without a new checkpoint. Is its --time too short?"
+        fi
     fi
     exit "$code"
 }

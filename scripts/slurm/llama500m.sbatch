@@ -28,4 +28,4 @@ CONFIG=${CONFIG:-llama500m}
 
 source "$CODE/scripts/slurm/gh200.sh"
 # By estimate a step takes 5 s: its end, and a checkpoint, come well within the 120 s.
-train --mesh.data "$SLURM_NNODES" --log.every 5 "$@"
+train --mesh.data "${SLURM_NTASKS:-$SLURM_NNODES}" --log.every 5 "$@"

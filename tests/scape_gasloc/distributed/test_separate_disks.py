@@ -9,6 +9,7 @@ import pytest
 
 from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints, finished, runs
+from scape_gasloc.commands import export_hf
 from scape_gasloc.config import OptimizerConfig, update
 from scape_gasloc.report import read_run
 from scripts.bench._lib import hosts as _hosts
@@ -16,7 +17,7 @@ from scripts.bench._lib.hosts import Host
 from scripts.bench._lib.processes import Group, losses
 from tests.helpers import long
 from tests.scape_gasloc.distributed.test_hosts import ADAMS, ROUNDS, SECS, STEPS, arguments_of, at_start
-from tests.scape_gasloc.runs_for_tests import environment, tiny
+from tests.scape_gasloc.runs_for_tests import environment, tiny, write_corpus
 
 pytestmark = [long, pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)]
 
@@ -242,3 +243,28 @@ def test_processes_on_one_disk_start_from_the_mean_of_an_earlier_checkpoint(corp
     new = ADAMS | {"run.folder": "new", "run.steps": 1, "checkpoint.parameters_from": "run/checkpoints/2"}
     assert "4 workers, step 2 of" in train(tmp_path, arguments_of(corpus, new), "aa")
     assert read_run(tmp_path / "a/new").summary["validation_loss_before"] == pytest.approx(loss, abs=1e-5)
+
+
+@pytest.mark.parametrize("method", [STEPS, ROUNDS], ids=["scape", "gasloc"])
+def test_the_life_of_a_long_run(corpus, tmp_path, method):
+    run, branch = tmp_path / "a/run", tmp_path / "a/cooldown"
+    train(tmp_path, arguments_of(corpus, method | {"checkpoint.keep": 9, "schedule.name": "constant"}))
+    first, last = finished(run)[0], finished(run)[-1]
+    other = write_corpus(tmp_path / "other", tokens=9000)
+    # After a spike it goes back with the guard on, past the batches, and with a second source.
+    remedies = f"--data.skip_batches 2 --optimizer.skip_spike 5 --data.source {corpus} {other}"
+    assert f"resuming from step {first}" in train(
+        tmp_path, ["--resume", f"run/checkpoints/{first}", *remedies.split()]
+    )
+    assert all((tmp_path / disk / f"run/rewound/{last}-1").is_dir() for disk in "ab")
+    before = {x: x.read_bytes() for x in tmp_path.glob("[ab]/run/**/*") if x.is_file()}
+    workers = "--mesh.worker" if method is ROUNDS else "--mesh.data"
+    cooldown = f"--run.folder cooldown --run.steps {2 * last} --schedule.name wsd {workers} 4"
+    assert "WARNING: another host" not in train(
+        tmp_path, ["--resume", f"run/checkpoints/{last}", *cooldown.split()]
+    )
+    assert before == {x: x.read_bytes() for x in tmp_path.glob("[ab]/run/**/*") if x.is_file()}
+    assert finished(branch) == finished(tmp_path / "b/cooldown") and finished(branch)[-1] == 2 * last
+    assert read_run(branch).summary["validation_loss"] < read_run(run).summary["validation_loss"]
+    worker = ["--worker", "0"] * (method is ROUNDS)
+    assert export_hf.main([str(branch), "--out", str(tmp_path / "model"), *worker]) == 0

@@ -1,0 +1,100 @@
+"""Starts a new run from a copy of another run's checkpoint, and only reads that run.
+
+The settings are written last. So a folder that has them has the checkpoint too, and a branch that was killed earlier is made
+again by the same command.
+"""
+
+import contextlib
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import jax
+
+from scape_gasloc._files import Place, names_below, place, write_whole
+from scape_gasloc._shell_commands import quoted
+from scape_gasloc.checkpoint import runs
+from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished
+from scape_gasloc.checkpoint._disks import find_disks
+from scape_gasloc.checkpoint._integrity import META
+from scape_gasloc.checkpoint._scattered import SHARDS
+from scape_gasloc.checkpoint._stores import open_store
+from scape_gasloc.config import Config
+from scape_gasloc.data.tokenizer import KEPT_FOLDER
+from scape_gasloc.distributed._host_collectives import from_first
+from scape_gasloc.report import CONFIG_FILE, metrics
+
+_UNFINISHED = ".branching"  # marks a folder whose files are a copy that may be replaced
+
+
+def is_branch(origin: Place, config: Config) -> bool:
+    """Returns whether `run.folder` names another folder than that of the resumed run."""
+    folders = [
+        x.resolve() if isinstance(x, Path) else x for x in (origin, place(config.run.folder or origin))
+    ]
+    return folders[0] != folders[1]
+
+
+def require_step(run: Place, step: int | None) -> int:
+    """Returns `step`, by default the newest, and raises ValueError if the run has no such checkpoint."""
+    steps = finished(run)
+    if step in steps or (steps and step is None):
+        return steps[-1] if step is None else step
+    advice = f"It has those of steps {steps}: name one." if steps else "Resume it in its own folder first."
+    raise ValueError(f"{run} has no checkpoint{f' of step {step}' * (step is not None)}. {advice}")
+
+
+@contextlib.contextmanager
+def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
+    """Makes `run.folder` a run at `step` of `origin`, and takes that back if it is refused. All processes must call it."""
+    folder = place(config.run.folder)
+    at = int(from_first(lambda: str(require_step(origin, step))))
+    source, store = origin / CHECKPOINT_FOLDER / str(at), open_store(folder / CHECKPOINT_FOLDER)
+
+    def claim() -> str:
+        if (folder / CONFIG_FILE).exists() or not (folder / _UNFINISHED).exists():
+            runs._require_unused(folder)
+        write_whole(folder / _UNFINISHED, b"")
+        return ""
+
+    def copy() -> str:
+        store.remove_unfinished()
+        for left in store.committed_steps():
+            store.remove(left)
+        if at in finished(origin):  # a host that has joined since has none
+            store.copy_in(source, at)
+            for name in names_below(origin / KEPT_FOLDER):
+                write_whole(folder / KEPT_FOLDER / name, (origin / KEPT_FOLDER / name).read_bytes())
+            metrics._copy_until(origin, folder, at)
+        return ""
+
+    def commit() -> str:
+        runs.save_config(config, folder)
+        (folder / _UNFINISHED).unlink()
+        return ""
+
+    is_scattered = from_first(lambda: "yes" * (SHARDS in json.loads((source / META).read_bytes())))
+    from_first(claim)
+    disks = find_disks(folder)
+    if is_scattered and jax.process_count() > 1 and not disks.are_separate:
+        raise ValueError(
+            f"each host has its own part of {source}, which cannot be merged in {quoted(folder)}. Name a --run.folder on "
+            "the hosts' own disks."
+        )
+    for stage in (claim, copy, commit):
+        disks.on_each(stage)
+    try:
+        yield folder
+    except ValueError:
+        if disks.is_primary and store.committed_steps() in ([at], []):
+            store.remove(at)
+            for name in (
+                metrics.METRICS_FILE,
+                *(f"{KEPT_FOLDER}/{x}" for x in names_below(folder / KEPT_FOLDER)),
+            ):
+                (folder / name).unlink(missing_ok=True)
+            if isinstance(folder, Path):
+                shutil.rmtree(folder / KEPT_FOLDER, ignore_errors=True)
+            runs.discard(folder)
+        raise

@@ -1,0 +1,215 @@
+"""What people do to a run of weeks: they branch it, rewind it, and change its optimizer and its data."""
+
+import json
+import shutil
+import tracemalloc
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from scape_gasloc import config as settings
+from scape_gasloc.checkpoint import Checkpoints, _branch, _stores, finished, runs
+from scape_gasloc.commands import pretrain
+from scape_gasloc.data import make_loader
+from scape_gasloc.data._mixture import mixture
+from scape_gasloc.data._shuffle import Order
+from scape_gasloc.data.token_file import open_tokens, write_tokens
+from scape_gasloc.report import compare, metrics, read_run, write_report
+from tests.helpers import long
+from tests.quick_compile import quick_compile  # noqa: F401
+from tests.scape_gasloc.runs_for_tests import options, stored_arrays, tiny, write_corpus
+
+RUN = {
+    "optimizer.name": "adamw", "mesh.data": 2, "run.steps": 6, "checkpoint.every": 2, "checkpoint.keep_every": 2,
+}  # fmt: skip
+
+
+def train(*arguments, code=0):
+    assert pretrain.main([str(x) for x in arguments]) == code
+
+
+def files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def series(folder, key="loss"):
+    return dict(zip(*metrics.series(metrics.read(folder), key), strict=True))
+
+
+def meta(folder, step):
+    return json.loads((folder / f"checkpoints/{step}/meta/metadata").read_text())
+
+
+@pytest.fixture(scope="module")
+def trunk(corpus, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("trunk") / "run"
+    train(*options(tiny(corpus, **RUN)), "--run.folder", folder)
+    return folder
+
+
+@pytest.fixture
+def run(trunk, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return shutil.copytree(trunk, tmp_path / "run")
+
+
+def test_a_branch_equals_the_straight_run_and_leaves_it_alone(run, tmp_path):
+    before, new = files(run), tmp_path / "new"
+    train("--resume", run / "checkpoints/2", "--run.folder", new, "--model.rope_theta", 5, code=2)
+    assert not new.exists()
+    train("--resume", run / "checkpoints/2", "--run.folder", new)
+    np.testing.assert_equal(stored_arrays(new, 6), stored_arrays(run, 6))
+    assert series(new) == series(run) and files(run) == before
+
+
+def test_a_rewind_skips_batches_and_deletes_nothing(run):
+    before = series(run)
+    train("--resume", run / "checkpoints/3", code=2)
+    train("--resume", run / "checkpoints/2", "--data.skip_batches", 3, "--run.steps", 4)
+    assert finished(run) == [2, 4] and meta(run, 4)["data"]["step"] == 7
+    assert {x.name for x in (run / "rewound").iterdir()} == {"4-1", "6-1", "metrics-1.jsonl"}
+    assert series(run)[2] == before[2] and series(run)[3] != before[3]
+    assert "data.skip_batches: 0 -> 3" in series(run, "changes")[3]
+    assert "from step 3" in (run / "report.html").read_text()
+    train("--resume", run, "--data.skip_batches", 1, "--run.steps", 6, code=2)
+
+
+@pytest.mark.parametrize("stage", ["copy_in", "save_config"])
+def test_a_branch_that_was_killed_is_no_run_and_is_made_again(run, tmp_path, monkeypatch, stage):
+    def killed(*_):
+        raise KeyboardInterrupt
+
+    config = settings.update(runs.load_config(run), {"run.folder": str(new := tmp_path / "new")})
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(runs if stage == "save_config" else _stores.FolderStore, stage, killed)
+        _branch.branch(run, 4, config).__enter__()
+    assert not (new / "config.json").exists()
+    with _branch.branch(run, 2, config):
+        assert finished(new) == [2]
+
+
+@long
+def test_a_dense_run_goes_on_as_scape_with_guards_and_back(run):
+    rates = series(run, "lr")
+    train("--resume", run / "checkpoints/2", "--optimizer.name", "scape", "--optimizer.skip_spike", 5)
+    assert series(run, "lr") == rates and stored_arrays(run, 6)["opt_state/count"] == 6
+    train("--resume", run / "checkpoints/4", "--optimizer.density", 0.02, "--optimizer.skip_spike", 0)
+    train("--resume", run / "checkpoints/4", "--optimizer.name", "adams", "--optimizer.weight_decay", 0.1)
+    train("--resume", run, "--optimizer.weight_decay", 0, "--optimizer.skip_spike", 5, "--run.steps", 8)
+    assert stored_arrays(run, 8)["opt_state/1/count"] == meta(run, 8)["data"]["step"] == 8
+    assert series(run)[8] < series(run)[2]
+
+
+@long
+def test_a_second_source_gets_its_own_loss_and_is_not_ranked_against_the_first(run, corpus, tmp_path):
+    other, new = write_corpus(tmp_path / "other", tokens=9000), tmp_path / "new"
+    mixed = "--data.source", corpus, other, "--data.weights", 1, 3, "--data.global_batch", 16
+    train("--resume", run / "checkpoints/4", "--run.folder", new, *mixed)
+    parts = [series(new, f"validation_loss/{x.name}")[6] for x in (corpus, other)]
+    assert series(new, "validation_loss")[6] == pytest.approx(np.dot(parts, [0.25, 0.75]), rel=0.02)
+    assert "groups: run; new" in compare._unlike_note([read_run(run), read_run(new)])
+    assert not compare._unlike_note([read_run(run), read_run(run)])
+
+
+def another(key, value):
+    """Returns a valid flag value that differs from `value`, for settings with a number or a switch."""
+    if isinstance(value, bool):
+        return not value
+    return value + 1 if isinstance(value, int) else 0.9 * value + 0.01 if isinstance(value, float) else None
+
+
+@pytest.mark.weekly
+@pytest.mark.parametrize(
+    "key",
+    [
+        k
+        for k, x in settings.dotted(settings.Config()).items()
+        if another(k, x) is not None and "swarm" not in k
+    ],
+)
+def test_any_setting_takes_effect_at_a_resume_or_is_refused_before_anything_is_written(run, key):
+    before, value = files(run), another(key, settings.dotted(runs.load_config(run))[key])
+    try:
+        code = pretrain.main(["--resume", str(run / "checkpoints/4"), f"--{key}", str(value)])
+    except SystemExit as error:
+        code = error.code
+    if code:
+        assert code == 2 and files(run) | {run / ".lock": b""} == before | {run / ".lock": b""}
+    else:
+        assert meta(run, finished(run)[-1])["config"][key] == value
+
+
+def test_no_sequence_of_a_source_is_repeated_or_skipped_whatever_changes(tmp_path):
+    """Each window begins with a number of its own."""
+    tokens = {}
+    for i, name in enumerate("abc"):
+        write_tokens(tmp_path / name, [np.arange(1000 * i, 1000 * i + 121)], 4000, "test")
+        tokens[name] = open_tokens(tmp_path / name)
+    rng, state, seen = np.random.default_rng(0), None, []
+    for stage in range(12):
+        names = rng.permutation([*tokens])[: 1 + (stage > 0) * rng.integers(3)]
+        text = mixture([tokens[x] for x in names], list(rng.random(len(names)) + 0.2))
+        with make_loader(text, global_batch=int(rng.choice([4, 6, 10])), length=1, seed=0) as loader:
+            if state:
+                loader._go_on_from(
+                    json.loads(json.dumps(state)), ("checksum", "count", "shares", "global_batch")
+                )
+            seen += [next(loader)["tokens"][:, 0] for _ in range(rng.integers(3, 20))]
+            state = loader.get_state()
+        if stage == 0:
+            del state["order"]  # as an earlier release stored it
+    counts = np.bincount(np.concatenate(seen), minlength=3000).reshape(3, 1000)[:, :120]
+    assert counts.max() > 1 and (np.ptp(counts, axis=1) <= 1).all()
+
+
+def test_a_large_file_is_shuffled_evenly():
+    order = Order([16_000_000], [1.0], 1024, seed=0)
+    shares = [np.mean(order(batch)[1] < 8_000_000) for batch in range(20)]
+    assert np.sqrt(np.mean((np.array(shares) - 0.5) ** 2)) < 1.5 * 0.5 / 32
+
+
+def test_a_stored_position_keeps_the_order_that_it_had(tmp_path):
+    write_tokens(tmp_path / "text", [np.arange(1_600_000) % 60_000], 60_000, "test")
+    with make_loader(open_tokens(tmp_path / "text"), global_batch=2, length=1, seed=0) as loader:
+        loader.set_state({"step": 5, "data": loader.get_state()["data"]})
+        assert next(loader)["tokens"][:, 0].tolist() == [3570, 53131]
+
+
+def test_the_first_checkpoint_from_each_multiple_of_keep_every_stays(tmp_path):
+    with Checkpoints(tmp_path, keep=1, keep_every=10) as checkpoints:
+        for step in range(3, 40, 3):
+            checkpoints.save(
+                step,
+                {"w": jnp.zeros(1)},
+                {"m": jnp.zeros(1)},
+                config=settings.Config(),
+                data_state={},
+                totals={},
+            )
+    assert finished(tmp_path) == [12, 21, 30, 39]
+
+
+def test_a_later_stage_computes_the_same_model_and_a_longer_run_has_the_same_density_warm_up(run):
+    stored = json.loads((run / "config.json").read_text())
+    stored["model"]["rope_theta"], stored["optimizer"]["density_warmup_fraction"] = 5e5, 0.5
+    (run / "config.json").write_text(json.dumps(stored))
+    stage = ["--config", "tiny", "--checkpoint.parameters_from", str(run)]
+    assert pretrain.parse(stage)[0].model.rope_theta == 5e5
+    assert pretrain.parse([*stage, "--model.rope_theta", "7"])[0].model.rope_theta == 7
+    assert pretrain.parse(["--resume", str(run), "--run.steps", "700"])[0]._density_warmup_steps == 3
+    with pytest.raises(ValueError, match="checkpoints/STEP"):
+        pretrain.parse(["--resume", str(run), *stage[2:]])
+
+
+@long
+def test_a_log_of_a_million_lines_takes_little_memory(run):
+    line = json.dumps(metrics.read(run)[0] | {"step": "%d"}).replace('"%d"', "%d") + "\n"
+    with (run / "metrics.jsonl").open("w") as file:
+        file.writelines(line % step for step in range(1, 1_000_001))
+    tracemalloc.start()
+    metrics.truncate_after(run / "metrics.jsonl", 1_000_000)
+    write_report(run)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 150e6 and read_run(run).records[-1]["step"] == 1_000_000
