@@ -171,7 +171,7 @@ class Saved:
             shapes(by_path(opt_state)),
         )
         old, new = _last(leaves, "count"), _last(wanted, "count")
-        if old in stored and old not in wanted and new and new not in leaves:
+        if old in stored and old not in wanted and new not in leaves and old.count("/") == new.count("/") > 0:
             leaves[new], stored[new] = leaves.pop(old), stored.pop(old)
         for path in [x for x in leaves if x.endswith(_SPIKE_EMA) and x not in wanted]:
             del leaves[path], stored[path]

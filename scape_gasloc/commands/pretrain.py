@@ -44,6 +44,7 @@ from _scape_common.mesh.nodes import FLAT_MESH
 from scape_gasloc import config as settings
 from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import Place
+from scape_gasloc._files import place as place  # a released import path
 from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import _branch, finished, runs
 from scape_gasloc.commands import _exit_immediately, _finetuning, _new_host

@@ -174,7 +174,11 @@ class BatchLoader(Iterator[Batch]):
         """Returns the position after the last returned batch, whatever was read ahead, as plain JSON."""
         cursors = self._dropped | dict(zip(_file_keys(self._identity), self._order.cursors, strict=True))
         order = {"since": self._order.since, "files": {key: list(x) for key, x in cursors.items()}}
-        return {"step": self._step, "data": dict(self._identity), "order": order}
+        implied = new_cursors(
+            self._sizes, self._identity["global_batch"], self._identity["seed"], legacy=True
+        )
+        is_implied = not self._order.since and list(cursors.values()) == implied
+        return {"step": self._step, "data": dict(self._identity)} | ({} if is_implied else {"order": order})
 
     def set_state(self, state: dict[str, Any]) -> None:
         """Continues from a position that `get_state` returned, in this or another process.
@@ -216,7 +220,7 @@ class BatchLoader(Iterator[Batch]):
             before = Order(
                 [0] * len(old), saved.get("shares", [1.0]), saved["global_batch"], 0, 0, old, since
             )
-            cursors |= zip(_file_keys(saved), before.cursors_before(step), strict=True)
+            cursors.update(zip(_file_keys(saved), before.cursors_before(step), strict=True))
             since = step
         fresh = new_cursors(self._sizes, now["global_batch"], now["seed"] + since)
         pairs = [(cursors.pop(key, x), x) for key, x in zip(keys, fresh, strict=True)]

@@ -84,7 +84,7 @@ train() {
         if (($(wc -l < .stalls) <= 10)); then
             scontrol requeue "$SLURM_JOB_ID"
         else
-            echo "Not requeued: the job has ended eleven times in a row without a new checkpoint. Is its --time too short?"
+            echo "Not requeued: eleven jobs in a row have ended without a new checkpoint. Is --time too short?" >> task-0.log
         fi
     fi
     exit "$code"

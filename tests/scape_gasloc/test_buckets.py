@@ -316,3 +316,17 @@ def test_two_hosts_with_only_a_bucket_between_them_lose_one_and_their_disks(buck
     for run in result["runs"].values():
         assert run["exit_code_of_the_other"] == 75 and 0 < run["resumed_from_step"] < 400
         assert not run["steps_with_another_loss"] and run["validation_loss"] == result["validation_loss"]
+
+
+@long
+def test_a_run_branches_into_a_bucket_rewinds_there_and_branches_back(bucket, corpus, tmp_path):
+    config = tiny(corpus, optimizer__name="adams", run__steps=4, checkpoint__every=2, run__folder="run")
+    for arguments in (
+        options(config),
+        ["--resume", "run/checkpoints/2", "--run.folder", str(bucket)],
+        ["--resume", f"{bucket}/checkpoints/2"],
+        ["--resume", f"{bucket}/checkpoints/2", "--run.folder", "back"],
+    ):
+        assert pretrain.main(arguments) == 0
+    assert finished(bucket) == [2, 4] and (bucket / "rewound/4-1/meta/metadata").is_file()
+    assert losses(tmp_path / "back") == losses(tmp_path / "run")

@@ -94,12 +94,24 @@ def test_a_job_continues_in_a_bucket(tmp_path, tmp_path_factory, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("code", "restarts", "again"),
-    [(75, "0", True), (137, "9", True), (75, "10", False), (2, "0", False), (130, "0", False)],
+    ("code", "stalls", "again"),
+    [(75, 0, True), (137, 9, True), (75, 10, False), (143, 10, False), (2, 0, False), (130, 0, False)],
 )
-def test_a_job_that_lost_a_task_is_queued_again_a_few_times(tmp_path, code, restarts, again):
-    told(JOBS[0], tmp_path, code=code, SLURM_RESTART_COUNT=restarts)
+def test_a_job_is_queued_again_ten_times_without_a_new_checkpoint(tmp_path, code, stalls, again):
+    told(JOBS[0], tmp_path, code=0)
+    next(tmp_path.rglob(".first_step")).with_name(".stalls").write_text("75\n" * stalls)
+    told(JOBS[0], tmp_path, code=code, SLURM_RESTART_COUNT="30")
     assert (tmp_path / "scontrol").exists() == again
+
+
+@pytest.mark.parametrize("branch", [False, True])
+def test_a_requeued_job_does_not_rewind_or_branch_again(tmp_path, branch):
+    run = tmp_path / ("new" if branch else "run")
+    flags = ["--resume", f"{tmp_path}/run/checkpoints/4", *["--run.folder", str(run)] * branch]
+    assert told(JOBS[0], tmp_path, *flags)[1][-len(flags) :] == flags
+    (run / "checkpoints/6").mkdir(parents=True)
+    (run / "config.json").touch()
+    assert told(JOBS[0], tmp_path, *flags)[1][-2:] == ["--resume", str(run)]
 
 
 @long

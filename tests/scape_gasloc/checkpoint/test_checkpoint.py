@@ -216,23 +216,13 @@ def test_long_lists_are_cut(tmp_path):
         checkpoints.restore(many, opt_state, CONFIG)
 
 
-@pytest.mark.parametrize("key", ["optimizer.density", "optimizer.b1", "optimizer.mask_every"])
+@pytest.mark.parametrize("key", ["model.rope_theta", "optimizer.block_size"])
 def test_settings_that_no_shape_shows_are_refused(tmp_path, key):
     mesh = helpers.make_mesh(2)
     save(tmp_path, 1, *make_state(mesh))
-    value = 2 if key.endswith("every") else 0.5
+    value = 128 if key.endswith("size") else 0.5
     with Checkpoints(tmp_path) as checkpoints, pytest.raises(ValueError, match=rf"{key}: .* -> {value}"):
         checkpoints.restore(*make_state(mesh), settings.update(CONFIG, {key: value}))
-
-
-def test_longer_run_is_allowed_but_not_in_the_middle_of_density_warmup(tmp_path):
-    mesh = helpers.make_mesh(2)
-    warming = settings.update(CONFIG, {"optimizer.density_warmup_fraction": 0.5})  # 10 of 20 steps
-    save(tmp_path, 15, *make_state(mesh), config=warming)
-    with Checkpoints(tmp_path) as checkpoints:
-        checkpoints.restore(*make_state(mesh), settings.update(warming, {"run.steps": 24}))
-        with pytest.raises(ValueError, match="density warm-up: 10 -> 20, not over at step 15"):
-            checkpoints.restore(*make_state(mesh), settings.update(warming, {"run.steps": 40}))
 
 
 def test_parameters_load_without_optimizer_state(tmp_path):

@@ -18,7 +18,7 @@ from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.report import compare, metrics, read_run, write_report
 from tests.helpers import long
 from tests.quick_compile import quick_compile  # noqa: F401
-from tests.scape_gasloc.runs_for_tests import options, stored_arrays, tiny, write_corpus
+from tests.scape_gasloc.runs_for_tests import options, python, stored_arrays, tiny, write_corpus
 
 RUN = {
     "optimizer.name": "adamw", "mesh.data": 2, "run.steps": 6, "checkpoint.every": 2, "checkpoint.keep_every": 2,
@@ -89,6 +89,33 @@ def test_a_branch_that_was_killed_is_no_run_and_is_made_again(run, tmp_path, mon
         assert finished(new) == [2]
 
 
+KILLED = """
+import os, runpy, sys
+left = int(sys.argv.pop(1))
+def kill_at_a_change(event, arguments):
+    global left
+    writes = event == "open" and isinstance(arguments[2], int) and arguments[2] & (os.O_WRONLY | os.O_RDWR)
+    if (writes or event in ("os.rename", "os.remove")) and os.getcwd() in str(arguments[0]) and not (left := left - 1):
+        os.kill(os.getpid(), 9)
+sys.addaudithook(kill_at_a_change)
+runpy.run_module("scape_gasloc", run_name="__main__")
+"""
+
+
+@pytest.mark.weekly
+@pytest.mark.parametrize(
+    ("branch", "change"), [*((True, n) for n in range(1, 34, 3)), *((False, n) for n in range(1, 10))]
+)
+def test_a_kill_at_any_change_of_a_file_loses_no_checkpoint(run, trunk, tmp_path, branch, change):
+    new = tmp_path / "new" if branch else run
+    arguments = ["--resume", str(run / "checkpoints/2"), "--run.folder", str(new)]
+    assert python("-c", KILLED, str(change), "train", *arguments, cwd=tmp_path).returncode == -9
+    train(*(["--resume", new] if branch and (new / "config.json").exists() else arguments))
+    np.testing.assert_equal(stored_arrays(new, 6), stored_arrays(trunk, 6))
+    kept = set(files(run).values())
+    assert all(data in kept for data in files(trunk / "checkpoints").values())
+
+
 @long
 def test_a_dense_run_goes_on_as_scape_with_guards_and_back(run):
     rates = series(run, "lr")
@@ -157,8 +184,6 @@ def test_no_sequence_of_a_source_is_repeated_or_skipped_whatever_changes(tmp_pat
                 )
             seen += [next(loader)["tokens"][:, 0] for _ in range(rng.integers(3, 20))]
             state = loader.get_state()
-        if stage == 0:
-            del state["order"]  # as an earlier release stored it
     counts = np.bincount(np.concatenate(seen), minlength=3000).reshape(3, 1000)[:, :120]
     assert counts.max() > 1 and (np.ptp(counts, axis=1) <= 1).all()
 

@@ -23,8 +23,9 @@ def clock(changes, totals=None):
         (ONE_SLOW, 1, 0.5 + 30),
         ({"mesh.data": 1}, 1, 0.5),
         (ROUNDS | {"link.latency": "100ms"}, 10, 5 + 3 + 0.1),
-        (ROUNDS | {"outer.delay": 4}, 10, 3 + 6 * 0.5),
-        (ROUNDS | {"outer.delay": 8}, 10, 5),
+        (ROUNDS | {"outer.name": "diloco", "outer.delay": 4}, 10, 3 + 6 * 0.5),
+        (ROUNDS | {"outer.name": "diloco", "outer.delay": 8}, 10, 5),
+        (ROUNDS | {"outer.delay": 8}, 10, 5 + 3),  # no delay hides an exchange with random peers
         (ROUNDS | {"outer.name": "diloco"}, [2, 10, 2, 2], 5 + 3),
     ],
 )

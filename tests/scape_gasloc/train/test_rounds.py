@@ -269,7 +269,7 @@ def test_resume_in_a_new_process_is_bit_exact(whole, tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"outer.learning_rate": 0.5}, "outer.learning_rate: 0.7 -> 0.5"),
+        ({"outer.drift_weight": "steps"}, "outer.drift_weight: 'uniform' -> 'steps'"),
         (
             {"outer.name": "none", "outer.local_steps": 10, "mesh.worker": 1, "mesh.data": 4},
             "mesh.worker: 4 -> 1",

@@ -199,8 +199,8 @@ def test_resume_of_a_finished_run_changes_nothing(whole):
             ["params, of another shape", "[61, ", "[99, ", "model.vocab_size: 61 -> 99"],
         ),
         (
-            {"optimizer.name": "adamw"},
-            ["opt_state, missing from the checkpoint", "optimizer.name: 'scape' -> 'adamw'"],
+            {"optimizer.name": "topk_adams"},
+            ["opt_state, missing from the checkpoint", "optimizer.name: 'scape' -> 'topk_adams'"],
         ),
     ],
 )
