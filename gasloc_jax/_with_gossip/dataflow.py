@@ -148,9 +148,7 @@ class _Flow:
         is_reduced = (
             name == "dot_general" if is_square else name.startswith("reduce_") and operands[0].is_magnitude
         )
-        if (
-            is_reduced and result.trains and aval.shape == ()
-        ):  # a gradient's norm is a statistic, and no update
+        if is_reduced and result.trains:  # a gradient's norm is a statistic, and no update
             return _Value(result.origin, result.sources | {_DATA})
         is_sum = name == "add" and all(x.is_magnitude for x in operands)
         if is_square or is_sum or name in ("abs", "square", "integer_pow"):

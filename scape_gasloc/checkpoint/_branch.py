@@ -22,7 +22,7 @@ from scape_gasloc.checkpoint._scattered import SHARDS
 from scape_gasloc.checkpoint._stores import open_store
 from scape_gasloc.config import Config
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
-from scape_gasloc.distributed._host_collectives import from_first
+from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.report import CONFIG_FILE, metrics
 
 _UNFINISHED = ".branching"  # marks a folder whose files are a copy that may be replaced
@@ -62,11 +62,12 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
         store.remove_unfinished()
         for left in store.committed_steps():
             store.remove(left)
-        if at in finished(origin):  # a host that has joined since has none
+        if is_first() or at in finished(origin):  # a host that has joined since has none
             store.copy_in(source, at)
             for name in names_below(origin / KEPT_FOLDER):
                 write_whole(folder / KEPT_FOLDER / name, (origin / KEPT_FOLDER / name).read_bytes())
             metrics._copy_until(origin, folder, at)
+            require_step(origin, at)  # a run that goes on may have pruned it meanwhile
         return ""
 
     def commit() -> str:
@@ -86,7 +87,7 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
         disks.on_each(stage)
     try:
         yield folder
-    except ValueError:
+    except ValueError as error:
         if disks.is_primary and store.committed_steps() in ([at], []):
             store.remove(at)
             for name in (
@@ -97,4 +98,7 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
             if isinstance(folder, Path):
                 shutil.rmtree(folder / KEPT_FOLDER, ignore_errors=True)
             runs.discard(folder)
+            error.args = (
+                f"{error}\nThe branch was removed again. {origin} has the checkpoints {finished(origin)}.",
+            )
         raise

@@ -37,6 +37,7 @@ from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._peer_errors import lost_peer
+from scape_gasloc.report import metrics
 
 CHECKPOINT_FOLDER, DAMAGED_FOLDER, _REWOUND_FOLDER = "checkpoints", "damaged", "rewound"
 
@@ -79,7 +80,7 @@ class Checkpoints:
         if held is not None:
             self.folder = held.guard_writes(self.folder)
         self._store = open_store(self.folder)
-        self._disks = held.disks if held else Disks()
+        self._held, self._disks = held, held.disks if held else Disks()
         # Without the lock nobody has found out whether the hosts see the same files.
         is_known = held is not None or isinstance(self.folder, BucketPath)
         self._verifiers = self._disks.ranks_with(jax.process_index()) if is_known else [0]
@@ -145,6 +146,13 @@ class Checkpoints:
     def set_aside(self, after: int, note: Callable[[str], Any] = print) -> None:
         """Moves checkpoints of later steps to FOLDER/damaged and tells `note`, since a resumed run saves them again."""
         self._set_aside(after, note, DAMAGED_FOLDER)
+
+    def _rewind(self, step: int, note: Callable[[str], Any]) -> None:
+        """Moves later checkpoints to FOLDER/rewound, after copying the metrics that a resume from `step` truncates."""
+        if self._held is not None and is_first():
+            with self._writer.clearly():
+                metrics._keep_later(self._held.files, _REWOUND_FOLDER, step)
+        self._set_aside(step, note, _REWOUND_FOLDER)
 
     def _set_aside(self, after: int, note: Callable[[str], Any], aside: str) -> None:
         if not self._disks.are_separate and all(step <= after for step in self.steps):

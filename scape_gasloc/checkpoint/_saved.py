@@ -152,6 +152,7 @@ class Saved:
         }
         return len(methods) > 1 and all(
             x.optimizer.name in _RESTARTABLE
+            and x.optimizer.rule != "replay_adam"  # whose second moment would miss its bias correction
             and x.outer.name == "none"
             and not (x.optimizer.sharded or x.optimizer.overlap)
             for x in runs
@@ -209,6 +210,11 @@ class Saved:
         notes, now = [], jax.process_count()
         if self.restarts_optimizer(config):
             notes.append("the optimizer's moments and residuals restart; the step and the schedule go on")
+            if self.config.optimizer.name == "adamw":
+                notes.append(
+                    "WARNING: AdamS and SCAPE take larger steps than AdamW at the same learning rate, above all with a b2 "
+                    f"near 1. If the loss jumps, rewind to step {self.step} with --optimizer.b2 0.95 and a lower rate."
+                )
         elif self.switches_bits(config):
             how = "on, with a new residual" if config._bits else "off, and its residual is dropped"
             notes.append(f"optimizer.bits is now {how}; the optimizer keeps its moments")

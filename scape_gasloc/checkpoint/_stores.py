@@ -73,6 +73,7 @@ class FolderStore:
     def copy_in(self, source: Place, step: int) -> None:
         """Commits a copy of another run's checkpoint."""
         staged = self.staging_dir(step, 0)
+        staged.mkdir(parents=True)
         for name in names_below(source):
             (staged / name).parent.mkdir(parents=True, exist_ok=True)
             if isinstance(source, Path):

@@ -106,6 +106,12 @@ def layer(request: Request) -> Resolution:
             source,
         )
     flagged = now.set(flags, "flag")
+    if (
+        isinstance(start, Config)
+        and start.data.weights
+        and len(flagged.checked[0].data.sources) != len(start.data.weights)
+    ):
+        flagged = flagged.derive({"data.weights": ()}, "another number of sources")
     if not name and flags.get("optimizer.name", "scape") != "scape":  # only SCAPE has rules
         flagged = flagged.derive(
             {"optimizer.rule": "paper"} if now.values["optimizer.rule"] != "paper" else {}, "this optimizer"

@@ -210,9 +210,12 @@ class BatchLoader(Iterator[Batch]):
             cursors = {key: Cursor(*x) for key, x in order["files"].items()}
         else:
             sizes = dict(zip(keys, self._sizes, strict=True))
-            # A file that has left the mixture has no size here, and needs none.
             old_sizes = [sizes.get(key, 0) for key in _file_keys(saved)]
             legacy = new_cursors(old_sizes, saved["global_batch"], now["seed"], legacy=True)
+            if old_sizes == [
+                0
+            ]:  # the size of a dropped file is unknown, so keep the batch that divided its epochs
+                legacy = [legacy[0]._replace(epoch_size=-saved["global_batch"])]
             cursors = dict(zip(_file_keys(saved), legacy, strict=True))
         since = order["since"]
         if saved != now:
@@ -223,8 +226,9 @@ class BatchLoader(Iterator[Batch]):
             cursors.update(zip(_file_keys(saved), before.cursors_before(step), strict=True))
             since = step
         fresh = new_cursors(self._sizes, now["global_batch"], now["seed"] + since)
-        pairs = [(cursors.pop(key, x), x) for key, x in zip(keys, fresh, strict=True)]
-        kept = [x._replace(epoch_size=x.epoch_size or new.epoch_size) for x, new in pairs]
+        kept = [
+            cursors.pop(key, x).sized(size) for key, x, size in zip(keys, fresh, self._sizes, strict=True)
+        ]
         near, self._dropped = now.get("shuffle_near", 0), cursors
         self._order = Order(self._sizes, self._shares, now["global_batch"], now["seed"], near, kept, since)
         self._seek(step + skip)

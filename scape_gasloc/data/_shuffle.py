@@ -23,9 +23,15 @@ class Cursor(NamedTuple):
     """Holds the endless order of one file's windows, and how many of them were read. It outlives a change of the batch."""
 
     seed: int
-    epoch_size: int
+    epoch_size: int  # while the file's size is unknown, 0 for all of it, or -n for its largest multiple of n
     rounds: int
     read: int = 0
+
+    def sized(self, size: int) -> "Cursor":
+        """Returns the cursor for a file of `size` windows."""
+        return (
+            self if self.epoch_size > 0 else self._replace(epoch_size=size - size % (-self.epoch_size or 1))
+        )
 
 
 def new_cursors(sizes: Sequence[int], global_batch: int, seed: int, legacy: bool = False) -> list[Cursor]:

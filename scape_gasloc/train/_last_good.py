@@ -25,8 +25,8 @@ def record_loss(
         return ""
     return (
         f"WARNING: the training loss is {loss:.4g}, after {best:.4g} at an earlier checkpoint. That of step {saved[-1]} is "
-        "kept until the loss is back. To resume from it, stop the run, move the later ones out of its folder "
-        "checkpoints, and use --resume"
+        "kept until the loss is back. To resume from it, stop the run, and use "
+        f"--resume FOLDER/checkpoints/{saved[-1]}"
     )
 
 

@@ -11,7 +11,6 @@ import jax
 from scape_gasloc import models
 from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import Checkpoints, Restored, runs
-from scape_gasloc.checkpoint._checkpoints import _REWOUND_FOLDER
 from scape_gasloc.checkpoint._common_step import identity_of
 from scape_gasloc.checkpoint._leaves import changed
 from scape_gasloc.config import dotted, update
@@ -163,7 +162,7 @@ def restore(
     else:
         loader.set_state(back.data_state)
     if rewind_to is not None:
-        checkpoints._set_aside(saved.step, note, _REWOUND_FOLDER)
+        checkpoints._rewind(saved.step, note)
     checkpoints.go_on_from(saved.step, note)
     method.set_state(saved.data_state.get("method", {}))
     totals = {"rollbacks": 0.0} | saved.totals  # checkpoints of earlier versions have no count of rollbacks
@@ -172,9 +171,9 @@ def restore(
         params, opt_state = split(method._resume(saved))
     changes = []
     if back is None:
-        changes = changed(
-            dotted(saved.config), dotted(setup.config), _OF_THE_RESULT, ("run.folder", "data.cache")
-        )
+        is_same_text = saved.data_state["data"]["checksum"] == setup.data.train.checksum
+        paths = ("data.cache", *["data.source"] * is_same_text)  # which may only have moved
+        changes = changed(dotted(saved.config), dotted(setup.config), _OF_THE_RESULT, paths)
         listed = f"changed after step {saved.step}: {'; '.join(changes)}" * bool(changes)
         notes = (listed, saved.told, change_of_rate(saved.config, setup.config, saved.step))
         text = "\n".join(filter(None, notes))

@@ -19,7 +19,6 @@ from scape_gasloc import _json, report
 from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished, runs
 from scape_gasloc.checkpoint._branch import require_step
-from scape_gasloc.checkpoint._checkpoints import _REWOUND_FOLDER
 from scape_gasloc.checkpoint._common_step import require_first_is_newest
 from scape_gasloc.checkpoint._writer import NotWritten, explain_save_error
 from scape_gasloc.config import dotted
@@ -129,6 +128,14 @@ def _discard_if_refused(run: Run, is_new: bool) -> Iterator[None]:
         raise
 
 
+def _require_steps(total: int, taken: int) -> None:
+    if taken > total:
+        raise ValueError(
+            f"run.steps must be at least the {taken} steps that the run has taken, got {total}. "
+            "Use a larger --run.steps to continue."
+        )
+
+
 def _attempt(
     run: Run, resume: bool, back: SkipStreak | None = None, rewind_to: int | None = None
 ) -> Outcome | SkipStreak | tuple[State, Evaluation]:
@@ -140,6 +147,7 @@ def _attempt(
         checkpoints = stack.enter_context(Checkpoints(folder, **limits, own=True, held=run.held))
         if rewind_to is not None:
             from_first(lambda: str(require_step(folder, rewind_to)))
+            _require_steps(total, rewind_to)
         elif resume and run.held.disks.are_separate:
             require_first_is_newest(checkpoints.folder, checkpoints.steps, run.held.disks)
         if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
@@ -154,11 +162,7 @@ def _attempt(
                 else start(setup, run.note)
             )
         stack.callback(state.loader.close)
-        if state.step > total:
-            raise ValueError(
-                f"run.steps must be at least the {state.step} steps that the run has taken, got {total}. "
-                "Use a larger --run.steps to continue."
-            )
+        _require_steps(total, state.step)
         if state.step == total and (summary := _read_summary(files)).get("steps") == total:
             note(f"{folder} is finished at step {total}; a larger --run.steps continues it.")
             return _final_outcome(folder, total, summary["validation_loss"], summary if is_first() else None)
@@ -177,8 +181,6 @@ def _attempt(
                     run.held.remove(outdated)
                 runs.save_config(config, files)
             if is_first():
-                if rewind_to is not None:
-                    metrics._keep_later(files, _REWOUND_FOLDER, state.step)
                 if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated
                     metrics.truncate_after(files / metrics.METRICS_FILE, -1)
                 started = trackers.start(config.log.trackers, files, dotted(config))

@@ -30,12 +30,14 @@ has_run() {
 sys.exit(not (place(sys.argv[1]) / "config.json").is_file())' "$1"
 }
 
-# newest_step FOLDER: the step of a run's newest checkpoint, or 0. Without a folder, it looks at the runs of this job.
-newest_step() {
-    PYTHONPATH=$CODE "$PYTHON" -c 'import glob, sys; from scape_gasloc._files import place
+# newest_checkpoint FOLDER: the step of a run's newest checkpoint, and a checksum that tells it from an earlier one of the same
+# step. Without a folder, it looks at the runs of this job.
+newest_checkpoint() {
+    PYTHONPATH=$CODE "$PYTHON" -c 'import glob, sys, zlib; from scape_gasloc._files import place
 folders = [place(x) / "checkpoints" for x in ([sys.argv[1]] if sys.argv[1] else glob.glob("runs/*"))]
-names = [name for x in folders for name in (x.names() if hasattr(x, "names") else (y.name for y in x.glob("*")))]
-print(max((int(step) for name in names if (step := name.split("/")[0]).isdecimal()), default=0))' "$1"
+names = lambda x: (name.split("/")[0] for name in (x.names() if hasattr(x, "names") else (y.name for y in x.glob("*"))))
+found = {int(name): x / name / "meta/metadata" for x in folders for name in names(x) if name.isdecimal()}
+for step in sorted(found)[-1:]: print(step, found[step].is_file() and zlib.crc32(found[step].read_bytes()))' "$1"
 }
 
 # train FLAGS: starts a new run, or after a requeue with the same job id resumes the run of this job; one log for each task.
@@ -57,12 +59,12 @@ train() {
     # Name the platform, because JAX itself uses the CPU if it cannot start the GPUs.
     local platform=(--mesh.platform "${PLATFORM:-gpu}")
     local run=${folder:-${resumed%/checkpoints/[0-9]*}} started_at
-    started_at=$(newest_step "$run") || true
-    if [[ ! -f .first_step ]]; then echo "$started_at" > .first_step; fi
+    started_at=$(newest_checkpoint "$run") || true
+    if [[ ! -f .first_checkpoint ]]; then echo "$started_at" > .first_checkpoint; fi
     if [[ -n $resumes ]]; then
         set -- "${platform[@]}" "$@"
         # A requeued job must not branch or rewind again. The last --resume counts.
-        if [[ -n $run && $run != "$resumed" && $started_at != "$(< .first_step)" ]] && has_run "$run"; then
+        if [[ -n $run && $run != "$resumed" && $started_at != "$(< .first_checkpoint)" ]] && has_run "$run"; then
             set -- "$@" --resume "$run"
         fi
     elif [[ -n $folder && ${SLURM_RESTART_COUNT:-0} -gt 0 ]] && has_run "$folder"; then
@@ -80,7 +82,7 @@ train() {
     # is 128 plus the signal that ended the lost one; a task that hangs gives 75. The job is requeued after all these, but
     # only ten times in a row without a new checkpoint.
     if ((code == 75 || (code >= 128 && code != 130))); then
-        if [[ $(newest_step "$run") == "$started_at" ]]; then echo "$code" >> .stalls; else : > .stalls; fi
+        if [[ $(newest_checkpoint "$run") == "$started_at" ]]; then echo "$code" >> .stalls; else : > .stalls; fi
         if (($(wc -l < .stalls) <= 10)); then
             scontrol requeue "$SLURM_JOB_ID"
         else

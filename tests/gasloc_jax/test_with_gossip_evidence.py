@@ -131,12 +131,12 @@ def test_weights_that_are_unfrozen_later_start_from_their_present_values(frozen_
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["model", "params"])
-@pytest.mark.parametrize("norm", [optax.tree.norm, jax.numpy.linalg.norm])
+@pytest.mark.parametrize("norm", [optax.tree.norm, lambda g: jax.numpy.linalg.norm(g.reshape(2, -1), axis=1)])
 def test_a_loss_weight_that_follows_a_gradient_s_norm_stays_local(name, norm):
     def step(s, x):
         size = norm(jax.grad(loss)(s[name], x))
-        w, opt_state = update(ADAM, s[name], s["opt_state"], lambda w: s["weight"] * loss(w, x))
+        w, opt_state = update(ADAM, s[name], s["opt_state"], lambda w: s["weight"].sum() * loss(w, x))
         return ({name: w, "opt_state": opt_state, "weight": 0.5 * s["weight"] + 0.5 / size},)
 
-    state = {name: draw(0), "opt_state": ADAM.init(draw(0)), "weight": np.float32(10)}
+    state = {name: draw(0), "opt_state": ADAM.init(draw(0)), "weight": 10 + 0 * norm(draw(0))}
     assert_close(*compare(Script(step, (state,), batch, f"0/{name}", lambda result, _: result)), "params")

@@ -99,7 +99,7 @@ def test_a_job_continues_in_a_bucket(tmp_path, tmp_path_factory, monkeypatch):
 )
 def test_a_job_is_queued_again_ten_times_without_a_new_checkpoint(tmp_path, code, stalls, again):
     told(JOBS[0], tmp_path, code=0)
-    next(tmp_path.rglob(".first_step")).with_name(".stalls").write_text("75\n" * stalls)
+    next(tmp_path.rglob(".first_checkpoint")).with_name(".stalls").write_text("75\n" * stalls)
     told(JOBS[0], tmp_path, code=code, SLURM_RESTART_COUNT="30")
     assert (tmp_path / "scontrol").exists() == again
 

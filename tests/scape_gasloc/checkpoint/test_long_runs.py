@@ -66,6 +66,8 @@ def test_a_branch_equals_the_straight_run_and_leaves_it_alone(run, tmp_path):
 def test_a_rewind_skips_batches_and_deletes_nothing(run):
     before = series(run)
     train("--resume", run / "checkpoints/3", code=2)
+    train("--resume", run / "checkpoints/4", "--run.steps", 3, code=2)
+    assert finished(run) == [2, 4, 6]
     train("--resume", run / "checkpoints/2", "--data.skip_batches", 3, "--run.steps", 4)
     assert finished(run) == [2, 4] and meta(run, 4)["data"]["step"] == 7
     assert {x.name for x in (run / "rewound").iterdir()} == {"4-1", "6-1", "metrics-1.jsonl"}
@@ -186,6 +188,21 @@ def test_no_sequence_of_a_source_is_repeated_or_skipped_whatever_changes(tmp_pat
             state = loader.get_state()
     counts = np.bincount(np.concatenate(seen), minlength=3000).reshape(3, 1000)[:, :120]
     assert counts.max() > 1 and (np.ptp(counts, axis=1) <= 1).all()
+
+
+def test_a_file_that_is_dropped_and_added_again_keeps_its_epochs(tmp_path):
+    for name, first in (("a", 0), ("b", 200)):
+        write_tokens(tmp_path / name, [np.arange(first, first + 108)], 400, "test")
+    state, seen = None, []
+    for name, steps in (("a", 15), ("b", 2), ("a", 6), ("a", 21)):
+        with make_loader(
+            open_tokens(tmp_path / name), global_batch=7 if steps == 2 else 10, length=1, seed=0
+        ) as loader:
+            if state and steps < 21:
+                loader._go_on_from(state, ("checksum", "global_batch"))
+            seen.append([next(loader)["tokens"].tolist() for _ in range(steps)])
+            state = loader.get_state()
+    assert seen[0] + seen[2] == seen[3]
 
 
 def test_a_large_file_is_shuffled_evenly():
