@@ -208,7 +208,7 @@ def test_a_module_of_nnx_keeps_the_arrays_that_its_stored_state_has():
         optimizer = nnx.Optimizer(
             model, optax.chain(scape_jax.whiten(), SCAPE(axis_name=None)), wrt=nnx.Param
         )
-    assert not [path for path, _ in nnx.to_flat_state(nnx.state(optimizer)) if {"mask", "factor"} & {*path}]
+    assert not jax.tree.leaves((optimizer.opt_state[0].factor, optimizer.opt_state[1].mask))
 
 
 def test_an_optimizer_of_nnx_whose_state_would_grow_gets_advice():

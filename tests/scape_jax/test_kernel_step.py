@@ -170,6 +170,7 @@ def traced_kernels(**settings):
 @long
 def test_kernels_are_traced_only_for_gpus(on_gpu, monkeypatch, caplog):
     """A CPU run must not pay for tracing them; a setting that no kernel takes falls back with one line."""
+    backend_gpu._log_fallback.cache_clear()  # another test may have logged the same line
     assert traced_kernels()
     assert not traced_kernels(implementation="xla")
     with caplog.at_level(logging.WARNING, logger="scape_jax"):

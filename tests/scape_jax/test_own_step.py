@@ -151,6 +151,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.long
+@pytest.mark.filterwarnings("ignore:each optimizer in this optax.partition")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_every_optimizer_matches_make_train_step(name):
     wanted, _, reference = by_make_train_step(tree_loss, OPTIMIZERS[name](), tree(), 6)

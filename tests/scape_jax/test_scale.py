@@ -9,7 +9,6 @@ import pytest
 import scape_jax
 from scape_jax._compress import layout, series
 from scape_jax._core import shared_code
-from scape_jax._scape import sharded
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.compress_cases import assert_nearly_all_close
@@ -96,10 +95,10 @@ def test_sharded_weights_survive_any_amount_of_decay():
 
 
 @long
-def test_renormalizing_the_scale_changes_no_bit(monkeypatch):
-    renormalized = decayed_weights(120, sharded=True)
-    monkeypatch.setattr(sharded, "_renormalize", lambda *x: x)
-    assert_bit_equal(renormalized, decayed_weights(120, sharded=True))
+def test_a_bfloat16_copy_gathers_no_error_from_any_amount_of_decay():
+    exact, copy = decayed_weights(120, sharded=True)
+    np.testing.assert_allclose(copy["w"], exact["w"], rtol=0.012)
+    assert_close(exact, decayed_weights(120)[0], terms=120)
 
 
 @pytest.mark.sampled
