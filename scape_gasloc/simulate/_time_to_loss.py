@@ -19,6 +19,8 @@ _GOSSIP_ROUNDS = {1: 1.0, 5: 1.26, 10: 1.38, 15: 1.5, 30: 1.82}
 _TWO_WORKER_ROUNDS = {1: 1.0, 10: 1.09, 30: 1.18}
 # The means of AdamW and Muon for whitened onebit and SCAPE, which stand for all methods of their kind.
 _ONE_BIT, _SPARSE = 1.05, 1.37
+# From this length and density on, SCAPE's rule "compensated" ended at the dense loss in scripts/bench/scape_paper.py.
+_COMPENSATED_STEPS, _COMPENSATED_DENSITY = 8000, 0.01
 ROUND_LENGTHS = (5, 10, 30, 60)
 _TIE = 1.02  # predictions closer than this do not justify a method that differs more from dense training
 
@@ -37,13 +39,22 @@ class Candidate:
         return self.config.run.steps * self.step.step_secs
 
 
+def _keeps_up(config: Config, steps: int) -> bool:
+    optimizer = config.optimizer
+    return (
+        optimizer.rule == "compensated"
+        and steps >= _COMPENSATED_STEPS
+        and optimizer.density >= _COMPENSATED_DENSITY
+    )
+
+
 def steps_to_loss(config: Config, dense_steps: int) -> int:
     """Returns the steps, in whole rounds, that the config's method needs for the loss of `dense_steps` dense ones."""
     optimizer, outer = config.optimizer, config.outer
     factor = 1.0
     if optimizer.name == "onebit" or config._bits == 1:
         factor = _ONE_BIT
-    elif optimizer._spec.compresses:
+    elif optimizer._spec.compresses and not _keeps_up(config, dense_steps):
         factor = _SPARSE
     if outer.name == "none":
         return round(factor * EXTRA_STEPS**optimizer.overlap * dense_steps)
@@ -75,8 +86,8 @@ def basis_of_steps(candidates: Sequence[Candidate]) -> str:
         text += (
             f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps on four workers, on average over "
             "AdamW and Muon, but no more than AdamW in the one run on two workers. The estimate uses the larger factor "
-            "for every sparse method, density and number of workers. The SCAPE paper reports "
-            "almost no gap after 100,000 steps, but our small model keeps one."
+            "for every sparse method, density and number of workers. The exception is "
+            f"--optimizer.rule compensated, which needed no extra steps in runs of {_COMPENSATED_STEPS:,} and 100,000."
         )
     return text
 

@@ -113,3 +113,13 @@ def test_scape_has_its_name_and_its_steps_their_source(capsys, monkeypatch):
     table, _, rest = capsys.readouterr().out.partition("The steps are estimated")
     assert "\nscape_d0.01 " in table and "\nadamw_2bit_overlap " in table
     assert "race.py" in rest and "Whitened SCAPE at density 0.1" in rest
+
+
+@pytest.mark.parametrize(
+    ("steps", "density", "factor"), [(8000, 0.01, 1), (1000, 0.01, 1.37), (8000, 0.001, 1.37)]
+)
+def test_the_compensated_rule_needs_no_extra_steps_where_that_was_measured(steps, density, factor):
+    config = pretrain.parse(
+        f"--config tiny --optimizer.rule compensated --optimizer.density {density}".split()
+    )[0]
+    assert steps_to_loss(config, steps) == round(factor * steps)
