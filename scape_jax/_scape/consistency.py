@@ -18,7 +18,6 @@ import numpy as np
 from jax import lax
 
 from pallas_kernels.bits.reference import WORD_BITS
-from pallas_kernels.compact import word_starts
 from scape_jax._core import collectives
 from scape_jax._core.layout import LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import split_rows
@@ -93,7 +92,7 @@ def _fit_rows(words: jax.Array, keep: jax.Array, length: jax.Array) -> jax.Array
         valid = _low_bits(length[:, None] - WORD_BITS * np.arange(words.shape[1], dtype=np.int32)[None])
         surplus = count(words & valid).sum(axis=1, keepdims=True) - keep[:, None]
         candidates = jnp.where(surplus > 0, words, ~words) & valid
-        wanted = abs(surplus) - word_starts(candidates, 0)
+        wanted = abs(surplus) - jnp.cumsum(count(candidates), axis=1) + count(candidates)
         # Bisection for the most low bits of each word that hold no more candidates than are still wanted.
         width = jnp.zeros_like(wanted)
         for stride in (32, 16, 8, 4, 2, 1):

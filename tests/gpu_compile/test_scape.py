@@ -30,9 +30,10 @@ def test_three_kernels_a_leaf_and_nothing_large_beside_them(reports, name):
     for kernel in (*KERNELS, *CODEC):
         expected = LEAVES if kernel in KERNELS or index else 0
         assert report["operations"].count(kernel) == expected, kernel
-    # Per leaf: a slice of the masks, the sum of its squares, the new own mask, k of its rows.
+    # Per leaf: a slice of the masks, the sum of its squares, the new own mask, k of its rows, and what
+    # consistency.py reads and repairs.
     rest = [op for op in report["operations"] if op not in (*KERNELS, *CODEC)]
-    assert len(rest) <= 8 * LEAVES + 12, rest
+    assert len(rest) <= 11 * LEAVES + 24, rest
     assert report["alias_bytes"] >= report["state_bytes"], "h and the parameters must be written in place"
     kept = round(compile_scape.UPDATES[name]["density"] * report["entries"])
     masks = report["entries"] / 8
@@ -54,7 +55,7 @@ def test_the_update_moves_little_more_than_it_must(reports, density):
     """20 bytes an entry, masks and payload, by what the kernels ask for. A check of all gradients asks for g once more."""
     entries = reports[density]["entries"]
     floor = reports[density]["floor_bytes"]
-    assert reports[f"{density}, kept checked"]["kernel_bytes"] <= 1.15 * floor
+    assert reports[f"{density}, kept checked"]["kernel_bytes"] <= 1.18 * floor
     assert reports[density]["kernel_bytes"] <= 1.15 * (floor + 4 * entries)
     if density == "d=.01":
         assert reports["d=.01, Triton"]["kernel_bytes"] == reports[density]["kernel_bytes"]

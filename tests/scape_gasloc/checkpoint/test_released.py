@@ -107,6 +107,8 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
     expected = json.loads((tmp_path / "expected.json").read_text())[name]
     summary = json.loads((tmp_path / "runs" / name / "summary.json").read_text())
     changed_rule = 0.02 if commit == "ea194f9" and name.startswith("compress") else None
+    if name == "decayed-sharded":  # its bfloat16 copy is rounded once more when the decay moves into it
+        changed_rule = 1e-3
     assert {key: summary[key] for key in expected} == pytest.approx(expected, rel=2e-5, abs=changed_rule)
 
 

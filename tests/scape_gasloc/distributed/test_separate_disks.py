@@ -245,12 +245,13 @@ def test_processes_on_one_disk_start_from_the_mean_of_an_earlier_checkpoint(corp
     assert read_run(tmp_path / "a/new").summary["validation_loss_before"] == pytest.approx(loss, abs=1e-5)
 
 
-@pytest.mark.parametrize("method", [STEPS, ROUNDS], ids=["scape", "gasloc"])
-def test_the_life_of_a_long_run(corpus, tmp_path, method):
+@pytest.mark.parametrize("method", [STEPS, ROUNDS | {"outer.name": "gasloc"}], ids=["scape", "gasloc"])
+def test_the_life_of_a_long_run(byte_corpus, tmp_path, method):
+    corpus, method = byte_corpus, method | {"model.vocab_size": 257}
     run, branch = tmp_path / "a/run", tmp_path / "a/cooldown"
     train(tmp_path, arguments_of(corpus, method | {"checkpoint.keep": 9, "schedule.name": "constant"}))
     first, last = finished(run)[0], finished(run)[-1]
-    other = write_corpus(tmp_path / "other", tokens=9000)
+    other = write_corpus(tmp_path / "other", tokens=9000, vocab_size=257, tokenizer="byte")
     # After a spike it goes back with the guard on, past the batches, and with a second source.
     remedies = f"--data.skip_batches 2 --optimizer.skip_spike 5 --data.source {corpus} {other}"
     assert f"resuming from step {first}" in train(
@@ -258,7 +259,7 @@ def test_the_life_of_a_long_run(corpus, tmp_path, method):
     )
     assert all((tmp_path / disk / f"run/rewound/{last}-1").is_dir() for disk in "ab")
     before = {x: x.read_bytes() for x in tmp_path.glob("[ab]/run/**/*") if x.is_file()}
-    workers = "--mesh.worker" if method is ROUNDS else "--mesh.data"
+    workers = "--mesh.worker" if "outer.name" in method else "--mesh.data"
     cooldown = f"--run.folder cooldown --run.steps {2 * last} --schedule.name wsd {workers} 4"
     assert "WARNING: another host" not in train(
         tmp_path, ["--resume", f"run/checkpoints/{last}", *cooldown.split()]
@@ -266,5 +267,6 @@ def test_the_life_of_a_long_run(corpus, tmp_path, method):
     assert before == {x: x.read_bytes() for x in tmp_path.glob("[ab]/run/**/*") if x.is_file()}
     assert finished(branch) == finished(tmp_path / "b/cooldown") and finished(branch)[-1] == 2 * last
     assert read_run(branch).summary["validation_loss"] < read_run(run).summary["validation_loss"]
-    worker = ["--worker", "0"] * (method is ROUNDS)
-    assert export_hf.main([str(branch), "--out", str(tmp_path / "model"), *worker]) == 0
+    worker = 0 if "outer.name" in method else None
+    export_hf.main(export_hf.Settings(run=str(branch), out=str(tmp_path / "model"), worker=worker))
+    assert (tmp_path / "model/model.safetensors").is_file()
