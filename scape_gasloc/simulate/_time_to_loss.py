@@ -43,6 +43,7 @@ def _keeps_up(config: Config, steps: int) -> bool:
     optimizer = config.optimizer
     return (
         optimizer.rule == "compensated"
+        and not optimizer.sharded
         and steps >= _COMPENSATED_STEPS
         and optimizer.density >= _COMPENSATED_DENSITY
     )

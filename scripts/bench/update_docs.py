@@ -169,6 +169,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     ),
     "scape_claims": lambda: claims.scape(read),
     "scape_long": _of("scape_paper/tables.json", "long_runs"),
+    "rule_options": _of("scape_paper/tables.json", "rule_options"),
     "gasloc_claims": lambda: claims.gasloc(read),
     "gasloc_paper": lambda: claims.gasloc_rows(read),
     "local_dadam": lambda: claims.local_dadam(read),
