@@ -107,9 +107,14 @@ class Checkpoints:
         self.steps = json.loads(from_first(lambda: json.dumps(self._store.committed_steps())))
 
     def newest_whole(
-        self, note: Callable[[str], Any], before: int | None = None, *, parameters_only: bool = False
+        self,
+        note: Callable[[str], Any],
+        before: int | None = None,
+        *,
+        parameters_only: bool = False,
+        only: int | None = None,
     ) -> int:
-        """Returns the step of the newest intact checkpoint, optionally before step `before`.
+        """Returns the step of the newest intact checkpoint, optionally before step `before`, or among step `only`.
 
         The processes share the reading of its files, with `parameters_only` just of those that `restore_params` needs.
         `note` is called for each newer checkpoint that is damaged. With separate disks it is the newest that all of them
@@ -118,7 +123,7 @@ class Checkpoints:
         Raises:
           ValueError: there is none.
         """
-        steps = [step for step in self.steps if before is None or step < before]
+        steps = [step for step in self.steps if (before is None or step < before) and only in (None, step)]
         check = functools.cache(lambda saved: verify(saved, self._disks, self._verifiers, parameters_only))
         step, *problems = newest_intact(self.folder, steps, lambda saved: check(saved)[0])
         for text in problems:

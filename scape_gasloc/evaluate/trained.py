@@ -184,8 +184,7 @@ def _intact_step(checkpoints: Checkpoints, step: int | None, note: Callable[[str
     """Verifies the parameters of `step` and returns it, or by default the newest step whose parameters are intact."""
     if step is not None:
         checkpoints.read_meta(step)  # raises an error that lists the kept steps
-        checkpoints.steps = [step]  # no other may stand in for a damaged one
-    return checkpoints.newest_whole(note, parameters_only=True)
+    return checkpoints.newest_whole(note, parameters_only=True, only=step)
 
 
 def run_config(folder: Place) -> Config:

@@ -149,11 +149,7 @@ def restore(
     rewind_to: take the checkpoint of this step, and set the later ones aside.
     """
     method = make_method(setup)
-    steps = checkpoints.steps
-    if rewind_to is not None:
-        checkpoints.steps = [rewind_to]  # no other may stand in for a damaged one
-    step = checkpoints.newest_whole(note, before=None if back is None else back.first_step)
-    checkpoints.steps = steps
+    step = checkpoints.newest_whole(note, None if back is None else back.first_step, only=rewind_to)
     saved = _read_checkpoint(setup, method, checkpoints, step)
     method.check(saved.step, note)
     loader = _make_loader(setup)
