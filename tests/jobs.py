@@ -41,6 +41,7 @@ ENVIRONMENTS = {
     "oldest": ["test-oldest"],
     "libraries": ["test-libraries", "JAX=$(LIBRARY_JAX)", "LIBRARY_TESTS=$(LIBRARY_CORE_TESTS)"],
     "torch": ["test-torch"],
+    "notebooks": ["test-notebooks", WHOLE],
 }
 WEEKLY_JOBS = {
     "weekly": ["dev", "gpu-compile", "ecosystem", "s3-server", "tunix", "test", WEEKLY],

@@ -22,7 +22,7 @@ def test_every_file_is_in_a_job_and_every_target_exists(monkeypatch):
     words = [x for _, arguments in jobs.calls(jobs.JOBS) for x in arguments]
     files = [name for x in words if x.startswith("TESTS=") for name in x.removeprefix("TESTS=").split()]
     left = set(Path("tests").rglob("test_*.py")) - set(map(Path, files))
-    assert len(files) == len(set(files)) and {path.parent.name for path in left} == {"gpu_stub"}  # next-stub
+    assert len(files) == len(set(files)) and {path.parent.name for path in left} == {"gpu_stub", "notebooks"}
     makefile = Path("Makefile").read_text()
     assert {x for x in words if "=" not in x} <= set(re.findall(r"(?m)^([\w-]+):", makefile))
     for file, function in re.findall(r"(tests/[\w/]+\.py)(?:::(\w+))?", makefile):

@@ -33,7 +33,7 @@ jobs:
       - name: Install Slurm, MPI, and what NAT and unusual hosts need
         run: |
           sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends slurmctld slurmd slurm-client munge openmpi-bin iproute2 nftables qemu-user bindfs fuse3
+          sudo apt-get install --yes --no-install-recommends slurmctld slurmd slurm-client munge openmpi-bin iproute2 nftables qemu-user bindfs fuse3 openssh-server
       # Slurm needs root. The runner sets CONDA to a folder, and the Makefile expects the program.
       - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" make ${{ matrix.target }} CONDA="$CONDA/bin/conda"
       - if: always()

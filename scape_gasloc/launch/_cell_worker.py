@@ -7,6 +7,7 @@ a namespace that all cells share, {"number": n, "fetch": expression} returns a v
 
 import ast
 import base64
+import contextlib
 import io
 import linecache
 import os
@@ -22,7 +23,8 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from _scape_common.memory.heap import keep_heap
-from scape_gasloc.distributed import join
+from scape_gasloc.distributed import join, require_same_devices, take_flags
+from scape_gasloc.distributed._gpu_cache import disable_unshared_cache
 from scape_gasloc.launch.workers import answer, commands
 
 
@@ -106,18 +108,33 @@ class _CellRunner:
         return "".join(shown.format()).rstrip()
 
 
+def _finish_computations() -> None:
+    """Waits for what a cell has dispatched. A collective that only this worker began would else meet the next cell's."""
+    for array in jax.live_arrays():
+        with contextlib.suppress(RuntimeError, ValueError):  # raised again where the array is used
+            array.block_until_ready()
+
+
 def main() -> None:
     sys.stderr.flush()
     os.dup2(1, 2)  # one stream keeps all lines in order
     keep_heap()
-    join(timeout_secs=60.0)
+    try:
+        join(flags=take_flags(sys.argv[1:])[0], timeout_secs=90.0)
+        require_same_devices()
+    except ValueError as error:
+        sys.exit(f"error: {error}")
+    if jax.default_backend() == "gpu" and jax.process_count() > 1:
+        disable_unshared_cache()
     cells = _CellRunner()
     cells.names |= {"jax": jax, "jnp": jnp, "np": np}
     cells.names |= {"worker": jax.process_index(), "workers": jax.process_count()}
     multihost_utils.sync_global_devices("the first cell")  # connects the processes before the first cell
-    answer(number=0, error=None, value=None)
+    answer(number=0, error=None, value=f"{jax.local_device_count()} x {jax.local_devices()[0].device_kind}")
     for command in commands():
         error, value = cells.execute(command)
+        if error is None or "KeyboardInterrupt" in error:  # any other traceback must not be held up
+            _finish_computations()
         answer(number=command["number"], error=error, value=value)
 
 

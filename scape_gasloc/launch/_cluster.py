@@ -87,7 +87,7 @@ class Cluster:
         self,
         command: Sequence[str],
         *,
-        environment: Mapping[str, str] = {},
+        environment: Mapping[str, str] | Sequence[Mapping[str, str]] = {},
         on_line: Callable[[int, str], None] | None = None,
         takes_input: bool = True,
         grace_secs: float = 10.0,
@@ -98,8 +98,8 @@ class Cluster:
 
         Args:
           command: program and arguments.
-          environment: variables in addition to those of this process. Each worker also gets PYTHONUNBUFFERED, and to join
-            the group JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID.
+          environment: variables in addition to those of this process, or a list with each worker's. Each worker also gets
+            PYTHONUNBUFFERED, and to join the group JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID.
           on_line: called as on_line(worker, text) from a thread for every line of output and of errors. None prints them
             with a prefix, `[0] `.
           takes_input: whether `send` will be used. Otherwise workers read an empty input.
@@ -107,10 +107,14 @@ class Cluster:
         Raises:
           ValueError: the command cannot be run, or the last one still runs.
         """
-        _validate_command(command, environment)
+        added = [environment] * self.workers if isinstance(environment, Mapping) else environment
+        _validate_command(command, added)
         host, port = (address(0), 20_000 + self._starts) if self.shaped else ("127.0.0.1", _free_port())
-        base = {"PYTHONUNBUFFERED": "1", **os.environ, **environment}
-        base |= {"JAX_COORDINATOR_ADDRESS": f"{host}:{port}", "JAX_NUM_PROCESSES": str(self.workers)}
+        group = {"JAX_COORDINATOR_ADDRESS": f"{host}:{port}", "JAX_NUM_PROCESSES": str(self.workers)}
+        environments = [
+            {"PYTHONUNBUFFERED": "1", **os.environ, **variables, **group, "JAX_PROCESS_ID": str(worker)}
+            for worker, variables in zip(range(self.workers), added, strict=True)
+        ]
         if self._running:
             raise ValueError(
                 "the last command must have ended before the next one starts. Wait for it first."
@@ -122,7 +126,7 @@ class Cluster:
                 do="start",
                 command=list(command),
                 folder=os.getcwd(),
-                environments=[base | {"JAX_PROCESS_ID": str(worker)} for worker in range(self.workers)],
+                environments=environments,
                 takes_input=takes_input,
                 grace_secs=grace_secs,
             )
@@ -239,14 +243,14 @@ class Cluster:
             self._ended.notify_all()
 
 
-def _validate_command(command: Any, environment: Any) -> None:
+def _validate_command(command: Any, environments: Any) -> None:
     if isinstance(command, (str, bytes)) or not all(isinstance(part, str) for part in command):
         raise ValueError(
             f"command must be a list of strings, got {command!r}. Give the program and each argument by itself."
         )
     if not command:
         raise ValueError("command is empty. Give the program and its arguments.")
-    for name, value in environment.items():
+    for name, value in (item for environment in environments for item in environment.items()):
         if not (isinstance(name, str) and isinstance(value, str)):
             raise ValueError(
                 f"environment must map strings to strings, got {name!r}: {value!r}. Write numbers as text."

@@ -1,40 +1,44 @@
-"""Runs cells of a notebook in several processes of this machine at once: `%%workers`.
+"""Runs cells of a notebook in several JAX processes at once, on this machine or on a cluster: `%%workers`.
 
     %load_ext scape_gasloc.launch.notebook
     from scape_gasloc.launch import notebook
-    group = notebook.start(4, bandwidth="100mbit")
+    group = notebook.start(4, bandwidth="100mbit")  # or notebook.attach(4), for the engines of ipyparallel
 
     %%workers
     from jax.experimental import multihost_utils
     print(worker, multihost_utils.process_allgather(np.array(worker)))
 
 A cell sees the names of all earlier cells of the same worker. From the start these are `jax`, `jnp`, `np`, `worker` (its
-number) and `workers` (their count). JAX sees one group of all workers, with one CPU device each.
+number) and `workers` (their count). JAX sees one group with the devices of all workers.
 """
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
-import queue
+import shlex
 import signal
-import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any
 
 from scape_gasloc.launch._cell_worker import decode
 from scape_gasloc.launch._cluster import Cluster
+from scape_gasloc.launch._engines import Engines
+from scape_gasloc.launch._gpus import divide_gpus, visible_gpus
+from scape_gasloc.launch._processes import Processes
 from scape_gasloc.launch.workers import Answers
 
-__all__ = ["CellError", "CellWorkers", "load_ipython_extension", "start"]
+__all__ = ["CellError", "CellWorkers", "attach", "load_ipython_extension", "start"]
 
 _TIMEOUT_SECS = 300.0
-_START_SECS = 120.0
+_START_SECS = 180.0
 _INTERRUPTS, _INTERRUPT_SECS = 3, 1.0
 _SHOWN_LINES = 40
+_RESTART = "Start new ones: group.restart()."
 _running: CellWorkers | None = None
 
 
@@ -53,35 +57,46 @@ class CellWorkers:
       cluster: where they run, and nothing else may.
       timeout_secs: default timeout of a cell.
       grace_secs: time for the other workers to finish a cell after an exception in one.
+      gpus: whether the workers divide this machine's GPUs. Otherwise each has one CPU device.
 
     Raises:
       CellError: the workers did not start.
     """
 
-    def __init__(self, cluster: Cluster, *, timeout_secs: float = _TIMEOUT_SECS, grace_secs: float = 5.0):
+    def __init__(
+        self,
+        cluster: Cluster | Engines,
+        *,
+        timeout_secs: float = _TIMEOUT_SECS,
+        grace_secs: float = 5.0,
+        gpus: bool = False,
+    ):
         self.cluster, self._timeout_secs, self._grace_secs = cluster, timeout_secs, grace_secs
-        self._lines: queue.SimpleQueue[tuple[int, str]] = queue.SimpleQueue()
-        self._parser = Answers()
-        self._number, self._ended = 0, ""  # of the last command; why the workers no longer run
+        self._setup: list[tuple[str, float | None]] = []
+        self._ended, self._is_closed = "", False  # why the workers no longer run
+        self._processes: Processes | Engines
         try:
-            cluster.start(
-                [sys.executable, "-m", "scape_gasloc.launch._cell_worker"],
-                environment={"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1", "XLA_FLAGS": _xla_flags()},
-                on_line=lambda worker, text: self._lines.put((worker, text)),
-            )
-            self._collect(_START_SECS, show=False)
+            if isinstance(cluster, Cluster):
+                self._processes = Processes(cluster, _local_environments(cluster.workers, gpus))
+            else:
+                self._processes = cluster
+            self.restart()
         except BaseException:
             cluster.close()
             raise
 
-    def run(self, source: str, timeout_secs: float | None = None) -> None:
+    def run(self, source: str, timeout_secs: float | None = None, *, setup: bool = False) -> None:
         """Runs a cell in all workers at once. Their output, and a value in the last line, appear with their number.
+
+        With `setup`, a cell that succeeds runs again after every restart. That suits imports and definitions.
 
         Raises:
           CellError: a worker raised an exception, did not finish in time, or died. Workers that wait for one that raised are
             interrupted. If that is impossible, inside a collective, all are ended. The message says which.
         """
         self._send_command(self._timeout_secs if timeout_secs is None else timeout_secs, run=source)
+        if setup:
+            self._setup = [cell for cell in self._setup if cell[0] != source] + [(source, timeout_secs)]
 
     def fetch(self, expression: str) -> list[Any]:
         """Returns the value of an expression in each worker: arrays, numbers, strings, and lists and dicts of them.
@@ -93,9 +108,43 @@ class CellWorkers:
         """
         return [decode(x["value"]) for x in self._send_command(self._timeout_secs, fetch=expression)]
 
+    def restart(self) -> None:
+        """Replaces the workers by new ones, whatever they are doing, and runs the setup cells. Other variables are lost."""
+        self._start(["-m", "scape_gasloc.launch._cell_worker"], "their restart failed")
+        self._number, self._parser = 0, Answers()  # of the last command
+        devices = self._collect(_START_SECS, show=False)[0]["value"]
+        self._ended = ""
+        if hosts := dict.fromkeys(self._processes.hosts):
+            count = self._processes.workers
+            print(f"{count} worker{'s' * (count > 1)} on {', '.join(hosts)}, each with {devices}")
+        for cell in self._setup:
+            self.run(*cell)
+
+    def train(self, arguments: str) -> None:
+        """Runs `scape-gasloc train` with these arguments in place of the workers, who are restarted afterwards.
+
+        The trainer needs their devices' memory, so their variables are lost. There is no time limit. An interrupt makes the
+        trainer save and stop, and a second one ends it at once.
+
+        Raises:
+          CellError: the trainer failed.
+        """
+        self._start(["-m", "scape_gasloc", "train", *shlex.split(arguments)], "the trainer took their place")
+        try:
+            try:
+                self._print_until_exit()
+            except KeyboardInterrupt:
+                self._processes.signal(signal.SIGINT)
+                self._print_until_exit()
+                raise
+            if failure := self._processes.failure:
+                raise CellError(f"the trainer ended, since {failure}. Its output is above.")
+        finally:
+            self.restart()
+
     def close(self) -> None:
-        """Ends all workers."""
-        self._ended = self._ended or "they were closed"
+        """Ends all workers. The engines of ipyparallel stay, for the next `attach`."""
+        self._is_closed = True
         self.cluster.close()
 
     def __enter__(self) -> CellWorkers:
@@ -104,13 +153,28 @@ class CellWorkers:
     def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
-    def _send_command(self, timeout_secs: float, **command: str) -> list[dict[str, Any]]:
-        if self._ended:
+    def _require_open(self) -> None:
+        if self._is_closed:
             raise ValueError(
-                f"the workers are no longer running: {self._ended}. Start new ones: group = notebook.start(...)."
+                "the workers are no longer running: they were closed. Start new ones: notebook.start or notebook.attach."
             )
+
+    def _start(self, arguments: Sequence[str], why_ended: str) -> None:
+        self._require_open()
+        self._ended = why_ended
+        self._processes.start(arguments)
+
+    def _print_until_exit(self) -> None:
+        while (lines := self._processes.read(range(self._processes.workers))) is not None:
+            for worker, line in lines:
+                print(f"[{worker}] {line}" if worker else line)
+
+    def _send_command(self, timeout_secs: float, **command: str) -> list[dict[str, Any]]:
+        self._require_open()
+        if self._ended:
+            raise ValueError(f"the workers are no longer running: {self._ended}. {_RESTART}")
         self._number += 1
-        self.cluster.send(json.dumps({"number": self._number, **command}))
+        self._processes.send(json.dumps({"number": self._number, **command}))
         return self._collect(timeout_secs)
 
     def _collect(self, timeout_secs: float, show: bool = True) -> list[dict[str, Any]]:
@@ -119,8 +183,8 @@ class CellWorkers:
         hidden: list[str] = []
         deadline, limit = time.monotonic() + timeout_secs, f"within {timeout_secs:g} s"
         try:
-            while len(answers) < self.cluster.workers and time.monotonic() < deadline:
-                if self._poll_line(answers, hidden, show) and deadline - time.monotonic() > self._grace_secs:
+            while self._pending_ranks(answers) and time.monotonic() < deadline:
+                if self._poll(answers, hidden, show) and deadline - time.monotonic() > self._grace_secs:
                     deadline = time.monotonic() + self._grace_secs
                     limit = (
                         f"within {self._grace_secs:g} s after that, perhaps in a collective that waits for it"
@@ -128,54 +192,68 @@ class CellWorkers:
         except KeyboardInterrupt:
             limit = "before the interrupt"
         missing = self._pending_ranks(answers)
-        parts = _tracebacks(answers)
+        parts = self._tracebacks(answers)
         if missing:
-            parts.append(f"{_format_workers(missing)} did not finish {limit}.")
+            parts.append(f"{_format_workers(missing)} did not finish{self._on(missing)} {limit}.")
             parts.append(self._interrupt(answers, hidden, show))
         if parts:
             raise CellError("\n".join(hidden[-_SHOWN_LINES:] + parts))
-        return [answers[worker] for worker in range(self.cluster.workers)]
+        return [answers[worker] for worker in range(self._processes.workers)]
 
-    def _poll_line(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> bool:
-        """Processes the next line of worker output, if one arrives soon. Returns whether it reports an exception."""
-        try:
-            worker, line = self._lines.get(timeout=0.1)
-        except queue.Empty:
-            if self.cluster.failure:
-                self.close()
-                self._ended = f"{self.cluster.failure}, which ended all"
-                lines = [*hidden[-_SHOWN_LINES:], *_tracebacks(answers), f"{self._ended}."]
-                raise CellError("\n".join(lines)) from None
-            return False
-        text, answer = self._parser.take(worker, line)
-        if text is not None:
-            (print if show else hidden.append)(f"[{worker}] {text}")
-        if answer is None or answer["number"] != self._number:  # the late answer of an interrupted cell
-            return False
-        answers[worker] = answer
-        return answer["error"] is not None
+    def _poll(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> bool:
+        """Processes the lines that the workers print soon. Returns whether one of them has raised an exception."""
+        lines = self._processes.read(self._pending_ranks(answers))
+        if lines is None or (not lines and self._processes.failure):
+            self._ended = f"{self._processes.failure or 'a cell made its workers exit'}, which ended all"
+            self._processes.stop()
+            parts = [*hidden[-_SHOWN_LINES:], *self._tracebacks(answers), f"{self._ended}. {_RESTART}"]
+            raise CellError("\n".join(parts))
+        for worker, line in lines:
+            text, answer = self._parser.take(worker, line)
+            if text is not None and not text.startswith("[Gloo] Rank"):  # printed for each new connection
+                (print if show else hidden.append)(f"[{worker}] {text}")
+            if answer is not None and answer["number"] == self._number:  # or an interrupted cell's
+                answers[worker] = answer
+        return any(answer["error"] is not None for answer in answers.values())
 
     def _pending_ranks(self, answers: dict[int, Any]) -> list[int]:
-        return [worker for worker in range(self.cluster.workers) if worker not in answers]
+        return [worker for worker in range(self._processes.workers) if worker not in answers]
 
     def _interrupt(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> str:
         """Interrupts the workers that still run the cell. If that does not help, ends all. Says which it did."""
         for _ in range(_INTERRUPTS):  # Python ignores an interrupt that comes during some callbacks
-            self.cluster.signal(signal.SIGINT)
+            self._processes.signal(signal.SIGINT)
             deadline = time.monotonic() + _INTERRUPT_SECS
-            while len(answers) < self.cluster.workers and time.monotonic() < deadline:
-                self._poll_line(answers, hidden, show)
-        if len(answers) == self.cluster.workers:
+            while self._pending_ranks(answers) and time.monotonic() < deadline:
+                self._poll(answers, hidden, show)
+        if len(answers) == self._processes.workers:
             return "The cell was interrupted there; the workers run on, with all that they hold."
-        self.close()
         self._ended = f"they were ended, since a cell was still running in {_format_workers(self._pending_ranks(answers))}"
-        return "They could not be interrupted, so all workers were ended. Start new ones: group = notebook.start(...)."
+        self._processes.stop()
+        return f"They could not be interrupted, so all workers were ended. {_RESTART}"
+
+    def _on(self, workers: Iterable[int]) -> str:
+        """Names the hosts of these workers, unless they run on this machine."""
+        hosts = self._processes.hosts
+        return f" on {', '.join(dict.fromkeys(hosts[worker] for worker in workers))}" if hosts else ""
+
+    def _tracebacks(self, answers: dict[int, dict[str, Any]]) -> list[str]:
+        """Formats each distinct traceback with the workers that raised it."""
+        raised: defaultdict[str, list[int]] = defaultdict(list)
+        for worker, answer in sorted(answers.items()):
+            if answer["error"] is not None:
+                raised[answer["error"]].append(worker)
+        return [
+            f"{_format_workers(ranks)} raised{self._on(ranks)}:\n{text}" for text, ranks in raised.items()
+        ]
 
 
-def _xla_flags() -> str:
-    """Returns XLA_FLAGS without the device count, which is meant for the notebook itself."""
-    flags = os.environ.get("XLA_FLAGS", "").split()
-    return " ".join(flag for flag in flags if "host_platform_device_count" not in flag)
+def _local_environments(workers: int, gpus: bool) -> list[dict[str, str]]:
+    # A device count in XLA_FLAGS is meant for the notebook itself.
+    flags = [x for x in os.environ.get("XLA_FLAGS", "").split() if "host_platform_device_count" not in x]
+    on_cpu = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1", "XLA_FLAGS": " ".join(flags)}
+    shares = divide_gpus(len(visible_gpus()), workers, "this machine") if gpus else [{}] * workers
+    return [on_cpu | share for share in shares]
 
 
 def _format_workers(workers: Iterable[int]) -> str:
@@ -183,34 +261,62 @@ def _format_workers(workers: Iterable[int]) -> str:
     return f"worker {names[0]}" if len(names) == 1 else f"workers {', '.join(names)}"
 
 
-def _tracebacks(answers: dict[int, dict[str, Any]]) -> list[str]:
-    """Formats each distinct traceback with the workers that raised it."""
-    raised: defaultdict[str, list[int]] = defaultdict(list)
-    for worker, answer in sorted(answers.items()):
-        if answer["error"] is not None:
-            raised[answer["error"]].append(worker)
-    return [f"{_format_workers(workers)} raised:\n{text}" for text, workers in raised.items()]
-
-
-def start(workers: int = 4, *, timeout_secs: float = _TIMEOUT_SECS, **links: Any) -> CellWorkers:
-    """Starts the workers of `%%workers`, ends those that ran before, and prints a description of the links.
+def start(
+    workers: int = 4, *, timeout_secs: float = _TIMEOUT_SECS, gpus: bool = False, **links: Any
+) -> CellWorkers:
+    """Starts the workers of `%%workers` on this machine, ends those that ran before, and prints a description of the links.
 
     Args:
       workers: number of processes.
       timeout_secs: timeout of a cell. `%%workers 900` gives one cell 900 s.
-      **links: bandwidth, links, latency and loopback, as for `scape_gasloc.launch.Cluster`.
+      gpus: whether they divide this machine's NVIDIA GPUs equally. Otherwise each has one CPU device.
+      **links: bandwidth, links, latency and loopback, as for `scape_gasloc.launch.Cluster`. With `gpus`, loopback is the
+        default, since NCCL takes workers in network namespaces for separate hosts.
 
     Raises:
       ValueError: an argument does not fit.
       CellError: the workers did not start.
     """
     global _running
-    if _running is not None:
-        _running.close()
-    cluster = Cluster(workers, **links)
-    _running = CellWorkers(cluster, timeout_secs=timeout_secs)
+    _close_running()
+    cluster = Cluster(workers, **({"loopback": True} if gpus and not links else links))
+    _running = CellWorkers(cluster, timeout_secs=timeout_secs, gpus=gpus)
     print(cluster.note)
     return _running
+
+
+def attach(
+    workers: int | None = None,
+    connection: Any = None,
+    *,
+    timeout_secs: float = _TIMEOUT_SECS,
+    coordinator: str | None = None,
+) -> CellWorkers:
+    """Starts a worker of `%%workers` on each engine of a running ipyparallel cluster, and ends those that ran before.
+
+    Engines that see the same GPUs divide them equally. The workers check that their code, versions and devices match.
+
+    Args:
+      workers: number of engines to wait for and use. None takes those that are there.
+      connection: the controller's file for clients, or an `ipyparallel.Client`. None reads the default profile's file.
+      timeout_secs: as for `start`.
+      coordinator: the host name or address under which the others reach the first host in alphabetical order. By default it
+        is the address from which that host reaches the controller.
+
+    Raises:
+      ValueError: engines are missing, lack this package, or cannot divide their GPUs.
+      CellError: the workers did not start, or do not match.
+    """
+    global _running
+    _close_running()
+    _running = CellWorkers(Engines(workers, connection, coordinator), timeout_secs=timeout_secs)
+    return _running
+
+
+@atexit.register  # frees the engines' GPUs when the kernel ends
+def _close_running() -> None:
+    if _running is not None:
+        _running.close()
 
 
 def load_ipython_extension(shell: Any) -> None:
@@ -219,7 +325,9 @@ def load_ipython_extension(shell: Any) -> None:
 
 
 def _workers_magic(line: str, cell: str) -> None:
-    """Runs the cell in every worker: %%workers [SECONDS]"""
+    """Runs the cell in every worker: %%workers [setup] [SECONDS]"""
     if _running is None:
         raise ValueError("no workers are running. Call scape_gasloc.launch.notebook.start(4) first.")
-    _running.run(cell, float(line) if line.strip() else None)
+    words = line.split()
+    secs = " ".join(word for word in words if word != "setup")
+    _running.run(cell, float(secs) if secs else None, setup="setup" in words)

@@ -4,7 +4,8 @@
     python scripts/bench/update_docs.py --check
 
 A table is the text between `<!-- table NAME -->` and `<!-- end NAME -->`. --check changes nothing, and exits with 1 if a
-table differs from docs/results. Both commands fail if a stored run comes from a rule that has since changed.
+table differs from docs/results. Both commands fail if a stored run, or a notebook's outputs, come from a rule that has since
+changed. --notebooks FILE... runs notebooks again first, which needs the extra "notebook".
 """
 
 import argparse
@@ -238,6 +239,25 @@ def _stale_results(results: pathlib.Path) -> Iterator[str]:
             yield f"{name} has results of {method} in another revision than {revisions.CURRENT.get(method)}"
 
 
+def _stale_notebooks() -> Iterator[pathlib.Path]:
+    """Yields the notebooks whose outputs are outdated. Each names its methods, with their revisions, in its metadata."""
+    for path in sorted((ROOT / "notebooks").glob("*.ipynb")):
+        stamp = _json.loads(path.read_text(encoding="utf-8"))["metadata"].get("scape_gasloc")
+        if not stamp or revisions.outdated(stamp):
+            yield path.relative_to(ROOT)
+
+
+def _run_notebook(path: pathlib.Path) -> None:
+    import nbclient
+    import nbformat
+
+    notebook = nbformat.read(path, 4)
+    nbclient.execute(notebook, cwd=str(path.parent), coalesce_streams=True, record_timing=False)
+    methods = notebook.metadata.get("scape_gasloc", {}).get("revisions", revisions.CURRENT)
+    notebook.metadata["scape_gasloc"] = revisions.stamp(methods)
+    nbformat.write(notebook, path)
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Returns the exit code."""
     assert __doc__
@@ -247,7 +267,13 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "--check", action="store_true", help="change nothing; the exit code is 1 if a table is old"
     )
-    check = parser.parse_args(arguments).check
+    parser.add_argument("--notebooks", nargs="+", type=pathlib.Path, default=(), help="run these again")
+    options = parser.parse_args(arguments)
+    for path in options.notebooks:
+        _run_notebook(path)
+    if notebooks := " ".join(map(str, _stale_notebooks())):
+        advice = f"Run python scripts/bench/update_docs.py --notebooks {notebooks}"
+        print(f"error: stored outputs are outdated. {advice}", file=sys.stderr)
     if stale := list(_stale_results(RESULTS)):
         advice = "Delete the outdated runs, and repeat the benchmark's command with that --out, which rewrites its tables."
         print(*(f"error: docs/results/{x}." for x in stale), advice, sep="\n", file=sys.stderr)
@@ -256,12 +282,12 @@ def main(arguments: list[str] | None = None) -> int:
         old = page.read_text(encoding="utf-8")
         if (new := filled(old)) == old:
             continue
-        if check:
+        if options.check:
             advice = "Run python scripts/bench/update_docs.py."
             print(f"error: {page.relative_to(ROOT)} does not show docs/results. {advice}", file=sys.stderr)
             return 1
         page.write_text(new, encoding="utf-8")
-    return 0
+    return 1 if notebooks else 0
 
 
 if __name__ == "__main__":

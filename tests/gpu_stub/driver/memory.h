@@ -7,6 +7,7 @@
 struct Allocation {
   u64 start = 0, size = 0;
   enum Kind { HOST = 1, DEVICE = 2 } kind = DEVICE;  // as in CUmemorytype
+  int device = current_device();
 };
 inline std::mutex allocations_lock;
 inline auto &allocations = *new std::map<u64, Allocation>;  // by their ends; XLA frees some while the process exits
@@ -53,10 +54,11 @@ API cuMemGetAddressRange_v2(u64 *start, u64 *size, u64 address) {
 }
 
 API cuPointerGetAttribute(void *out, int key, u64 address) {
-  const int context = 1, memory_type = 2;
+  const int context = 1, memory_type = 2, ordinal = 9;
   Allocation found = allocation_at(address);
   if (!found.size) return INVALID_VALUE;
-  return key == context ? cuCtxGetCurrent((Context *)out) : give((int *)out, key == memory_type ? found.kind : 0);
+  if (key == context) return cuCtxGetCurrent((Context *)out);
+  return give((int *)out, key == memory_type ? found.kind : key == ordinal ? found.device : 0);
 }
 
 // Zeroes memory, and gives its pages back.

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from scape_gasloc.launch import Cluster, notebook
+from scape_gasloc.launch import Cluster, _engines, notebook
 from scape_gasloc.launch._cell_worker import decode, encode
 from scape_gasloc.launch.notebook import CellError, CellWorkers
 from tests.helpers import long
@@ -81,6 +81,17 @@ def test_fetched_values_round_trip():
     assert jax.devices()[0].platform == "cpu"
 
 
+def test_engines_divide_the_gpus_that_they_have_in_common():
+    def ids(*engines):
+        places = [_engines._Place(host, "", 0, tuple(gpus)) for host, gpus in engines]
+        return [x.get("JAX_LOCAL_DEVICE_IDS") for x in _engines._environments(places)]
+
+    assert ids(("a", "wxyz"), ("a", "wxyz"), ("b", "wx"), ("c", "")) == ["0,1", "2,3", "0,1", None]
+    assert ids(("a", "w"), ("a", "x")) == ["0", "0"]  # bound by the scheduler
+    with pytest.raises(ValueError, match="the 3 GPUs of a cannot be divided among 2 workers"):
+        ids(("a", "xyz"), ("a", "xyz"))
+
+
 @long
 def test_an_exception_is_shown_with_its_worker_and_line_and_all_continue(group):
     with pytest.raises(CellError) as caught:
@@ -111,7 +122,7 @@ def test_a_cell_that_takes_too_long_is_interrupted(group, capsys):
 @long
 def test_who_waits_in_a_collective_for_one_that_raised_is_ended(start):
     group = start(grace_secs=1.0)
-    group.run("from jax.experimental import multihost_utils as mh")
+    group.run("from jax.experimental import multihost_utils as mh", setup=True)
     with pytest.raises(CellError) as caught:
         group.run("if worker == 1:\n    raise ValueError('bad batch')\nmh.process_allgather(np.zeros(3))")
     text = str(caught.value)
@@ -119,6 +130,8 @@ def test_who_waits_in_a_collective_for_one_that_raised_is_ended(start):
     assert "worker 0 did not finish within 1 s after that" in text and "all workers were ended" in text
     with pytest.raises(ValueError, match=r"no longer running: they were ended.*Start new ones"):
         group.run("1")
+    group.restart()
+    assert group.fetch("int(mh.process_allgather(np.array(worker)).sum())") == [1, 1]
 
 
 @long
@@ -126,7 +139,7 @@ def test_a_worker_that_dies_ends_all_and_start_makes_new_ones(capsys):
     try:
         group = notebook.start(2, loopback=True)
         assert "2 workers on plain loopback" in capsys.readouterr().out
-        with pytest.raises(CellError, match=r"\nworker 1 failed with exit code 7, which ended all\.$"):
+        with pytest.raises(CellError, match=r"\nworker 1 failed with exit code 7, which ended all\. Start"):
             # Who dies ends all: the other one has time to tell of its exception first.
             group.run(
                 "import os, time\nif worker == 1:\n    time.sleep(2)\n    os._exit(7)\nelse:\n    1 / 0"

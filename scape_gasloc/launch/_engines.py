@@ -1,0 +1,182 @@
+"""Runs a notebook's workers on the engines of an ipyparallel cluster.
+
+Each engine keeps its worker in a child process, and relays its input and output. A process can join JAX only once, and
+cannot leave a collective. So engines that were workers themselves could only be restarted by whoever launched them.
+"""
+
+import collections
+import concurrent.futures
+import contextlib
+import ipaddress
+import os
+import socket
+import uuid
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import psutil
+
+from scape_gasloc.launch._cluster import Cluster, _free_port
+from scape_gasloc.launch._gpus import divide_gpus, visible_gpus
+from scape_gasloc.launch._processes import Processes
+
+_ARRIVAL_SECS, _ANSWER_SECS, _STOP_SECS = 120.0, 60.0, 5.0
+_READ_SECS = 0.5  # an engine serves one request at a time, so an interrupt waits this long
+_NAME = "_scape_gasloc_relay"  # in an engine's namespace
+
+
+class _Place(NamedTuple):
+    """Describes an engine. `gpus` is empty if it has none, or if the user has chosen its devices."""
+
+    host: str
+    address: str
+    port: int
+    gpus: tuple[str, ...]
+
+
+class _Relay:
+    """Lives in an engine. It serves the notebook that started its worker last."""
+
+    def __init__(self) -> None:
+        self._owner = ""
+        self._processes: Processes | None = None
+
+    def __call__(self, owner: str, method: str, *arguments: Any) -> Any:
+        """Calls a method of the worker's `Processes`. Returns its new lines, or None after the last, and its failure."""
+        if method == "describe":
+            return _describe_engine()
+        if method == "start":
+            self(self._owner, "close")
+            self._owner, self._processes = owner, Processes(Cluster(1, loopback=True), [arguments[1]])
+            arguments = arguments[:1]
+        if owner != self._owner or self._processes is None:
+            return None, "worker 0 was taken over by another notebook"
+        if method != "read":
+            getattr(self._processes, method)(*arguments)
+        if method == "close":
+            self._processes = None
+            return None, ""
+        return self._processes.read([0], _READ_SECS), self._processes.failure
+
+
+relay = _Relay()
+
+
+def _describe_engine() -> _Place:
+    # Host names often resolve to nothing or to loopback. The address by which the engine reaches its controller works.
+    links = [x.laddr.ip for x in psutil.Process().net_connections("tcp4") if x.raddr]
+    host = socket.gethostname()
+    address = next((x for x in links if not ipaddress.ip_address(x).is_loopback), host)
+    is_chosen = os.environ.get("JAX_PLATFORMS") == "cpu" or os.environ.get("JAX_LOCAL_DEVICE_IDS")
+    # MIG instances of one GPU have the same bus id.
+    gpus = [f"{x} {os.environ.get('CUDA_VISIBLE_DEVICES')}" for x in ([] if is_chosen else visible_gpus())]
+    return _Place(host, address, _free_port(), tuple(gpus))
+
+
+def _environments(places: Sequence[_Place]) -> list[Mapping[str, str]]:
+    """Divides GPUs among the engines that see the same ones. An engine that the scheduler has bound keeps its own."""
+    sharers = collections.Counter((x.host, x.gpus) for x in places if x.gpus)
+    shares = {key: divide_gpus(len(key[1]), count, key[0]) for key, count in sharers.items()}
+    return [shares[x.host, x.gpus].pop(0) if x.gpus else {} for x in places]
+
+
+class Engines:
+    """The processes behind a notebook's group on other hosts, with the methods of `Processes`. See `notebook.attach`."""
+
+    def __init__(self, workers: int | None, connection: Any, coordinator: str | None):
+        try:
+            import ipyparallel
+        except ImportError:
+            raise ImportError(
+                'attaching needs ipyparallel. In the repository: pip install -c constraints.txt ".[notebook]"'
+            ) from None
+        self._is_own = not isinstance(connection, ipyparallel.Client)
+        self._client = (
+            ipyparallel.Client(connection and os.path.expanduser(connection)) if self._is_own else connection
+        )
+        self._relay, self._owner = ipyparallel.Reference(_NAME), uuid.uuid4().hex
+        self._wanted, self._coordinator = workers, coordinator
+        self._ids: list[int] = []  # of the engines, by rank
+        self._requests: list[collections.deque[Any]] = []
+        self._ended: set[int] = set()
+        self.hosts: list[str] = []
+        self.workers, self.failure = 0, ""
+
+    def start(self, arguments: Sequence[str]) -> None:
+        """Ends the last program, and starts Python with these arguments on the engines that are there now."""
+        self.stop()
+        places = self._find_engines()
+        self._ids, self.hosts, self.workers = list(places), [x.host for x in places.values()], len(places)
+        self._requests, self._ended, self.failure = [collections.deque() for _ in places], set(), ""
+        first = places[self._ids[0]]
+        address = self._coordinator or (first.address if len(set(self.hosts)) > 1 else "127.0.0.1")
+        # These flags override a scheduler's variables, which number the engines in another order.
+        flags = [f"--coordinator={address}:{first.port}", f"--processes={self.workers}"]
+        for rank, environment in enumerate(_environments(list(places.values()))):
+            self._request([rank], "start", [*arguments, *flags, f"--process={rank}"], environment)
+
+    def send(self, text: str) -> None:
+        self._request(range(self.workers), "send", text)
+
+    def signal(self, number: int) -> None:
+        self._request(range(self.workers), "signal", int(number))
+
+    def read(self, workers: Sequence[int]) -> list[tuple[int, str]] | None:
+        self._request([x for x in workers if not self._requests[x]], "read")
+        if not (oldest := [x[0] for x in self._requests if x]):
+            return None
+        concurrent.futures.wait(oldest, 0.1, concurrent.futures.FIRST_COMPLETED)
+        found = []
+        for rank, requests in enumerate(self._requests):
+            while requests and requests[0].done():
+                request = requests.popleft()
+                error = request.exception()
+                lines, failure = (None, f"worker 0 was lost ({error})") if error else request.result()
+                found += [(rank, line) for _, line in lines or ()]
+                if lines is None:
+                    self._record_end(rank, failure)
+        return found
+
+    def stop(self) -> None:
+        self._request(range(self.workers), "close", is_final=True)
+        concurrent.futures.wait([x[-1] for x in self._requests if x], _STOP_SECS)
+        self._requests, self.workers = [], 0
+
+    def close(self) -> None:
+        self.stop()
+        if self._is_own:
+            self._client.close(linger=0)
+
+    def _request(self, ranks: Iterable[int], method: str, *arguments: Any, is_final: bool = False) -> None:
+        for rank in ranks:
+            if self._ids[rank] not in self._client.ids:
+                self._record_end(rank, "worker 0 was lost with its engine")
+            elif is_final or rank not in self._ended:
+                view = self._client[self._ids[rank]]
+                self._requests[rank].append(view.apply_async(self._relay, self._owner, method, *arguments))
+
+    def _record_end(self, rank: int, failure: str) -> None:
+        self._ended.add(rank)
+        # Each engine numbers its only worker 0.
+        self.failure = self.failure or failure.replace("worker 0", f"worker {rank} on {self.hosts[rank]}", 1)
+
+    def _find_engines(self) -> dict[int, _Place]:
+        """Returns the engines by their ids, in the order of the ranks, which are consecutive on each host."""
+        # A restart does not wait for an engine that was lost.
+        least = 1 if self._ids else self._wanted or 1
+        with contextlib.suppress(TimeoutError):
+            self._client.wait_for_engines(least, timeout=_ARRIVAL_SECS, interactive=False)
+        if len(ids := self._client.ids[: self._wanted]) < least:
+            raise ValueError(
+                f"the cluster has {len(ids)} of {least} engines after {_ARRIVAL_SECS:g} s. See what the others print."
+            )
+        # By name, so that each engine runs its own installation. The workers then compare them.
+        imports = {x: self._client[x].execute(f"from {__name__} import relay as {_NAME}") for x in ids}
+        places = {x: self._client[x].apply_async(self._relay, self._owner, "describe") for x in ids}
+        concurrent.futures.wait(places.values(), _ANSWER_SECS)
+        if self._ids and not set(ids) <= set(self._client.ids):  # one had frozen, and is now given up
+            return self._find_engines()
+        for number, request in (*imports.items(), *places.items()):
+            if problem := request.exception() if request.done() else "it is busy, or does not answer":
+                raise ValueError(f"engine {number} cannot start a worker: {problem}")
+        return dict(sorted(((x, places[x].result()) for x in ids), key=lambda x: x[1].host))

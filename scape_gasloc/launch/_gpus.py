@@ -1,0 +1,36 @@
+"""Lists a process's NVIDIA GPUs without starting JAX, which would take their memory, and divides them among workers."""
+
+import ctypes
+
+_NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE
+
+
+def visible_gpus() -> list[str]:
+    """Returns the bus ids of the GPUs that CUDA_VISIBLE_DEVICES and the scheduler's cgroups leave to this process."""
+    try:
+        driver = ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return []
+    count, bus = ctypes.c_int(), ctypes.create_string_buffer(32)
+    if (error := driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))) not in (0, _NO_DEVICE):
+        raise ValueError(
+            f"the NVIDIA driver fails with CUDA error {error}. Check nvidia-smi, or set JAX_PLATFORMS=cpu to use no GPU."
+        )
+    found = []
+    for ordinal in range(count.value):
+        driver.cuDeviceGetPCIBusId(bus, len(bus), ordinal)
+        found.append(bus.value.decode())
+    return found
+
+
+def divide_gpus(gpus: int, workers: int, host: str) -> list[dict[str, str]]:
+    """Returns each worker's environment. All GPUs stay visible, which NCCL needs to send over NVLink."""
+    share = gpus // workers
+    if not share or gpus % workers:
+        raise ValueError(
+            f"the {gpus} GPUs of {host} cannot be divided among {workers} workers. Start one worker there or one for "
+            "each GPU, or choose GPUs with CUDA_VISIBLE_DEVICES."
+        )
+    ordinals = (",".join(map(str, range(first, first + share))) for first in range(0, gpus, share))
+    # With the platform named, a missing CUDA plugin is an error instead of a run on the CPU.
+    return [{"JAX_PLATFORMS": "cuda,cpu", "JAX_LOCAL_DEVICE_IDS": ids} for ids in ordinals]
