@@ -266,7 +266,8 @@ def test_the_index_leads_to_every_page():
         (index.parent / link).resolve()
         for link in re.findall(r"^- \[.+?\]\((.+?)\)", text_of(index), re.MULTILINE)
     }
-    assert {*PAGES, *ROOT.glob("notebooks/*.ipynb")} - linked == {index}
+    merged = {page for page in PAGES if "orphan: true" in text_of(page)}  # they keep old links working
+    assert {*PAGES, *ROOT.glob("notebooks/*.ipynb")} - linked - merged == {index}
 
 
 @each_page

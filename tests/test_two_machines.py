@@ -1,4 +1,4 @@
-"""The commands of docs/two-machines.md work on hosts that share no disk."""
+"""The commands of docs/cluster.md for two machines work on hosts that share no disk."""
 
 import re
 import shutil
@@ -26,7 +26,7 @@ sys.addaudithook(lambda event, args: event == "open" and "tides" in str(args[0])
 
 
 def test_the_page_installs_extras_that_exist():
-    page = text_of(ROOT / "docs" / "two-machines.md")
+    page = text_of(ROOT / "docs" / "cluster.md")
     first, second = re.findall(r'pip install -c constraints.txt "\.\[(.*?)\]"', page)
     assert first == second and {"data"} <= {*first.split(",")} <= {*EXTRAS}
 

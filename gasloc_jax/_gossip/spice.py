@@ -8,6 +8,9 @@ With y the proposal of a worker, Delta its pseudo-gradient, and e its residual, 
 
 Each entry then becomes the mean of z over the worker itself and those peers that sent it. Unlike dense gossip this does not
 keep the mean over the workers. `plain.spice_mix` is the same in a few lines.
+
+Ours: arrays of fewer than 65,536 entries are concatenated before chunking. With a narrow payload a worker quantizes its own
+values too, so frozen parameters do not move. A worker without a peer has an empty mask, and other graphs weight the mean.
 """
 
 import dataclasses

@@ -22,7 +22,8 @@ also spread such a row, but make training much worse.
 
 A gradient takes 1/d steps to arrive, and acts still longer through m. `linger` lets its rows and columns move for that.
 
-`plain.onebit_step` is the same in a few lines of readable JAX.
+Related: signSGD (arXiv 1810.05291), Distributed Lion (2404.00438), 1-bit Adam (2102.02888) and flattened one-bit SGD
+(2405.11095). `plain.onebit_step` is the same in a few lines of readable JAX.
 """
 
 import dataclasses

@@ -20,7 +20,7 @@ ClipOrder = Literal["before", "paper"]
 Codec = Literal["auto", "bitmap", "index"]
 Rule = Literal["paper", "compensated", "replay", "replay_adam"]
 
-# The density warm-up of rule="compensated" unless one is given. docs/benchmarks/papers.md has what shorter ones cost.
+# The density warm-up of rule="compensated" unless one is given. docs/reproduce.md has what shorter ones cost.
 COMPENSATED_WARMUP_STEPS = 800
 
 # Numbers that optax.inject_hyperparams may change between steps.

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/two-machines.md with a tiny model on hosts that share no disk, and kills them for chaos.py."""
+"""Runs the commands of docs/cluster.md for two machines with a tiny model on separate disks, and kills them for chaos.py."""
 
 import pathlib
 import random
@@ -21,10 +21,10 @@ KINDS = ("kill first", "kill second", "kill all", "kill all at the start")
 
 
 def commands(name: str) -> list[list[str]]:
-    """Returns the arguments of the page's commands of this name, with a free port on loopback."""
-    page = (ROOT / "docs" / "two-machines.md").read_text().replace("\\\n", "")
+    """Returns the arguments of the page's commands of this name for two machines, with a free port on loopback."""
+    page = (ROOT / "docs" / "cluster.md").read_text().replace("\\\n", "")
     page = page.replace("FIRST:12345", f"127.0.0.1:{_free_port()}")
-    return [shlex.split(line) for line in re.findall(rf"scape-gasloc {name} (.*)", page)]
+    return [shlex.split(line) for line in re.findall(rf"scape-gasloc {name} (.*runs/pair.*)", page)]
 
 
 def _value_of(flag: str) -> str:

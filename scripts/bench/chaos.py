@@ -14,7 +14,7 @@ step, exit codes, seconds to the end, and steps done again. These are at most th
 checkpoint that was being written, and one more if the newest was damaged. The same seed draws the same faults. Programs are
 compiled once and cached, so that most of the time goes into faults.
 
-With --method two-machines the commands of docs/two-machines.md fine-tune a tiny model on two hosts with separate disks, and
+With --method two-machines the commands of docs/cluster.md fine-tune a tiny model on two hosts with separate disks, and
 every fault kills one host or both.
 
 With --method swarm four members train for --minutes behind shaped links (Linux with iproute2). A member is killed, stopped,
@@ -71,7 +71,7 @@ class Settings:
     """Start no further fault after this time. A swarm trains so long; by default 18 s for each fault, and a minute."""
     method: Literal["rounds", "scape", "swarm", "two-machines"] = "rounds"
     """Train in rounds over random pairs, with SCAPE at density 0.1, as a swarm, which also takes kinds and seed, or as
-    docs/two-machines.md does, which takes neither kinds nor processes."""
+    docs/cluster.md does, which takes neither kinds nor processes."""
     processes: int = 4
     """Number of processes, each with one worker."""
     kinds: tuple[str, ...] = KINDS
@@ -143,7 +143,7 @@ def compare(
 
 
 def on_two_machines(settings: Settings) -> dict[str, Any]:
-    """`main` for the commands of docs/two-machines.md."""
+    """`main` for the commands of docs/cluster.md."""
     work, rng = settings.out.absolute() / "work", random.Random(settings.seed)
     shutil.rmtree(work, ignore_errors=True)
     # The schedule needs the length in advance, and the run must outlast its faults.

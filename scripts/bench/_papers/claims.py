@@ -61,11 +61,12 @@ def gasloc(read: Read) -> Iterator[Row]:
         for key in ("paper: loss", "loss"):
             yield ", ".join(f"{float(rows[method][key]) - float(rows[other][key]):+z.2f}" for rows in groups)
 
+    ring = "GASLoC, fixed ring"
     one_step = [by_workers[0] | _by_method(tables["every_step"])]
     for claim, figures, verdict in (
         ("With two peers, GASLoC ends close to DiLoCo.", gaps(two, diloco), "yes"),
         ("With one peer, it ends a little further above.", gaps(one, diloco), "yes"),
-        ("With 32 workers, a fixed ring ends above random ones.", gaps("GASLoC, fixed ring", two), "yes"),
+        ("With 32 workers, a fixed ring ends above random ones.", gaps(ring, two, by_workers[2:]), "yes"),
         ("Local-DAdam ends far above GASLoC (one peer).", gaps("Local-DAdam, 1 peer", one), "no"),
         ("GASLoC ends moderately above AdamW (one peer).", gaps(one, "AdamW"), "our gap is larger"),
         ("With one local step, it matches AdamW (two peers).", gaps(two, "AdamW", one_step), "nearly"),
@@ -77,7 +78,7 @@ def gasloc(read: Read) -> Iterator[Row]:
     yield _claim(
         "With a straggler, it is faster than DiLoCo.",
         "curves only",
-        f"{even:.2f} of DiLoCo's time, or {fewer:.2f} if the straggler takes fewer steps",
+        f"{even:.2f} of DiLoCo's time, or {fewer:.2f} with adaptive local steps, where the fast workers take fewer too",
         "0.1 M parameters, 4 processes",
         "yes",
         "4",
