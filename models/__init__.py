@@ -1,4 +1,4 @@
-"""Legacy: keeps `models` working as an import path of `scape_gasloc.models`."""
+"""Provides the GPT and Llama models. `import models` is a supported, shorter path to `scape_gasloc.models`."""
 
 import sys
 

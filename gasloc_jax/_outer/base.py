@@ -174,7 +174,7 @@ def make_outer(
 
     Args:
       state_type: (round, memory of the rule, residual, skipped) -> state.
-      begin: parameters -> the first memory, such as a momentum of 0.
+      init_memory: parameters -> the first memory, such as a momentum of 0.
       rule: (step, memory, parameters, extra arguments) -> (updates, new memory, new residual).
       stability: the check that `init` runs.
       trees_sent, **attributes: see `OuterOptimizer`.

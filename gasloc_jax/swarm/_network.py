@@ -257,7 +257,10 @@ class Network:
             status = Status.decode(sample.payload.to_bytes())
         except (ValueError, RecursionError) as error:
             self._refusal = str(error)
-            self._note(f"a status is refused: {error}")
+            self._note(
+                f"member {id[:16]!r} is ignored, because its status cannot be read: {error}. "
+                "Install the same version on all machines."
+            )
             return
         if status.id == id:
             self._statuses[id] = status

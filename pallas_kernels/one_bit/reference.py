@@ -78,5 +78,6 @@ def _set_current_block(rows: jax.Array, count: jax.Array, block: jax.Array) -> j
 
 def _to_unit_scale(x: jax.Array) -> jax.Array:
     """Rescales dequantized rows so that their signs are exactly +-1, which makes sums of them exact."""
+    # All entries are plus or minus the row's scale, except that the first may have been sent as a number.
     scale = jnp.abs(x[:, 1:2])
     return jnp.where(jnp.abs(x) > scale, x / jnp.maximum(scale, np.finfo(np.float32).tiny), jnp.sign(x))

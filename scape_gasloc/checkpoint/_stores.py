@@ -5,6 +5,7 @@ both, so a run can be copied from one to the other.
 """
 
 import contextlib
+import errno
 import itertools
 import os
 import shutil
@@ -13,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from scape_gasloc._buckets import BucketPath
+from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, names_below, write_whole
 from scape_gasloc.checkpoint import _arrays, _integrity, _shared_fs
 from scape_gasloc.checkpoint._integrity import ORBAX_DONE, Sums
@@ -131,13 +132,16 @@ class BucketStore:
             shutil.rmtree(staged)
 
     def commit(self, step: int, sums_by_rank: Sequence[Sums]) -> None:
+        """Marks a checkpoint as complete, if the bucket still has all that the processes delivered."""
         staged = self.staging_dir(step, 0)
+        # `deliver` held Orbax's mark back. Once that is read the local copy can go, so a failure below leaves none behind.
         last = {name: (staged / name).read_bytes() for name in sums_by_rank[0] if name == ORBAX_DONE}
         shutil.rmtree(staged)
         target = self.folder / str(step)
         missing = {name for sums in sums_by_rank for name in sums} - {*target.names(), *last}
         if missing:
-            raise FileNotFoundError(f"{target / min(missing)} was uploaded, and is gone")
+            cause = "by another program or by a lifecycle rule"
+            raise BucketError(errno.ENOENT, f"{target / min(missing)} was deleted after its upload, {cause}")
         _finalize(target, sums_by_rank, last)
 
     def remove(self, step: int) -> None:

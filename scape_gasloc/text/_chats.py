@@ -147,7 +147,9 @@ def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     tools = _parse_literal(left.pop("tools", None) or left.pop("functions", None), "tools") or None
     variables = _parse_literal(left.pop("chat_template_kwargs", None), "chat_template_kwargs") or {}
     if not isinstance(variables, dict):
-        raise InvalidChat("chat_template_kwargs is no object")
+        raise InvalidChat(
+            f'chat_template_kwargs is {variables!r:.40}. Remove it, or write an object like {{"enable_thinking": false}}'
+        )
     if isinstance(left.get("documents"), list):
         variables["documents"] = left.pop("documents")
     unread = {key: x for key, x in left.items() if x not in ("", [], {}) and not _METADATA.fullmatch(key)}

@@ -62,7 +62,7 @@ class Cursor:
             try:
                 value, end = JSON.raw_decode(self._text, self._at)
             except RecursionError as error:
-                raise self._syntax_error("values inside each other too deeply") from error
+                raise self._syntax_error("its lists or objects are nested too deeply to be read") from error
             except json.JSONDecodeError as error:
                 # Either the value continues after the text that was read so far, or it is wrong.
                 open_string = error.msg.startswith("Unterminated string")

@@ -65,11 +65,13 @@ class FusedAdam:
     def _fused_step(
         self, grads: Grads, state: OptState, params: Params, extra: dict[str, Any], *, change: bool
     ) -> tuple[Any, Any]:
+        """Returns the updates if `change` is set, and else the new parameters, with the chain's new state."""
         exchange = self.exchange
         # The norm of the sum shows what is not finite.
         local = exchange.gradients(
             grads, state, self.chain.init, {"nonfinite": jnp.zeros((), jnp.float32)} | extra
         )
+        # The states of the chain that `make_optimizer` builds. Without weight decay, `decay` is empty.
         (exchanged, moments), *decay, rate = state
         sent = (
             [g.astype(self.payload_dtype) for g in local.float32],
@@ -92,13 +94,17 @@ class FusedAdam:
             eta, rate = eta(rate.count), increment_count(rate)
         rule = self._kernel_coefficients(optax.safe_increment(moments.count).astype(jnp.float32))
         lams = per_leaf_weight_decay(self.weight_decay, self.weight_decay_mask, params) or [0.0] * len(sums)
+        buffers = {name: x for name, x in moments._asdict().items() if name != "count"}
+        leaves = map(jax.tree.leaves, (params, *buffers.values()))
         new = [
             dense_pass.adam(Numbers._make((ok, share * stats.clip_factor, eta, lam, *rule, change)), *arrays)
-            for lam, *arrays in zip(lams, sums, *map(jax.tree.leaves, (params, *moments[1:])), strict=True)
+            for lam, *arrays in zip(lams, sums, *leaves, strict=True)
         ]
-        out, *trees = (local.treedef.unflatten([arrays[i] for arrays in new]) for i in range(len(moments)))
-        first = exchanged._replace(stats=stats), increment_count(type(moments)(moments.count, *trees))
-        return out, (first, *decay, rate)
+        out, *trees = (
+            local.treedef.unflatten([arrays[i] for arrays in new]) for i in range(1 + len(buffers))
+        )
+        moments = increment_count(moments._replace(**dict(zip(buffers, trees, strict=True))))
+        return out, ((exchanged._replace(stats=stats), moments), *decay, rate)
 
     def _kernel_coefficients(self, t: jax.Array) -> tuple[Any, ...]:
         """Returns the kernel's Adam coefficients for step `t`, from b1 to v_scale."""

@@ -11,7 +11,7 @@ import pytest
 from scape_gasloc import _buckets
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import names_below, place, write_whole
-from scape_gasloc.checkpoint import Checkpoints, NotWritten, _run_lock, finished, runs
+from scape_gasloc.checkpoint import Checkpoints, NotWritten, _run_lock, _stores, _writer, finished, runs
 from scape_gasloc.commands import compare, export_hf, generate, pretrain
 from scape_gasloc.config import Config, update
 from scape_gasloc.data import _downloads
@@ -129,6 +129,21 @@ def test_a_damaged_checkpoint_is_set_aside(bucket, byte_corpus):
     _, told = run_in(bucket, byte_corpus, resume=True, **{"run.steps": 8})
     assert f"step 6 is damaged: {file} has" in told and "resuming from step 4" in told
     assert finished(bucket) == [6, 8] and (bucket / "damaged/6-1/meta/metadata").is_file()
+
+
+@long
+def test_an_object_that_is_deleted_during_a_save_is_blamed_on_the_bucket(bucket):
+    store = _stores.BucketStore(bucket)
+    store.staging_dir(1, 0).mkdir()
+    with pytest.raises(BucketError) as caught:
+        store.commit(1, [{"params/0": (0, 0)}])
+    store.close()
+    told = str(_writer.explain_save_error(bucket, [], caught.value))
+    assert (
+        "params/0 was deleted after its upload" in told
+        and "check the bucket" in told
+        and "TMPDIR" not in told
+    )
 
 
 @long
