@@ -28,8 +28,8 @@ _HEADINGS = (
     "valid.\nloss",
     "tokens\nper s",
     "bytes\na step",
-    "times\nfewer",
-    "whole\nrun",
+    "times\nfewer\nlast",
+    "times\nfewer\ntotal",
 )
 
 
@@ -48,7 +48,7 @@ def _show(runs: Sequence[RunResults]) -> None:
     """Prints the table. If it is too wide for the terminal, the runs' settings follow it instead."""
     console, runs, title = console_on(highlight=False), compare._ranked(runs), f"{len(runs)} runs"
     rows, unlimited = compare.table(runs), console.options.update_width(sys.maxsize)
-    notes = ["Bytes are per worker. The ratios to dense are of the last step and whole run."]
+    notes = ["A worker's bytes are compared with dense ones in the last step and in total."]
     if console.measure(console_table(rows, title), options=unlimited).maximum > console.width:
         names = _labels.names(runs)
         rows = [

@@ -12,17 +12,18 @@ from scape_gasloc.report._report import RunResults
 # A label shows these whenever they differ: the format, and the value that goes without saying. Methods differ in too many
 # other settings for one line, so those only tell apart runs whose labels would be equal.
 _MAIN: dict[str, tuple[str, Any]] = {
+    "optimizer.rule": ("{} rule", "paper"),
     "optimizer.whiten": ("whitened", False),
     "optimizer.overlap": ("overlap", False),
-    "outer.topology": ("{}", None),
-    "outer.local_steps": ("H={}", None),
+    "outer.topology": ("{} graph", None),
+    "outer.local_steps": ("{} local steps", None),
     "outer.payload_dtype": ("{}", "float32"),
-    "outer.payload_density": ("sends={}", 1),
+    "outer.payload_density": ("payload density {}", 1),
     "model.preset": ("{}", None),
-    "workers": ("workers={}", None),
-    "data.global_batch": ("batch={}", None),
-    "schedule.learning_rate": ("lr={:.3g}", None),
-    "run.seed": ("seed={}", None),
+    "workers": ("{} workers", None),
+    "data.global_batch": ("batch {}", None),
+    "schedule.learning_rate": ("rate {:.3g}", None),
+    "run.seed": ("seed {}", None),
 }
 _IGNORED = ("run.name", "run.folder", "data.cache", "log.", "checkpoint.every", "checkpoint.keep")
 
@@ -47,17 +48,17 @@ def descriptions(runs: Sequence[RunResults]) -> list[str]:
     """Returns each run's method, and the settings that set it apart."""
     settings = [_settings(run) for run in runs]
     differing, texts = _differing(settings), []
-    share_optimizer = len(runs) > 1 and len({run._method.rpartition(" of ")[2] for run in runs}) == 1
+    share_optimizer = len(runs) > 1 and len({run._method.rpartition(" around ")[2] for run in runs}) == 1
     for run, values in zip(runs, settings, strict=True):
-        words = [run._method.partition(" of ")[0] if share_optimizer else run._method]
+        words = [run._method.partition(" around ")[0] if share_optimizer else run._method]
         for key, (form, unsaid) in _MAIN.items():
             if key in differing and values.get(key, unsaid) != unsaid:
                 words.append(form.format(values[key]))
-        texts.append(" ".join(words))
+        texts.append(", ".join(words))
     found = []
     for text, values in zip(texts, settings, strict=True):
         keys = _differing([x for x, other in zip(settings, texts, strict=True) if other == text])
-        found.append(" ".join([text, *(f"{key}={x}" for key, x in values.items() if key in keys)]))
+        found.append(", ".join([text, *(f"{key}={x}" for key, x in values.items() if key in keys)]))
     return found
 
 

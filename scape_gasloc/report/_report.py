@@ -13,6 +13,7 @@ import json
 import math
 import os
 import textwrap
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -63,21 +64,25 @@ class RunResults:
     def _method(self) -> str:
         optimizer = self.config["optimizer"]
         kind = OPTIMIZERS.get(optimizer["name"])
-        density = f" d={optimizer['density']:g}" if kind is None or kind.takes("density") else ""
-        inner = optimizer["name"] + (f" bits={optimizer['bits']}" if optimizer.get("bits") else density)
+        density = f" at density {optimizer['density']:g}" if kind is None or kind.takes("density") else ""
+        bits = optimizer.get("bits")
+        inner = optimizer["name"] + (f" with {bits}-bit gradients" if bits else density)
         outer = self.config.get("outer", {}).get("name", "none")
-        return inner if outer == "none" else f"{outer} of {inner}"
+        return inner if outer == "none" else f"{outer} around {inner}"
 
 
 def read_run(folder: str | Place) -> RunResults:
     """Reads a run's folder. The summary of an unfinished run is empty."""
-    folder = place(folder)
+    return _read_run(place(folder), metrics.read)
+
+
+def _read_run(folder: Place, read_records: Callable[[Place], list[dict[str, Any]]]) -> RunResults:
     config = folder / CONFIG_FILE
     if not config.is_file():
         raise ValueError(
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
-    records, path = metrics._thinned(folder), folder / SUMMARY_FILE
+    records, path = read_records(folder), folder / SUMMARY_FILE
     summary = _json.loads(path.read_bytes()) if path.is_file() else {}
     if summary and records and records[-1]["step"] > summary["steps"]:
         summary = {}  # earlier versions kept it when a run was extended
@@ -87,7 +92,7 @@ def read_run(folder: str | Place) -> RunResults:
 def write_report(folder: str | Path) -> Path:
     """Writes FOLDER/report.html and returns its path."""
     folder = on_disk(folder, "a run whose report is made again")
-    run = read_run(folder)
+    run = _read_run(folder, metrics._thinned)  # a plot cannot show more points, which would only take memory
     settings = {key: value for key, value in run.config.items() if key != ABOUT}
     made_by = run.config.get(ABOUT, {})
     # The tests start hundreds of small runs, of which drawing would take a third.

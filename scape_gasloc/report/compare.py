@@ -23,9 +23,8 @@ COLUMNS = (
     "tokens/s",
     "bytes per worker and step",
     "times fewer",
-    "fewer, whole run",
+    "times fewer, whole run",
 )
-_CLOCKS = {"secs": "time", "simulated_secs": "simulated time"}
 _STYLE = """
 body { font: 15px system-ui, sans-serif; margin: 2em } td, th { padding: .2em 1.2em .2em 0; text-align: left }
 svg { width: 100%; height: auto }
@@ -112,15 +111,26 @@ def _format_ratio(dense: float, sent: float) -> str:
     return f"{dense / sent:.1f}" if sent else "-"
 
 
+def _clocks(runs: Sequence[RunResults]) -> dict[str, tuple[str, str]]:
+    """Returns the title and unit of each time axis. If all runs simulate their links, this machine's time is left out."""
+    simulated = [run for run in runs if any("simulated_secs" in record for record in run.records)]
+    clocks = {} if len(simulated) == len(runs) else {"secs": ("time", "seconds, with compilation")}
+    if simulated:
+        links = ", ".join(sorted({str(run.config["link"]["bandwidth"]) for run in simulated}))
+        clocks["simulated_secs"] = f"time on simulated links of {links}", "seconds, without compilation"
+    return clocks
+
+
 def figure(runs: Sequence[RunResults]) -> Figure:
     """Plots training and validation loss against steps, and validation loss against time and bytes sent."""
-    clocks = [key for key in _CLOCKS if any(key in record for run in runs for record in run.records)]
-    height = 4.6 + 0.22 * ((len(runs) - 1) // 3)  # for the rows of the legend
-    drawing = Figure(figsize=(16 + 5 * len(clocks), height), layout="constrained")
-    by_step, validation, by_bytes, *by_time = drawing.subplots(1, 3 + len(clocks))
+    clocks = _clocks(runs)
+    rows, legend_height = 2 + len(clocks) // 2, 0.11 * len(runs)
+    drawing = Figure(figsize=(12, 4 * rows + legend_height), layout="constrained")
+    panels = [drawing.add_subplot(rows, 2, number + 1) for number in range(3 + len(clocks))]
+    by_step, validation, by_bytes, *by_time = panels
     anything_sent = False
     for number, run in enumerate(runs):
-        style = {"color": f"C{number % 10}", "linestyle": ("-", "--", ":", "-.")[number // 10 % 4]}
+        style: dict[str, Any] = {"color": f"C{number % 10}", "ls": ("-", "--", ":", "-.")[number // 10 % 4]}
         by_step.plot(*metrics.series(run.records, "loss_mean"), **style)
         steps, losses = metrics.series(run.records, "validation_loss")
         validation.plot(steps, losses, **style, marker="o", markersize=3)
@@ -137,14 +147,14 @@ def figure(runs: Sequence[RunResults]) -> Figure:
         by_bytes.set_xscale("log")
         by_bytes.tick_params(axis="x", labelrotation=45)
         log_ticks(by_bytes.xaxis, EngFormatter(unit="B"))  # after the scale, which sets its own
-    for axes, key in zip(by_time, clocks, strict=True):
-        axes.set(title=f"validation loss over {_CLOCKS[key]}", xlabel="seconds")
-    for axes in (by_step, validation, by_bytes, *by_time):
+    for axes, (title, unit) in zip(by_time, clocks.values(), strict=True):
+        axes.set(title=f"validation loss over {title}", xlabel=unit)
+    for axes in panels:
         axes.set_ylabel("nats per token")
         axes.grid(alpha=0.3)
     # Given by hand, since matplotlib would leave out a name that begins with _, and read one with $ as a formula.
     entries = [label.encode(errors="replace").decode() for label in labels(runs)]
-    legend = drawing.legend(by_step.lines, entries, loc="outside lower center", ncols=min(3, len(runs)))
+    legend = drawing.legend(by_step.lines, entries, loc="outside lower center", ncols=min(2, len(runs)))
     for text in legend.get_texts():
         text.set_parse_math(False)
     return drawing

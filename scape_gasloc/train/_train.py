@@ -86,9 +86,7 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
         if isinstance(result, Outcome):
             try_write_report(files)
         else:
-            outcome = dataclasses.replace(
-                outcome, summary=summarise(run.setup, *result, metrics._thinned(files))
-            )
+            outcome = dataclasses.replace(outcome, summary=summarise(run.setup, *result, metrics.read(files)))
             write_whole(files / report.SUMMARY_FILE, (_json.dumps(outcome.summary, indent=2) + "\n").encode())
             report.write_report(files)
         run.held.publish(final=True)

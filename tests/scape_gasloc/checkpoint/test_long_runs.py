@@ -254,4 +254,4 @@ def test_a_log_of_a_million_lines_takes_little_memory(run):
     write_report(run)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert peak < 150e6 and read_run(run).records[-1]["step"] == 1_000_000
+    assert peak < 150e6 and metrics._thinned(run)[-1]["step"] == 1_000_000

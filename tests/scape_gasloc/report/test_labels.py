@@ -25,10 +25,10 @@ def test_labels_show_what_differs_and_applies():
         run("d", {"outer.name": "diloco", "outer.momentum": 0.5}),
         run("e", {"outer": {"name": "none", "local_steps": 10}, "mesh": {"worker": 1, "data": 8}}),
     ) == [
-        "a (gasloc random_pairs H=30)",
-        "b (gasloc ring H=5)",
-        "c (diloco H=30 outer.momentum=0.7)",
-        "d (diloco H=30 outer.momentum=0.5)",
+        "a (gasloc, random_pairs graph, 30 local steps)",
+        "b (gasloc, ring graph, 5 local steps)",
+        "c (diloco, 30 local steps, outer.momentum=0.7)",
+        "d (diloco, 30 local steps, outer.momentum=0.5)",
         "e (adamw)",
     ]
 
@@ -46,5 +46,16 @@ def test_a_papers_table_has_one_line_per_run_at_80_columns(capsys, monkeypatch):
     _show([run("going", {}, {}), run(name, changes, SUMMARY | {"steps": 100_000, "bytes_per_step": 1230})])
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert f"{name} 100000 2.0100 2.1300 1.23k 1.23 kB 6.5 8.0" in lines
-    assert f"{name} gasloc random_ring workers=32 lr=0.001" in lines
+    assert f"{name} gasloc, random_ring graph, 32 workers, rate 0.001" in lines
     assert "going 1200* 3.0000 - 0 0 B - -" in lines
+
+
+def test_simulated_time_replaces_the_time_with_compilation_if_all_runs_have_it():
+    plain, simulated = run("a", {}), run("b", {"link.bandwidth": "10mbit"})
+    simulated.records.append({"step": 1200, "validation_loss": 3.0, "secs": 9.0, "simulated_secs": 2.0})
+    (panel,) = compare.figure([simulated]).axes[3:]
+    assert "simulated links of 10mbit" in panel.get_title() and list(panel.lines[0].get_xdata()) == [2.0]
+    assert [list(x.lines[1].get_xdata()) for x in compare.figure([plain, simulated]).axes[3:]] == [
+        [9.0],
+        [2.0],
+    ]

@@ -184,7 +184,9 @@ def test_compare_prints_one_table_and_one_picture(tmp_path, capsys, monkeypatch)
     assert command.main([str(worse), str(going), str(better), "--out", str(out)]) == 0
     told = capsys.readouterr().out
     assert (
-        told.index("better (adams)") < told.index("worse (scape d=0.1)") < told.index("going (scape d=0.1)")
+        told.index("better (adams)")
+        < told.index("worse (scape at density 0.1)")
+        < told.index("going (scape at density 0.1)")
     )
     assert out.read_bytes().startswith(b"\x89PNG")
     page = (tmp_path / "picture.html").read_text()
@@ -202,3 +204,14 @@ def test_workers_may_become_fewer(tmp_path):
     records = [{"step": 4, "local_steps": [4, 4, 1]}, {"step": 8, "local_steps": [4, 2]}]
     figure = _report.run_figure(_report.RunResults(tmp_path, {}, records, {}))
     assert figure.axes[0].collections[0].get_array().tolist() == [[4, 4], [4, 2], [1, None]]
+
+
+def test_only_the_report_thins_a_long_log(tmp_path, monkeypatch):
+    folder, drawn = make_run(tmp_path / "a"), []
+    monkeypatch.setattr(report.metrics, "_MOST_RECORDS", 2)
+    monkeypatch.delenv("_SCAPE_NO_FIGURE", raising=False)
+    monkeypatch.setattr(_report, "run_figure", drawn.append)
+    monkeypatch.setattr(_report, "svg", str)
+    report.write_report(folder)
+    records = report.read_run(folder).records
+    assert records == report.metrics.read(folder) and len(drawn[0].records) < len(records)
