@@ -8,8 +8,10 @@ contestant is first tuned, and gets the shortest run that reaches the loss. Thes
 behind a link of 100 Mbit/s and 20 ms of round trip, and again with one link ten times slower. Compilation and evaluation do
 not count. Whoever needs more than twice the best time is cut short, and its other steps are counted at the measured pace.
 
-The second command only writes the tables and the picture. The first resumes where it was stopped, and needs Linux
-with iproute2.
+gloo's ring costs DDP six round trips for each all-reduce, of which PowerSGD takes three in a step. The rivals' Muon is not
+compiled, and torchft can send fewer bits only from GPUs. `plan` takes its steps for rounds from docs/results/race_rounds.
+
+The second command only writes the tables and the picture. The first resumes where it was stopped, and needs iproute2.
 """
 
 import contextlib

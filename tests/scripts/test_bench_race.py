@@ -143,7 +143,7 @@ def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):
     study, timings = Study(raced[0] / "runs.jsonl"), Timings(raced[0] / "timings.jsonl", 100)
     drawing = report.picture({"adamw": race._field(study, BASE, (BFLOAT16, ONEBIT))}, study, timings)
     assert [x.get_text() for x in drawing.legends[0].get_texts()] == ["DDP in bfloat16", "whitened onebit"]
-    assert [x.get_marker() for x in drawing.axes[0].lines if len(x.get_xdata()) == 1] == ["*", "o"]
+    assert [x.get_markerfacecolor() for x in drawing.axes[0].lines[:2]] == ["white", "C1"]
 
 
 @pytest.mark.long
@@ -272,6 +272,8 @@ def test_the_curves_take_the_best_variant_at_each_speed_and_end_one_run_each(tmp
     assert rows[2][:2] == ["`compress` with twice the batch", "510"]
     plotted = curves.picture(field, path, settings.speeds).axes[0].lines[-1].get_ydata()
     assert [f"{x:.0f}" for x in plotted] == [rows[4][2], rows[3][3].rstrip("*")]
+    fills = curves.picture(field, path, settings.speeds).axes[0].collections[0].get_facecolors()
+    assert [tuple(x) == (1, 1, 1, 1) for x in fills] == [cell.endswith("*") for cell in rows[0][2:4]]
     untimed = curves.field_of(study, BASE, [BFLOAT16])
     assert len(curves.picture(field | untimed, path, settings.speeds).axes[0].lines) == 3
     curves.time_all(track, field, path, settings.speeds, 15, turns=2)

@@ -59,7 +59,7 @@ PEERS = {
 CONTESTANTS = {
     BASELINE: Contestant("DDP", "float32", ("rate", "embedding_factor", "b1", "b2", "weight_decay")),
     **PEERS,
-    "DDP, compress": Contestant("DDP with our hook", "compress"),
+    "DDP, compress": Contestant("DDP with `compress`", "compress"),
     # It shows what our trainer takes without compression.
     "bfloat16": Contestant("our all-reduce in bfloat16", f"{_STEPS} --optimizer.payload_dtype bfloat16"),
     COMPRESS: Contestant("`compress`", f"{_STEPS} --optimizer.bits 2"),

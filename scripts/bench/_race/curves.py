@@ -11,7 +11,7 @@ from scripts.bench._lib.study import Missing, Row, Study
 from scripts.bench._race import plan
 from scripts.bench._race.contestants import BASELINE, BFLOAT16, COMPRESS, CONTESTANTS, DOUBLED, OVERLAP, PEERS
 from scripts.bench._race.plan import EVEN
-from scripts.bench._race.report import secs_cell, variant
+from scripts.bench._race.report import KEY, secs_cell, variant
 from scripts.bench._race.run import Track
 from scripts.bench._race.task import Run
 from scripts.bench._race.timings import Field, Timings
@@ -88,27 +88,23 @@ def table(field: Field, path: pathlib.Path, speeds: Sequence[float]) -> Iterator
 
 def picture(field: Field, path: pathlib.Path, speeds: Sequence[float]) -> Figure:
     """Plots the time of each contestant's fastest variant against the link's speed."""
-    figure, speeds = Figure(figsize=(8, 3.6), layout="constrained"), sorted(speeds)
-    axes = figure.subplots()
-    timed = {}
-    for name, entries in field.items():
-        secs = [
-            min((Timings(path, x).median(run, EVEN) for _, run in entries), default=math.inf) for x in speeds
-        ]
-        if min(secs) < math.inf:
-            timed[name] = secs
+    figure, speeds = Figure(figsize=(9, 3.6), layout="constrained"), sorted(speeds)
+    axes, links = figure.subplots(), [Timings(path, x) for x in speeds]
+    timed = [name for name in field if any(x.clocks(run, EVEN) for x in links for _, run in field[name])]
     # Between two workers gossip is an all-reduce, so GASLoC's curve would cover that of our DiLoCo.
     hidden = {DOUBLED, "DiLoCo"} if _GASLOC in timed else {DOUBLED}
-    for name, secs in timed.items():
-        if name not in hidden:
-            axes.loglog(
-                speeds, secs, "--o" if name in PEERS else "-o", label=CONTESTANTS[name].label.replace("`", "")
-            )
+    for name in (x for x in timed if x not in hidden):
+        best = [min((x.median(run, EVEN), not x.endings(run, EVEN)) for _, run in field[name]) for x in links]
+        secs, is_estimate = zip(*best, strict=True)
+        label = CONTESTANTS[name].label.replace("`", "")
+        colour = axes.loglog(speeds, secs, "--" if name in PEERS else "-", label=label)[0].get_color()
+        fills = ["white" if x else colour for x in is_estimate]
+        axes.scatter(speeds, secs, c=fills, edgecolors=colour, zorder=3)
     axes.set(xlabel="link speed (Mbit/s)", ylabel="time to the dense run's loss (s)")
     low, high = axes.get_ylim()
     ticks = [x * 10**n for n in range(6) for x in (1, 2, 5) if low <= x * 10**n <= high]
     axes.set_xticks(speeds, [f"{x:g}" for x in speeds])
     axes.set_yticks(ticks, [f"{x:,}" for x in ticks])
     axes.minorticks_off()
-    axes.legend(frameon=False)
+    figure.legend(title=KEY, loc="outside right center", frameon=False)
     return figure

@@ -1,4 +1,8 @@
-"""How each contestant of the race is tuned, and how long it has to train."""
+"""How each contestant of the race is tuned, and how long it has to train.
+
+Rounds are tuned fully at their first length, and at the others only in their outer momentum. Our methods are tuned in one
+process and timed in four, which round differently, so a timed run can end up to 0.01 above the dense loss.
+"""
 
 import math
 from collections.abc import Mapping, Sequence

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 import numpy as np
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
@@ -20,7 +21,8 @@ from scripts.bench._race.task import WORKERS, Run
 from scripts.bench._race.timings import Field, Timings, secs_at
 
 Fields = Mapping[str, Field]  # by optimizer
-PLOTTED = (BFLOAT16, "torchft's DiLoCo", COMPRESS, "SCAPE", "GASLoC")  # in the README
+PLOTTED = (BFLOAT16, "torchft's DiLoCo", COMPRESS, "SCAPE", "GASLoC")  # in the headline picture
+KEY = "Filled points are measured, and hollow ones\nare estimates. Dashed lines are rivals."
 
 
 def variant(run: Run) -> str:
@@ -105,10 +107,14 @@ def _on_h100s(share: float, step_secs: float) -> tuple[str, str, str]:
     return f"{share:.1f}", f"{gbit:.1f}", f"{secs / step_secs:.0f}"
 
 
-def _curve(study: Study[Run], timings: Timings, run: Run, link: str) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the median seconds at which a run reached each evaluation, and the validation losses."""
+def _draw(axes: Axes, study: Study[Run], timings: Timings, run: Run, link: str, colour: str) -> Line2D:
+    """Plots a run's validation loss over its median time. Its markers are hollow if that time is extrapolated."""
     steps, losses = np.array(study.result(run)["curve"]).T
-    return np.median([secs_at(steps, run, x) for x in timings.clocks(run, link)], 0), losses
+    secs = np.median([secs_at(steps, run, x) for x in timings.clocks(run, link)], 0)
+    style = "--o" if run.contestant in PEERS else "-o"
+    fill = colour if timings.endings(run, link) else "white"
+    label = CONTESTANTS[run.contestant].label.replace("`", "")
+    return axes.plot(secs, losses, colour + style, markerfacecolor=fill, markersize=5, label=label)[0]
 
 
 def headline_picture(field: Field, study: Study[Run], timings: Timings) -> Figure:
@@ -117,14 +123,12 @@ def headline_picture(field: Field, study: Study[Run], timings: Timings) -> Figur
     axes, goal = figure.subplots(), study.result(field[BASELINE][0].tuned)["loss"]
     for name, (_, run) in timings.fastest(field, EVEN).items():
         if name in PLOTTED and timings.clocks(run, EVEN):
-            label, style = CONTESTANTS[name].label.replace("`", ""), "--" if name in PEERS else "-"
-            marker = "o" if timings.endings(run, EVEN) else "*"
-            axes.plot(*_curve(study, timings, run, EVEN), style + marker, markevery=[-1], label=label)
+            _draw(axes, study, timings, run, EVEN, f"C{PLOTTED.index(name)}")
     axes.axhline(goal, color="grey", linewidth=0.8)
     axes.text(1, goal - 0.08, "final loss of the dense run", color="grey")
     axes.set(xlabel="training time (s)", ylabel="validation loss (nats per token)")
     axes.set(xlim=0, ylim=(goal - 0.1, goal + 1))
-    axes.legend(*axes.get_legend_handles_labels(), frameon=False)
+    axes.legend(title=KEY, frameon=False)
     return figure
 
 
@@ -136,20 +140,16 @@ def picture(fields: Fields, study: Study[Run], timings: Timings) -> Figure:
     for panels, (optimizer, field) in zip(rows, fields.items(), strict=True):
         goal = study.result(field[BASELINE][0].tuned)["loss"]
         for axes, link in zip(panels, (EVEN, UNEVEN), strict=True):
-            ends = []
             for name, (_, run) in timings.fastest(field, link).items():
-                if not timings.clocks(run, link):
-                    continue
-                secs, losses = _curve(study, timings, run, link)
-                ends.append(secs[-1])
-                label = CONTESTANTS[name].label.replace("`", "")
-                colour = f"C{[*legend, label].index(label)}"
-                (legend[label],) = axes.plot(secs, losses, colour + ("--" if name in PEERS else "-"))
-                axes.plot(secs[-1], losses[-1], colour + ("o" if timings.endings(run, link) else "*"))
+                if timings.clocks(run, link):
+                    line = _draw(axes, study, timings, run, link, f"C{[*legend, name].index(name)}")
+                    legend[name] = Line2D(
+                        [], [], color=line.get_color(), ls=line.get_linestyle(), label=line.get_label()
+                    )
+            ends = [np.max(line.get_xdata()) for line in axes.lines]
             axes.axhline(goal, color="grey", linewidth=0.8)
             axes.set(title=f"{OPTIMIZERS[optimizer]}, {link}", xlabel="seconds of training")
             axes.set(xlim=(0, 4 * min(ends, default=1)), ylim=(goal - 0.05, goal + 1))
         panels[0].set_ylabel("validation loss, nats per token")
-    title = "Dashed lines are rivals. A star ends a run that was timed only in part."
-    drawing.legend(legend.values(), legend, title=title, loc="outside lower center", ncols=4, frameon=False)
+    drawing.legend(handles=legend.values(), title=KEY, loc="outside lower center", ncols=4, frameon=False)
     return drawing
