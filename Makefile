@@ -49,20 +49,21 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_backends
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 
 .NOTPARALLEL:
-.PHONY: help demo dev test test-all test-weekly test-faults test-next test-gpu-stub test-newest test-oldest test-libraries test-torch lint format docs sphinx ecosystem gpu-compile triton s3-server tunix \
+.PHONY: help demo dev test test-all test-weekly test-faults test-next test-gpu-stub test-newest test-oldest test-libraries test-torch test-notebooks lint format docs sphinx ecosystem gpu-compile triton s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
-	@echo "make demo    compare dense AdamW, compress, SCAPE and GASLoC on a small model (5 to 10 minutes, no GPU)"
+	@echo "make demo    compare dense training, compress, SCAPE and GASLoC on a small model (about 5 minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/scape_gasloc/models PYTEST_FLAGS=-x)"
 	@echo "make test-all     run the long tests and the other environments too (JOBS='swarm oldest' for some)"
 	@echo "make test-weekly  run the soaks, and what depends on the outside world: the newest packages, hub models, Tunix"
 	@echo "make test-faults  plant each fault of tests/faults.toml in a copy, and say which test catches it (FAULTS='sharded-*')"
-	@echo "make test-gpu-stub  run the README's script and SCAPE on JAX's CUDA backend with a stub driver (no GPU needed)"
+	@echo "make test-gpu-stub  run compress and SCAPE on JAX's CUDA backend with a stub driver (no GPU needed)"
 	@echo "make test-newest  install without constraints.txt into a new environment, and train in one process and in two"
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
 	@echo "make test-libraries  add the libraries alone to the newest JAX, and test them there (JAX=jax==0.11.2 for another)"
 	@echo "make test-torch  test the hook for PyTorch, in an environment without JAX"
+	@echo "make test-notebooks  attach to ipyparallel's engines; with CHOICE= also run the notebooks, under Slurm and ssh too"
 	@echo "make lint    ruff and mypy"
 	@echo "make format  let ruff repair and lay out the code"
 	@echo "make docs    build the documentation site into $(SITE)"
@@ -73,25 +74,26 @@ help:
 	@echo "make example-maxtext  the same with MaxText, after examples/maxtext.patch"
 	@echo "make clean   remove environments and caches; runs/ is kept"
 
-# All four runs have the same model, text, batch and steps. scripts/bench/demo.py has tuned their learning rates and b1
-# with equal effort, and has measured the variation between seeds. compress takes the settings of the dense run.
+# All four runs have the same model, text, batch and settings of AdamS. scripts/bench/demo.py has tuned the dense run's
+# learning rate and GASLoC's outer step, and has measured the gaps with three seeds.
 DEMO_FOLDER := runs/comparison-$(shell date +%Y%m%d-%H%M%S)
-DEMO_RUN = --run.steps 300 --schedule.warmup_fraction 0.2 --eval.every 50 --log.every 50 --run.folder $(DEMO_FOLDER)
-DEMO_ADAMW = --config demo --mesh.data 4 --optimizer.name adamw --schedule.learning_rate 0.0015 --optimizer.b1 0.8
-DEMO_SCAPE = --mesh.data 4 --schedule.learning_rate 0.006 --optimizer.b1 0.5
-DEMO_GASLOC = --mesh.worker 4 --schedule.learning_rate 0.006 --optimizer.b1 0.8 \
-	--outer.payload_dtype int4 --outer.local_steps 2 --outer.evaluate_workers False
+DEMO_TRAIN = $(VENV)/bin/scape-gasloc train --config demo --model.n_layers 2 --model.width 64 --model.ff_width 192 \
+	--data.length 64 --run.steps 4000 --schedule.learning_rate 0.002 --link.bandwidth 100mbit \
+	--eval.every 500 --eval.batches 64 --log.every 250 --checkpoint.every 0
+DEMO_SCAPE = --optimizer.name scape --optimizer.rule compensated --optimizer.density 0.1 --optimizer.whiten False
+DEMO_GASLOC = --mesh.worker 4 --mesh.data 1 --outer.name gasloc --outer.topology exponential --outer.local_steps 4 \
+	--outer.payload_dtype int4 --outer.learning_rate 0.8 --outer.momentum 0.3 --outer.evaluate_workers False
 demo: $(VENV)/.installed-test
-	$(VENV)/bin/scape-gasloc train $(DEMO_ADAMW) $(DEMO_RUN)/dense
-	$(VENV)/bin/scape-gasloc train $(DEMO_ADAMW) --optimizer.bits 2 $(DEMO_RUN)/compress
-	$(VENV)/bin/scape-gasloc train --config scape-demo $(DEMO_SCAPE) $(DEMO_RUN)/scape
-	$(VENV)/bin/scape-gasloc train --config gasloc-demo $(DEMO_GASLOC) $(DEMO_RUN)/gasloc
+	$(DEMO_TRAIN) --mesh.data 4 --optimizer.name adams --run.folder $(DEMO_FOLDER)/dense
+	$(DEMO_TRAIN) --mesh.data 4 --optimizer.name adams --optimizer.bits 2 --run.folder $(DEMO_FOLDER)/compress
+	$(DEMO_TRAIN) --mesh.data 4 $(DEMO_SCAPE) --run.folder $(DEMO_FOLDER)/scape
+	$(DEMO_TRAIN) $(DEMO_GASLOC) --optimizer.name adams --run.folder $(DEMO_FOLDER)/gasloc
 	@echo
-	@echo "Differences in loss of up to 0.03 are chance: a run's gap to the dense run"
-	@echo "varies that much between three seeds. SCAPE's varies more, but it is real:"
-	@echo "with those seeds, SCAPE ends 0.05 to 0.13 above the dense run."
-	@echo "SCAPE and GASLoC also whiten their gradients here, which can lower the loss."
-	@echo "The workers share one machine, so the times show only computation."
+	@echo "With three seeds, the validation loss minus the dense run's was:"
+	@echo "  compress  -0.011 to +0.023"
+	@echo "  scape     -0.035 to -0.001"
+	@echo "  gasloc    +0.032 to +0.090"
+	@echo "The workers share this machine. The plot's time axis simulates slow links."
 	@echo
 	@$(VENV)/bin/scape-gasloc compare $(addprefix $(DEMO_FOLDER)/,dense compress scape gasloc) --out $(DEMO_FOLDER)/compare.png
 
@@ -203,6 +205,11 @@ test-torch: .venv-torch/.complete
 	$(TRAINER_INSTALL) -c $(@D)/constraints.txt torch numpy pytest
 	@touch "$@"
 
+# An environment of their own, for the reason given at `sphinx`.
+test-notebooks: $(if $(IS_QUICK),,gpu-compile)
+	@$(MAKE) --silent .venv-notebook/.installed-test,notebook VENV=.venv-notebook
+	.venv-notebook/bin/python -m pytest $(CHOICE) $(PYTEST_FLAGS) tests/notebooks
+
 lint: $(VENV)/.installed-dev
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
@@ -309,5 +316,5 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 
 clean:
 	rm -rf .venv .venv-docs .venv-next .venv-newest .venv-oldest .venv-libraries .venv-tunix .venv-maxtext .gpu-compile \
-		.venv-torch .s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .test-all .test-cache
+		.venv-torch .venv-notebook .s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .test-all .test-cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,10 +1,10 @@
-"""Tunes the methods of `make demo` with equal effort, and measures how much their losses vary by chance.
+"""Tunes `make demo`, repeats it with three seeds, and measures GASLoC's gap in shorter and longer runs.
 
     python scripts/bench/demo.py --out runs/demo-study
 
-Each method's learning rate and then its b1 move until neither neighbouring value is better. `compress` takes the settings of
-the dense run. Tuning has a seed of its own, so it favours no method in the three seeds of the table. The command takes about
-an hour on one core, and resumes where it was stopped.
+The dense run's learning rate moves until neither neighbouring value is better, and all methods take its settings. GASLoC's
+outer step is tuned in the same way. Tuning has a seed of its own, so it favours no method in the tables. The command takes
+about half an hour on one core, and resumes where it was stopped.
 """
 
 import dataclasses
@@ -13,17 +13,19 @@ from collections.abc import Iterator
 
 from scape_gasloc.commands import _cli
 from scripts.bench._lib import trainer
-from scripts.bench._lib.study import Row, Study, write_table
+from scripts.bench._lib.study import Row, Study, climbed, rank, write_table
 from scripts.bench._lib.trainer import Command
 
-_COMMON = "--run.steps 300 --schedule.warmup_fraction 0.2"
-_FLAGS = {
-    "dense": "--config demo --mesh.data 4 --optimizer.name adamw",
-    "scape": "--config scape-demo --mesh.data 4 --optimizer.name scape --optimizer.whiten True",
-    "gasloc": "--config gasloc-demo --mesh.worker 4 --optimizer.whiten True --outer.name gasloc "
-    "--outer.payload_dtype int4 --outer.local_steps 2 --outer.evaluate_workers False",
-}
-_LADDERS = {"rate": (0.00075, 0.0015, 0.003, 0.006, 0.012, 0.024), "b1": (0.0, 0.5, 0.8, 0.9, 0.95)}
+_MODEL = "--config demo --model.n_layers 2 --model.width 64 --model.ff_width 192 --data.length 64"
+_STEPS, _LENGTHS = 4000, (250, 1000, 4000, 16000)
+_SCAPE = "--optimizer.rule compensated --optimizer.density 0.1 --optimizer.whiten False"
+_GASLOC = (
+    "--mesh.worker 4 --mesh.data 1 --outer.name gasloc --outer.topology exponential --outer.local_steps 4 "
+    "--outer.payload_dtype int4 --outer.evaluate_workers False --outer.learning_rate {} --outer.momentum {}"
+)
+_RATES = (0.001, 0.002, 0.004, 0.008, 0.016)
+_RECOMMENDED = (0.8, 0.3)  # the outer learning rate and momentum of docs/gossip.md
+_OUTER_STEPS = ((1.0, 0.0), _RECOMMENDED, (0.7, 0.5), (0.6, 0.7), (0.55, 0.9))
 _TUNING_SEED = 3
 
 
@@ -35,34 +37,55 @@ class _Settings:
     """Folder for runs.jsonl and tables.json."""
 
 
+def _run(rate: float, optimizer: str, workers: str = "--mesh.data 4", steps: int = _STEPS) -> Command:
+    flags = f"{_MODEL} --run.steps {steps} {workers} --optimizer.name {optimizer}"
+    return Command(flags, rate, seed=_TUNING_SEED)
+
+
+def _best_rate(study: Study[Command], optimizer: str) -> float:
+    return study.tuned(_run(0.004, optimizer), {"rate": _RATES}).rate
+
+
 def _tuned(study: Study[Command]) -> dict[str, Command]:
-    """Returns each method's best run, by the name of its folder in the demo."""
-    best = {
-        name: study.tuned(Command(f"{flags} {_COMMON}", 0.003, 0.8, _TUNING_SEED), _LADDERS)
-        for name, flags in _FLAGS.items()
-    }
-    dense = best["dense"]
+    """Returns each method's run, by the name of its folder in the demo. All use AdamS, which SCAPE sparsifies."""
+    rate = _best_rate(study, "adams")
+    gasloc = [_run(rate, "adams", _GASLOC.format(*step)) for step in _OUTER_STEPS]
     return {
-        "dense": dense,
-        "compress": dataclasses.replace(dense, flags=f"{dense.flags} --optimizer.bits 2"),
-    } | best
+        "dense": _run(rate, "adams"),
+        "compress": _run(rate, "adams --optimizer.bits 2"),
+        "scape": _run(rate, f"scape {_SCAPE}"),
+        "gasloc": climbed(gasloc[1], gasloc, lambda run: rank(study.result(run))),
+    }
 
 
 def _table(study: Study[Command]) -> Iterator[Row]:
     best = _tuned(study)
-    dense = study.over_seeds(best["dense"])
+    dense, dense_bytes = study.over_seeds(best["dense"]), study.result(best["dense"])["bytes"]
     for name, run in best.items():
-        cells = (
-            [f"{x:.3f}" for x in dense]
-            if name == "dense"
-            else [f"{x:+.3f}" for x in study.over_seeds(run) - dense]
-        )
-        row = {"run": name, "learning rate": f"{run.rate:g}", "b1": f"{run.b1:g}"}
+        losses, fewer = study.over_seeds(run), dense_bytes / study.over_seeds(run, "bytes").mean()
+        cells = [f"{x:.3f}" for x in losses] if name == "dense" else [f"{x:+.3f}" for x in losses - dense]
+        row = {"run": name, "times fewer bytes": f"{fewer:.1f}"}
         yield row | {f"seed {seed}": cell for seed, cell in zip(study.seeds, cells, strict=True)}
 
 
+def _gasloc_lengths(study: Study[Command]) -> Iterator[Row]:
+    """Yields the gap of the recommended setting around AdamW, with one seed."""
+    rate = _best_rate(study, "adamw")
+    for steps in _LENGTHS:
+        runs = _run(rate, "adamw", steps=steps), _run(rate, "adamw", _GASLOC.format(*_RECOMMENDED), steps)
+        dense, gasloc = (study.result(dataclasses.replace(run, seed=0)) for run in runs)
+        yield {
+            "steps": f"{steps:,}",
+            "dense AdamW's loss": f"{dense['loss']:.3f}",
+            "GASLoC's gap": f"{gasloc['loss'] - dense['loss']:+.3f}",
+            "GASLoC's bytes": f"1/{dense['bytes'] / gasloc['bytes']:.0f}",
+        }
+
+
 def _main(settings: _Settings) -> None:
-    write_table(settings.out, "demo", list(_table(Study(settings.out / "runs.jsonl", trainer.train))))
+    study = Study(settings.out / "runs.jsonl", trainer.train)
+    for name, table in (("demo", _table), ("gasloc_lengths", _gasloc_lengths)):
+        write_table(settings.out, name, list(table(study)))
 
 
 if __name__ == "__main__":

@@ -64,7 +64,7 @@ def _rows(part: str, out: pathlib.Path, layers: int) -> Iterator[tuple[str, str]
             )
     elif part == "demo":
         secs = [_measure(out, trainer.first_step_secs, bits) for bits in (2, 0)]
-        yield "first step of `compress` in `make demo`, over dense", ratio(*secs)
+        yield "first step of `compress` with `--config demo`, over dense", ratio(*secs)
     elif part == "collectives":
         count = _measure(out, programs.round_collectives, 256, layers)
         yield "collectives in the program of random pairs, 256 workers", f"{count:,}"

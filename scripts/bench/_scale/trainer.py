@@ -18,7 +18,7 @@ _LINES = 6  # of five steps each, in each phase
 
 
 def first_step_secs(bits: int) -> float:
-    """Returns the time until the first step of `make demo` has ended, with an empty compilation cache. 0 bits is dense."""
+    """Returns the time until the first step of `--config demo` has ended, with no compilation cache. 0 bits is dense."""
     flags = "--mesh.data 4 --run.steps 2 --eval.final_batches 1" + f" --optimizer.bits {bits}" * bool(bits)
     with tempfile.TemporaryDirectory() as folder:
         command = [*_DEMO, *flags.split(), "--run.folder", f"{folder}/run"]
