@@ -18,7 +18,7 @@ PAGES = [
     *sorted(set(ROOT.glob("docs/**/*.md")) - set(ROOT.glob("docs/results/**/*.md"))),
 ]
 # Their scripts train, and also run over several hosts.
-GUIDES = ("README.md", "docs/own-step.md", "docs/own-loop.md")
+GUIDES = ("README.md", "docs/own-step.md", "docs/own-loop.md", "docs/gossip.md")
 
 
 def scripts_of(page: Path) -> dict[str, str]:

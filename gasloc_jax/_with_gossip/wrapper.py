@@ -36,7 +36,9 @@ def with_gossip(
 
     The workers lie along the outer optimizer's `axis_name`, on the mesh of `jax.set_mesh`, else on that of the state, else
     on all devices. Each takes the step on its own copy of the state and its rows of the batch. The parameters are those of
-    `make_round` on the same batches, to rounding.
+    `make_round` on the same batches, to rounding. Weights that you edit between rounds start the next round; within one,
+    an edit counts as training. A worker drops a round that ends in NaN or infinity, and its EMA weights and statistics
+    return to the start too, from a copy that checkpoints lack. SCAPE over a second Explicit axis makes a worker an island.
 
     Communicated: in every call the mean of the step's scalar results, and in an exchange what `outer` sends.
 
@@ -47,7 +49,9 @@ def with_gossip(
       local_steps: H, the calls from one exchange to the next.
       wrt: what is exchanged. None takes the arrays that the step differentiates and updates from their gradients, or their
         master weights. Otherwise it is a list of paths that begin with an argument's position, such as ["0/params", "1"];
-        the name or index of a part of the first argument; or a filter of flax.nnx.
+        the name or index of a part of the first argument; or a filter of flax.nnx. Without it, a step that never calls
+        jax.grad exchanges the parameters of its first argument, and `init` may allocate outer state for frozen weights,
+        which are sent only if another value of the step's flags might train them.
 
     Returns:
       A step with the arguments and results of `step`. `init(*state)` gives every worker the state before the first call, and
@@ -155,7 +159,7 @@ class GossipStep:
         Args:
           args, kwargs: the state as `init` or the last call left it, and then the rest. Of these, arrays are the batch of
             all workers, whose rows are split; one that is replicated beside a sharded batch stays so. Numbers go to all, and
-            of a key each worker gets its own.
+            of a key each worker gets its own. Place a time-major batch yourself, with the sharding P(None, axis_name).
 
         Returns:
           What the step returns. Scalars are the means over the workers, and other arrays are joined along their first axis.

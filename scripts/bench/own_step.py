@@ -4,7 +4,8 @@
     JAX_PLATFORMS=cpu python scripts/bench/own_step.py --out docs/results/bench_own_step.json
 
 All steps train the same decoder on the same text, at the final density. They take turns, and each time is a ratio of
-neighbouring runs. Bytes are read from the compiled programs.
+neighbouring runs. Bytes are read from the compiled programs. A user's step also holds SCAPE's dense first step, which needs
+a copy of the residual.
 """
 
 import argparse

@@ -2,7 +2,8 @@
 
     python -m tests.gpu_compile.compile_compress
 
-prints the table of what it reads and writes in an average step, with all iterations of its loops.
+prints the table of what it reads and writes in an average step, with all iterations of its loops. It reads each matrix four
+times: to project it, to find the scales, to quantize it and to update the residual.
 """
 
 import json

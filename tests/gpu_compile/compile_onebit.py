@@ -2,7 +2,7 @@
 
     python -m tests.gpu_compile.compile_onebit
 
-prints the table of what the update reads and writes.
+prints the table of what the update reads and writes. The floor includes that it reads the gradient twice.
 """
 
 import functools

@@ -2,7 +2,8 @@
 
     python -m tests.gpu_compile.compile_scape
 
-prints the table of what the update's kernels read and write.
+prints the table of what the update's kernels read and write. Its floor is what any implementation has to move. SCAPE reads
+the gradient once more than that, to check that it is finite before anything is written.
 """
 
 import json

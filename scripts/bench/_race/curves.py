@@ -1,4 +1,4 @@
-"""Races two workers with a core each at several link speeds, for the curves of the README."""
+"""Races two workers with a core each at several link speeds, for the curves of docs/benchmarks/systems.md."""
 
 import math
 import pathlib
