@@ -217,7 +217,7 @@ def test_every_import_is_a_declared_dependency():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = project["optional-dependencies"]
     requirements = [
-        text for name in ("cuda", "data", "eval", "swarm", "wandb") for text in extras[name]
+        text for name in ("cuda", "data", "eval", "notebook", "swarm", "wandb") for text in extras[name]
     ] + project["dependencies"]
     declared = {_canonical(re.match(r"[\w.-]+", text)[0]) for text in requirements}
     known = set(sys.stdlib_module_names) | set(MAY_IMPORT)

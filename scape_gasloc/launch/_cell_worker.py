@@ -133,8 +133,9 @@ def main() -> None:
     answer(number=0, error=None, value=f"{jax.local_device_count()} x {jax.local_devices()[0].device_kind}")
     for command in commands():
         error, value = cells.execute(command)
-        if error is None or "KeyboardInterrupt" in error:  # any other traceback must not be held up
-            _finish_computations()
+        if error is not None:  # now, since the wait below may never end
+            answer(number=command["number"], error=error, is_busy=True)
+        _finish_computations()
         answer(number=command["number"], error=error, value=value)
 
 

@@ -22,6 +22,7 @@ from scape_gasloc.launch._processes import Processes
 
 _ARRIVAL_SECS, _ANSWER_SECS, _STOP_SECS = 120.0, 60.0, 5.0
 _READ_SECS = 0.5  # an engine serves one request at a time, so an interrupt waits this long
+_PEER_LOST = 75  # distributed._peers.EXIT_CODE, whose import would load JAX into the engines
 _NAME = "_scape_gasloc_relay"  # in an engine's namespace
 
 
@@ -91,29 +92,49 @@ class Engines:
                 'attaching needs ipyparallel. In the repository: pip install -c constraints.txt ".[notebook]"'
             ) from None
         self._is_own = not isinstance(connection, ipyparallel.Client)
-        self._client = (
-            ipyparallel.Client(connection and os.path.expanduser(connection)) if self._is_own else connection
-        )
+        try:
+            self._client = connection
+            if self._is_own:
+                self._client = ipyparallel.Client(connection and os.path.expanduser(connection))
+        except TimeoutError:
+            raise ValueError(
+                f"the controller of {connection or 'the default profile'} has ended, or has another key. "
+                "docs/notebooks.md shows how to start one."
+            ) from None
         self._relay, self._owner = ipyparallel.Reference(_NAME), uuid.uuid4().hex
         self._wanted, self._coordinator = workers, coordinator
         self._ids: list[int] = []  # of the engines, by rank
         self._requests: list[collections.deque[Any]] = []
         self._ended: set[int] = set()
         self.hosts: list[str] = []
-        self.workers, self.failure = 0, ""
+        self._environments: dict[int, Mapping[str, str]] = {}  # by engine
+        self._failures: list[str] = []
+        self.workers = 0
+
+    @property
+    def failure(self) -> str:
+        """Names the first worker that failed by itself. One that only missed another counts once all have answered."""
+        causes = [x for x in self._failures if not x.endswith(f"exit code {_PEER_LOST}")]
+        return next(iter(causes if any(self._requests) else causes + self._failures), "")
 
     def start(self, arguments: Sequence[str]) -> None:
         """Ends the last program, and starts Python with these arguments on the engines that are there now."""
         self.stop()
         places = self._find_engines()
         self._ids, self.hosts, self.workers = list(places), [x.host for x in places.values()], len(places)
-        self._requests, self._ended, self.failure = [collections.deque() for _ in places], set(), ""
+        self._requests, self._ended, self._failures = [collections.deque() for _ in places], set(), []
+        if (
+            not places.keys() <= self._environments.keys()
+        ):  # a lost engine's GPUs stay idle, so that shares are equal
+            self._environments = dict(zip(places, _environments(list(places.values())), strict=True))
         first = places[self._ids[0]]
         address = self._coordinator or (first.address if len(set(self.hosts)) > 1 else "127.0.0.1")
         # These flags override a scheduler's variables, which number the engines in another order.
         flags = [f"--coordinator={address}:{first.port}", f"--processes={self.workers}"]
-        for rank, environment in enumerate(_environments(list(places.values()))):
-            self._request([rank], "start", [*arguments, *flags, f"--process={rank}"], environment)
+        for rank, number in enumerate(places):
+            self._request(
+                [rank], "start", [*arguments, *flags, f"--process={rank}"], self._environments[number]
+            )
 
     def send(self, text: str) -> None:
         self._request(range(self.workers), "send", text)
@@ -135,11 +156,15 @@ class Engines:
                 found += [(rank, line) for _, line in lines or ()]
                 if lines is None:
                     self._record_end(rank, failure)
+            if requests and requests[0].elapsed > _ANSWER_SECS:
+                requests.clear()
+                self._record_end(rank, "worker 0 cannot be reached")
         return found
 
     def stop(self) -> None:
         self._request(range(self.workers), "close", is_final=True)
-        concurrent.futures.wait([x[-1] for x in self._requests if x], _STOP_SECS)
+        if concurrent.futures.wait([x[-1] for x in self._requests if x], _STOP_SECS).not_done:
+            print("The controller or an engine does not answer. Its workers run until that engine ends.")
         self._requests, self.workers = [], 0
 
     def close(self) -> None:
@@ -157,13 +182,15 @@ class Engines:
 
     def _record_end(self, rank: int, failure: str) -> None:
         self._ended.add(rank)
-        # Each engine numbers its only worker 0.
-        self.failure = self.failure or failure.replace("worker 0", f"worker {rank} on {self.hosts[rank]}", 1)
+        if failure:  # each engine numbers its only worker 0
+            self._failures.append(failure.replace("worker 0", f"worker {rank} on {self.hosts[rank]}", 1))
 
     def _find_engines(self) -> dict[int, _Place]:
         """Returns the engines by their ids, in the order of the ranks, which are consecutive on each host."""
         # A restart does not wait for an engine that was lost.
         least = 1 if self._ids else self._wanted or 1
+        if len(self._client.ids) < least:
+            print(f"waiting for engines: {len(self._client.ids)} of {least} are there ...", flush=True)
         with contextlib.suppress(TimeoutError):
             self._client.wait_for_engines(least, timeout=_ARRIVAL_SECS, interactive=False)
         if len(ids := self._client.ids[: self._wanted]) < least:
@@ -177,6 +204,10 @@ class Engines:
         if self._ids and not set(ids) <= set(self._client.ids):  # one had frozen, and is now given up
             return self._find_engines()
         for number, request in (*imports.items(), *places.items()):
-            if problem := request.exception() if request.done() else "it is busy, or does not answer":
+            if (
+                problem := request.exception()
+                if request.done()
+                else "it is busy, or the controller has ended"
+            ):
                 raise ValueError(f"engine {number} cannot start a worker: {problem}")
         return dict(sorted(((x, places[x].result()) for x in ids), key=lambda x: x[1].host))

@@ -41,7 +41,7 @@ class Processes:
 
     def read(self, workers: Sequence[int], secs: float = 0.1) -> list[tuple[int, str]] | None:
         """Returns the lines that have come, at least of `workers`, or None once the program has ended and all are read."""
-        lines = []
+        lines: list[tuple[int, str]] = []
         try:
             self._cluster.wait(0)
         except TimeoutError:

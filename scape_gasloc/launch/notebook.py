@@ -72,7 +72,7 @@ class CellWorkers:
         gpus: bool = False,
     ):
         self.cluster, self._timeout_secs, self._grace_secs = cluster, timeout_secs, grace_secs
-        self._setup: list[tuple[str, float | None]] = []
+        self._setup: dict[str, tuple[str, float | None]] = {}
         self._ended, self._is_closed = "", False  # why the workers no longer run
         self._processes: Processes | Engines
         try:
@@ -85,23 +85,24 @@ class CellWorkers:
             cluster.close()
             raise
 
-    def run(self, source: str, timeout_secs: float | None = None, *, setup: bool = False) -> None:
+    def run(self, source: str, timeout_secs: float | None = None, *, setup: bool | str = False) -> None:
         """Runs a cell in all workers at once. Their output, and a value in the last line, appear with their number.
 
-        With `setup`, a cell that succeeds runs again after every restart. That suits imports and definitions.
+        With `setup`, a cell that succeeds runs again after every restart. That suits imports and definitions. A
+        string names the cell, and a later cell of that name takes its place.
 
         Raises:
           CellError: a worker raised an exception, did not finish in time, or died. Workers that wait for one that raised are
-            interrupted. If that is impossible, inside a collective, all are ended. The message says which.
+            interrupted. If that is impossible, inside compiled code, all are ended. The message says which.
         """
         self._send_command(self._timeout_secs if timeout_secs is None else timeout_secs, run=source)
         if setup:
-            self._setup = [cell for cell in self._setup if cell[0] != source] + [(source, timeout_secs)]
+            self._setup[source if setup is True else setup] = source, timeout_secs
 
     def fetch(self, expression: str) -> list[Any]:
         """Returns the value of an expression in each worker: arrays, numbers, strings, and lists and dicts of them.
 
-        Each worker returns its local shard of a global array. Meant for tens of MB at most, since the value travels as text.
+        Of a global array, each returns its first shard. Meant for tens of MB at most, since the value travels as text.
 
         Raises:
           CellError: as for `run`.
@@ -112,13 +113,23 @@ class CellWorkers:
         """Replaces the workers by new ones, whatever they are doing, and runs the setup cells. Other variables are lost."""
         self._start(["-m", "scape_gasloc.launch._cell_worker"], "their restart failed")
         self._number, self._parser = 0, Answers()  # of the last command
-        devices = self._collect(_START_SECS, show=False)[0]["value"]
+        try:
+            devices = self._collect(_START_SECS, show=False)[0]["value"]
+        except KeyboardInterrupt:
+            self._processes.stop()
+            raise
         self._ended = ""
         if hosts := dict.fromkeys(self._processes.hosts):
             count = self._processes.workers
             print(f"{count} worker{'s' * (count > 1)} on {', '.join(hosts)}, each with {devices}")
-        for cell in self._setup:
-            self.run(*cell)
+        for number, cell in enumerate(self._setup.values(), 1):
+            try:
+                self.run(*cell)
+            except CellError as error:
+                advice = (
+                    "Correct it and restart, or forget all setup cells by notebook.start or notebook.attach."
+                )
+                raise CellError(f"{error}\nThat was setup cell {number}. {advice}") from None
 
     def train(self, arguments: str) -> None:
         """Runs `scape-gasloc train` with these arguments in place of the workers, who are restarted afterwards.
@@ -190,6 +201,8 @@ class CellWorkers:
                         f"within {self._grace_secs:g} s after that, perhaps in a collective that waits for it"
                     )
         except KeyboardInterrupt:
+            if not show:  # there is no cell to interrupt
+                raise
             limit = "before the interrupt"
         missing = self._pending_ranks(answers)
         parts = self._tracebacks(answers)
@@ -217,7 +230,11 @@ class CellWorkers:
         return any(answer["error"] is not None for answer in answers.values())
 
     def _pending_ranks(self, answers: dict[int, Any]) -> list[int]:
-        return [worker for worker in range(self._processes.workers) if worker not in answers]
+        return [
+            worker
+            for worker in range(self._processes.workers)
+            if worker not in answers or answers[worker].get("is_busy")
+        ]
 
     def _interrupt(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> str:
         """Interrupts the workers that still run the cell. If that does not help, ends all. Says which it did."""
@@ -226,7 +243,7 @@ class CellWorkers:
             deadline = time.monotonic() + _INTERRUPT_SECS
             while self._pending_ranks(answers) and time.monotonic() < deadline:
                 self._poll(answers, hidden, show)
-        if len(answers) == self._processes.workers:
+        if not self._pending_ranks(answers):
             return "The cell was interrupted there; the workers run on, with all that they hold."
         self._ended = f"they were ended, since a cell was still running in {_format_workers(self._pending_ranks(answers))}"
         self._processes.stop()
@@ -307,6 +324,8 @@ def attach(
       ValueError: engines are missing, lack this package, or cannot divide their GPUs.
       CellError: the workers did not start, or do not match.
     """
+    if workers is not None and not (isinstance(workers, int) and workers > 0):
+        raise ValueError(f"workers must be a positive number, got {workers!r}. Give a file as connection=.")
     global _running
     _close_running()
     _running = CellWorkers(Engines(workers, connection, coordinator), timeout_secs=timeout_secs)
@@ -321,13 +340,20 @@ def _close_running() -> None:
 
 def load_ipython_extension(shell: Any) -> None:
     """Gives IPython the cell magic `%%workers`."""
-    shell.register_magic_function(_workers_magic, "cell", "workers")
 
+    def workers(line: str, cell: str) -> None:
+        """Runs the cell in every worker: %%workers [setup] [SECONDS]"""
+        if _running is None:
+            raise ValueError("no workers are running. Call scape_gasloc.launch.notebook.start(4) first.")
+        try:
+            secs = float(text) if (text := line.replace("setup", "").strip()) else None
+        except ValueError:
+            raise ValueError(
+                f"%%workers takes the word setup and a number of seconds, got {line!r}."
+            ) from None
+        # Jupyter names its cells, so an edited one replaces its earlier text.
+        request = shell.get_parent() if hasattr(shell, "get_parent") else {}
+        name = request.get("metadata", {}).get("cellId", True)
+        _running.run(cell, secs, setup="setup" in line and name)
 
-def _workers_magic(line: str, cell: str) -> None:
-    """Runs the cell in every worker: %%workers [setup] [SECONDS]"""
-    if _running is None:
-        raise ValueError("no workers are running. Call scape_gasloc.launch.notebook.start(4) first.")
-    words = line.split()
-    secs = " ".join(word for word in words if word != "setup")
-    _running.run(cell, float(secs) if secs else None, setup="setup" in words)
+    shell.register_magic_function(workers, "cell", "workers")

@@ -124,6 +124,30 @@ def test_a_worker_alone_in_a_collective_is_ended_and_a_restart_runs_the_setup(gr
 
 
 @long
+def test_a_collective_that_a_failed_cell_left_never_meets_the_next_cell(group):
+    group.run(
+        "mesh = jax.sharding.Mesh(jax.devices(), ('data',))\n"
+        "a = jax.device_put(np.ones((2, 400, 400), 'f'), jax.NamedSharding(mesh, jax.P('data')))\n"
+        "f = jax.jit(lambda a: (a @ a).sum(0))\nf(a).block_until_ready()"
+    )
+    with pytest.raises(CellError, match=r"(?s)ZeroDivisionError.*OSError.*all workers were ended"):
+        group.run("if worker == 1:\n    raise OSError()\ny = f(a)\n1 / 0")
+
+
+@long
+def test_a_worker_that_dies_between_cells_is_named_and_setup_cells_keep_their_place(group):
+    for name, source in (("a", "x = 1"), ("b", "y = 10 * x"), ("a", "x = 2")):
+        group.run(source, setup=name)
+    first, second = map(psutil.Process, group.fetch("__import__('os').getpid()"))
+    second.kill()
+    until(lambda: not is_running(first), str)
+    with pytest.raises(CellError, match=f"worker 1 on {HOST} was ended by SIGKILL"):
+        group.run("1")
+    group.restart()
+    assert group.fetch("y") == [20, 20]
+
+
+@long
 def test_a_killed_kernel_and_a_second_notebook_do_no_harm(group, cluster):
     attach = f"notebook.attach(2, {str(cluster[0])!r})"
     source = f"import os\nfrom scape_gasloc.launch import notebook\n{attach}\nos._exit(0)"
