@@ -1,4 +1,4 @@
-"""docs/architecture.md has a recipe for a new method, which works."""
+"""CONTRIBUTING.md has a recipe for a new method, which works."""
 
 import shutil
 import subprocess

@@ -272,8 +272,9 @@ def test_the_index_leads_to_every_page():
 
 @each_page
 def test_commands_have_one_spelling(page):
-    """Only the training guide says that a checkout has them as scripts too."""
+    """Only the README's first command and the training guide show that a checkout has them as scripts too."""
     text = text_of(page).replace("`python scripts/pretrain.py` is the same", "")
+    text = text.replace("python scripts/pretrain.py --config llama500m", "", page.name == "README.md")
     assert not re.findall(rf"\bpython scripts/(?:{'|'.join(NAMES)}|bench_\w+|gpu_\w+)\.py", text)
 
 

@@ -127,7 +127,7 @@ class Settings:
     """Densities of the long runs to train, where 1 is dense AdamS."""
     variants: tuple[Literal["published", "unclipped", "compensated"], ...] = ("published",)
     """SCAPE in the long runs: as published, the same without clipping, or with our rule."""
-    tables: tuple[Literal["methods", "options", "settings", "lengths"], ...] = ()
+    tables: tuple[Literal["methods", "options", "settings", "lengths", "rules"], ...] = ()
     """Tables of our rule in shorter runs, which replace the long ones. They need --text."""
 
 

@@ -143,6 +143,50 @@ def _torch_hook() -> Iterator[Row]:
     return ({"measure": name, "result": x} for name, x in rows.items())
 
 
+def _scape_gaps() -> Iterator[Row]:
+    tables = read("scape_paper/tables.json")
+    yield from tables["rule_rules"]
+    row = dict.fromkeys(tables["rule_rules"][0], "") | {"steps": "100,000"}
+    for run in tables["long_runs"]:
+        column = run["run"].replace("SCAPE, d", "published, d").removeprefix("SCAPE, ")
+        if column in row:
+            row[column] = f"{run['validation loss']} ({run['bytes']})"
+    yield row
+
+
+def _overview() -> Iterator[Row]:
+    """Yields the README's table, from the rows of the tables that it links to."""
+    *_, short, long = (row["compensated, d = 0.01"].strip(")").split(" (") for row in _scape_gaps())
+    *_, few, many = read("demo/tables.json")["gasloc_lengths"]
+    gossip = [f"""{row["GASLoC's gap"]} after {row["steps"]} steps""" for row in (few, many)]
+    two_bits = next(row for row in read("compress/tables.json")["sizes"] if "compress" in row["exchange"])
+    methods = {
+        "[SCAPE](docs/scape.md)": (
+            "AdamS that all-reduces 1 to 10 % of its entries",
+            "the run has thousands of steps",
+            f"{short[1]} to {long[1]} at density 0.01",
+            f"{short[0]} after 8,000 steps, {long[0]} after 100,000",
+            "5, in place of AdamW's 8",
+        ),
+        "[GASLoC](docs/gossip.md)": (
+            "local steps, then gossip with one peer",
+            "latency is high, or workers are uneven or come and go",
+            many["GASLoC's bytes"],
+            ", ".join(gossip),
+            "8 more",
+        ),
+        "[`compress`](docs/benchmarks/loss.md)": (
+            "our 2-bit all-reduce",
+            "you want to keep your optimizer",
+            two_bits["bytes, by size"].split(",")[0],
+            f"{two_bits['0.3 M'].split()[0]} after 1,020 steps",
+            "4 more",
+        ),
+    }
+    for i, name in enumerate(("what it is", "take it if", "bytes", "loss gap", "state, bytes per parameter")):
+        yield {"": name} | {method: cells[i] for method, cells in methods.items()}
+
+
 def _of(file: str, name: str) -> Callable[[], Iterable[Row]]:
     """A table that a bench has written. It is empty while it has no runs of the present rules."""
     return lambda: read(file).get(name, [])
@@ -153,6 +197,8 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "memory": lambda: (
         row for row in memory() if re.match("llama500m|llama1p8b|gasloc", row["configuration or model"])
     ),
+    "overview": _overview,
+    "scape_gaps": _scape_gaps,
     "scape_claims": lambda: claims.scape(read),
     "scape_long": _of("scape_paper/tables.json", "long_runs"),
     "rule_options": _of("scape_paper/tables.json", "rule_options"),

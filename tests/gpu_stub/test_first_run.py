@@ -2,18 +2,12 @@
 
 import re
 
+import pytest
+
 from tests.gpu_stub.stub import COMPRESS, SCAPE
 from tests.helpers import assert_close, long
-from tests.test_readme import FIRST, SCRIPTS
 
 pytestmark = long
-ONE_MORE_STEP = """
-    from tests.gpu_stub.log import Log
-    arguments = jax.block_until_ready((params, opt_state, make_batch(0)))
-    counted, start = scape_jax.traffic(train_step.lower(*arguments))["data", "gpu"], len(Log.current().of("nccl"))
-    jax.block_until_ready(train_step(*arguments))
-    assert Log.current().sent_bytes(start) == counted > 0
-"""
 
 
 def losses(output):
@@ -22,15 +16,9 @@ def losses(output):
     return [first, *others]
 
 
-def test_the_script_of_the_readme(machine):
-    machine.devices = 2
-    output = machine.run("-c", SCRIPTS[FIRST] + ONE_MORE_STEP)
-    assert machine.log().kernels_in_training() == COMPRESS, output
-    assert_close(losses(output), losses(machine.run_on_cpu("-c", SCRIPTS[FIRST])), "loss on a GPU")
-
-
-def test_scape_in_a_chain(machine):
-    machine.devices, script = 2, ("-m", "tests.gpu_stub.chain_process")
+@pytest.mark.parametrize(("name", "kernels"), [("compress", COMPRESS), ("chain", SCAPE)])
+def test_a_method_in_a_chain(machine, name, kernels):
+    machine.devices, script = 2, ("-m", f"tests.gpu_stub.{name}_process")
     output = machine.run(*script)
-    assert machine.log().kernels_in_training() == SCAPE, output
+    assert machine.log().kernels_in_training() == kernels, output
     assert_close(losses(output), losses(machine.run_on_cpu(*script)), "loss on a GPU")

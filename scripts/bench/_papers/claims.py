@@ -78,7 +78,7 @@ def gasloc(read: Read) -> Iterator[Row]:
     yield _claim(
         "With a straggler, it is faster than DiLoCo.",
         "curves only",
-        f"{even:.2f} of DiLoCo's time, or {fewer:.2f} with adaptive local steps, where the fast workers take fewer too",
+        f"{even:.2f} of DiLoCo's time, or {fewer:.2f} with adaptive steps, which shorten all workers' rounds",
         "0.1 M parameters, 4 processes",
         "yes",
         "4",

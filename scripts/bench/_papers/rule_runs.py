@@ -150,11 +150,28 @@ def settings(study: Study[RuleRun]) -> Iterator[Row]:
         }
 
 
+def _dense_for(study: Study[RuleRun], steps: int) -> RuleRun:
+    if steps == _STEPS:
+        return _dense(study)
+    # The learning rate warms up for as many steps as in the longer runs, or the dense run would be an easy rival.
+    return _dense(study, steps, f"{_LLAMA} --schedule.warmup_fraction {0.02 * _STEPS / steps:.3g}")
+
+
+def _rules(study: Study[RuleRun]) -> Iterator[Row]:
+    """Yields the gaps of both rules by the length of the run, with the first seed."""
+    for steps in (1000, 3000, _STEPS):
+        dense, row = _dense_for(study, steps), {"steps": f"{steps:,}"}
+        for name, rule in (("compensated", "compensated"), ("published", "paper")):
+            for density in (0.1, 0.01):
+                run = dense.but(_scape(density, rule=rule))
+                row[f"{name}, d = {density}"] = f"{_gap(study, run, dense)} ({_bytes(study, run, dense)})"
+        yield row
+
+
 def lengths(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gaps of shorter runs. With whitening, the dense run is whitened and tuned too."""
     for steps in (1000, 3000):
-        # The learning rate warms up for as many steps as in the longer runs, or the dense run would be an easy rival.
-        plain = _dense(study, steps, f"{_LLAMA} --schedule.warmup_fraction {0.02 * _STEPS / steps:.3g}")
+        plain = _dense_for(study, steps)
         whitened = study.tuned(replace(plain, flags=f"{plain.flags} --optimizer.whiten True"), _RATES)
         for name, dense in (("no", plain), ("yes", whitened)):
             row = {
@@ -165,4 +182,4 @@ def lengths(study: Study[RuleRun]) -> Iterator[Row]:
             yield row | {f"d = {x}": _gap(study, dense.but(_scape(x)), dense) for x in (0.1, 0.01)}
 
 
-TABLES = {table.__name__: table for table in (methods, options, settings, lengths)}
+TABLES = {table.__name__: table for table in (methods, options, settings, lengths)} | {"rules": _rules}
