@@ -137,13 +137,16 @@ class StateManager:
         self._programs, self._selection = programs, selection
 
     def describe(self) -> list[str]:
-        """Returns a line for each array, which says whether it is exchanged."""
+        """Returns a line for each array, which says whether it is exchanged, and one with the bytes if they are known."""
         exchanged, copies, _ = self._selection
         fates = dict.fromkeys(exchanged.values(), "exchanged") | dict.fromkeys(copies, "cast")
-        return [
+        lines = [
             f"{fates.get(i, 'local'):<9}  {name}  {x.dtype}{list(x.shape)}"
             for i, (name, x) in enumerate(zip(self._names, self.like, strict=True))
         ]
+        if sent := self._exchange.wire_bytes(self.like):
+            lines.append(f"a worker sends {sent:,} bytes in an exchange")
+        return lines
 
     def read(
         self, state: Sequence[Any], values: Sequence[Any]

@@ -57,7 +57,8 @@ def inner_spec(name: str, spec: PartitionSpec, mesh: Mesh, workers: Sequence[str
         if axis not in mesh.axis_names:
             raise ValueError(
                 f"argument {name!r} is sharded over {axis!r}, but the current mesh has only the axes {mesh.axis_names}. "
-                "Give jax.set_mesh the mesh on which the state is placed."
+                "Give jax.set_mesh the mesh on which the state is placed. A state for pmap must be unreplicated, and the "
+                "step must use jit instead."
             )
         if axis in workers and mesh.shape[axis] > 1:
             raise ValueError(

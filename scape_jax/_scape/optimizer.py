@@ -207,8 +207,8 @@ def scape(
         AdamS's settings: the workers take turns to select in each shard, an entry that waited takes a longer step, and each
         worker clips its local gradient. It sends 8 bytes more a step.
         "replay_adam": an entry that waited tau steps takes the tau Adam steps that it missed at once (ours, see
-        docs/algorithms.md); b2 = 0.99 suits it. Owners hold both moments and the waiting time, 9/W bytes a parameter; sums go
-        to them and updates come back, which sends what the all-reduce did, with padding if rows do not divide among the
+        docs/algorithms.md); b2 = 0.99 suits it. Owners hold both moments and the waiting time, 9/W bytes a parameter; sums
+        go to them and updates come back, which sends what the all-reduce did, with padding if rows do not divide among the
         workers. "replay" does so with AdamS, 4/W bytes less. Neither has GPU kernels.
       staleness_power: p: an entry that waited tau steps enters v as ghat / tau^p. 0, the default, is the paper's rule; 1 is
         better at small densities (docs/benchmarks/loss.md).

@@ -25,7 +25,9 @@ from scripts.bench import _convergence_report as convergence
 from scripts.bench._lib import journal, revisions
 from scripts.bench._lib.study import Row, markdown
 from scripts.bench._papers import claims
-from scripts.bench._race.plan import LINKS
+from scripts.bench._race.contestants import CONTESTANTS
+from scripts.bench._race.plan import EVEN, LINKS
+from scripts.bench._race.report import PLOTTED
 from scripts.bench._whitening.plan import FIXED_ROUNDS
 
 __getattr__ = legacy_getattr(__name__)
@@ -68,6 +70,19 @@ def _race_with_adamw() -> Iterator[Row]:
     for row in _race():
         if row.pop("optimizer") == "AdamW":
             yield row
+
+
+def _race_summary() -> Iterator[Row]:
+    """Yields the plotted methods and the fastest one, with AdamW on even links."""
+    labels = tuple(CONTESTANTS[name].label for name in (*PLOTTED, "DiLoCo"))
+    for row in read("race/tables.json")["race"]:
+        if row["optimizer"] == "AdamW" and row["method"].startswith(labels):
+            yield {
+                "method": row["method"].partition(",")[0],
+                "bytes (share of float32)": row["bytes"],
+                "loss gap at equal steps (nats)": row["loss"].split()[0],
+                "time to the dense loss (s)": row[EVEN].split()[0],
+            }
 
 
 def _whitening_rows(table: str) -> Iterator[Row]:
@@ -218,6 +233,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     **{f"nodes_{x}": _of("nodes/tables.json", x) for x in ("bytes", "loss", "share", "advice", "overlap")},
     "scale": _of("scale/tables.json", "scale"),
     "curves": _of("curves/tables.json", "curves"),
+    "headline": _race_summary,
     "race": _race,
     "race_adamw": _race_with_adamw,
     "torch_hook": _torch_hook,
