@@ -19,8 +19,9 @@ _GOSSIP_ROUNDS = {1: 1.0, 5: 1.26, 10: 1.38, 15: 1.5, 30: 1.82}
 _TWO_WORKER_ROUNDS = {1: 1.0, 10: 1.09, 30: 1.18}
 # The means of AdamW and Muon for whitened onebit and SCAPE, which stand for all methods of their kind.
 _ONE_BIT, _SPARSE = 1.05, 1.37
-# From this length and density on, SCAPE's rule "compensated" ended at the dense loss in scripts/bench/scape_paper.py.
-_COMPENSATED_STEPS, _COMPENSATED_DENSITY = 8000, 0.01
+# The same for SCAPE's rule "compensated", by density and length. Its losses in `scripts/bench/scape_paper.py --tables rules`
+# are interpolated over the logarithm of the steps.
+_COMPENSATED = {0.01: {1000: 1.63, 3000: 1.37, 8000: 1.0}, 0.1: {1000: 1.15, 3000: 1.0}}
 ROUND_LENGTHS = (5, 10, 30, 60)
 _TIE = 1.02  # predictions closer than this do not justify a method that differs more from dense training
 
@@ -39,14 +40,16 @@ class Candidate:
         return self.config.run.steps * self.step.step_secs
 
 
-def _keeps_up(config: Config, steps: int) -> bool:
+def _sparse_factor(config: Config, steps: int) -> float:
     optimizer = config.optimizer
-    return (
-        optimizer.rule == "compensated"
-        and not optimizer.sharded
-        and steps >= _COMPENSATED_STEPS
-        and optimizer.density >= _COMPENSATED_DENSITY
-    )
+    if optimizer.rule != "compensated":
+        return _SPARSE
+    by_density = [
+        np.interp(math.log(steps), np.log(list(x)), list(x.values())) for x in _COMPENSATED.values()
+    ]
+    factor = float(np.interp(math.log(optimizer.density), np.log(list(_COMPENSATED)), by_density))
+    is_measured = not optimizer.sharded and optimizer.density >= min(_COMPENSATED)
+    return factor if is_measured else max(factor, _SPARSE)
 
 
 def steps_to_loss(config: Config, dense_steps: int) -> int:
@@ -55,8 +58,8 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
     factor = 1.0
     if optimizer.name == "onebit" or config._bits == 1:
         factor = _ONE_BIT
-    elif optimizer._spec.compresses and not _keeps_up(config, dense_steps):
-        factor = _SPARSE
+    elif optimizer._spec.compresses:
+        factor = _sparse_factor(config, dense_steps)
     if outer.name == "none":
         return round(factor * EXTRA_STEPS**optimizer.overlap * dense_steps)
     if config.mesh.worker == 2:
@@ -88,7 +91,7 @@ def basis_of_steps(candidates: Sequence[Candidate]) -> str:
             f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps on four workers, on average over "
             "AdamW and Muon, but no more than AdamW in the one run on two workers. The estimate uses the larger factor "
             "for every sparse method, density and number of workers. The exception is "
-            f"--optimizer.rule compensated, which needed no extra steps in runs of {_COMPENSATED_STEPS:,} and 100,000."
+            "--optimizer.rule compensated, whose factor is measured by density and length."
         )
     return text
 

@@ -116,9 +116,9 @@ def test_scape_has_its_name_and_its_steps_their_source(capsys, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("steps", "density", "factor"), [(8000, 0.01, 1), (1000, 0.01, 1.37), (8000, 0.001, 1.37)]
+    ("steps", "density", "factor"), [(9000, 0.01, 1), (1000, 0.01, 1.63), (3000, 0.1, 1), (8000, 0.001, 1.37)]
 )
-def test_the_compensated_rule_needs_no_extra_steps_where_that_was_measured(steps, density, factor):
+def test_the_compensated_rule_has_its_measured_factors(steps, density, factor):
     config = pretrain.parse(
         f"--config tiny --optimizer.rule compensated --optimizer.density {density}".split()
     )[0]
