@@ -173,7 +173,7 @@ def _overview() -> Iterator[Row]:
     """Yields the README's table, from the rows of the tables that it links to."""
     *_, short, long = (row["compensated, d = 0.01"].strip(")").split(" (") for row in _scape_gaps())
     *_, few, many = read("demo/tables.json")["gasloc_lengths"]
-    gossip = [f"""{row["GASLoC's gap"]} after {row["steps"]} steps""" for row in (few, many)]
+    gossip = [f"""{row["GASLoC's gap"]} after {row["steps"]}""" for row in (few, many)]
     two_bits = next(row for row in read("compress/tables.json")["sizes"] if "compress" in row["exchange"])
     methods = {
         "[SCAPE](docs/scape.md)": (
@@ -187,7 +187,7 @@ def _overview() -> Iterator[Row]:
             "local steps, then gossip with one peer",
             "latency is high, or workers are uneven or come and go",
             many["GASLoC's bytes"],
-            ", ".join(gossip),
+            " steps, ".join(gossip),
             "8 more",
         ),
         "[`compress`](docs/benchmarks/loss.md)": (
