@@ -53,7 +53,7 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_backends
 	example-tunix example-maxtext clean
 
 help:
-	@echo "make demo    compare dense training, compress, SCAPE and GASLoC on a small model (about 5 minutes, no GPU)"
+	@echo "make demo    compare dense training, compress, SCAPE and GASLoC on a small model (about 6 minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/scape_gasloc/models PYTEST_FLAGS=-x)"
 	@echo "make test-all     run the long tests and the other environments too (JOBS='swarm oldest' for some)"
 	@echo "make test-weekly  run the soaks, and what depends on the outside world: the newest packages, hub models, Tunix"

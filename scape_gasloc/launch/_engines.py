@@ -123,9 +123,8 @@ class Engines:
         places = self._find_engines()
         self._ids, self.hosts, self.workers = list(places), [x.host for x in places.values()], len(places)
         self._requests, self._ended, self._failures = [collections.deque() for _ in places], set(), []
-        if (
-            not places.keys() <= self._environments.keys()
-        ):  # a lost engine's GPUs stay idle, so that shares are equal
+        # A lost engine's GPUs stay idle, so that the other workers keep equal shares.
+        if not places.keys() <= self._environments.keys():
             self._environments = dict(zip(places, _environments(list(places.values())), strict=True))
         first = places[self._ids[0]]
         address = self._coordinator or (first.address if len(set(self.hosts)) > 1 else "127.0.0.1")
@@ -204,10 +203,7 @@ class Engines:
         if self._ids and not set(ids) <= set(self._client.ids):  # one had frozen, and is now given up
             return self._find_engines()
         for number, request in (*imports.items(), *places.items()):
-            if (
-                problem := request.exception()
-                if request.done()
-                else "it is busy, or the controller has ended"
-            ):
+            problem = request.exception() if request.done() else "it is busy, or the controller has ended"
+            if problem:
                 raise ValueError(f"engine {number} cannot start a worker: {problem}")
         return dict(sorted(((x, places[x].result()) for x in ids), key=lambda x: x[1].host))

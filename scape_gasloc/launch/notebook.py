@@ -132,7 +132,7 @@ class CellWorkers:
                 raise CellError(f"{error}\nThat was setup cell {number}. {advice}") from None
 
     def train(self, arguments: str) -> None:
-        """Runs `scape-gasloc train` with these arguments in place of the workers, who are restarted afterwards.
+        """Runs `scape-gasloc train` with these arguments in place of the workers, which are restarted afterwards.
 
         The trainer needs their devices' memory, so their variables are lost. There is no time limit. An interrupt makes the
         trainer save and stop, and a second one ends it at once.
