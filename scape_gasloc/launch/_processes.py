@@ -31,11 +31,11 @@ class Processes:
     def start(self, arguments: Sequence[str]) -> None:
         """Ends the last program, and starts Python with these arguments."""
         self.stop()
-        self._lines = lines = queue.SimpleQueue()
+        self._lines = queue.SimpleQueue()
         self._cluster.start(
             [sys.executable, *arguments],
             environment=[{**x, **_PLAIN_OUTPUT} for x in self._environments],
-            on_line=lambda worker, text: lines.put((worker, text)),
+            on_line=lambda worker, text: self._lines.put((worker, text)),
         )
         self._has_started = True
 

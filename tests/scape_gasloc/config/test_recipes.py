@@ -71,7 +71,7 @@ def test_the_warm_up_starts_from_a_hundredth_of_the_peak():
 
 def test_the_flags_of_each_published_row_are_accepted():
     page = (Path(__file__).parents[3] / "docs" / "reproduce.md").read_text(encoding="utf-8")
-    for recipe, section in zip(("llama500m", "gasloc134m"), page.split("## GASLoC"), strict=True):
+    for recipe, section in zip(("llama500m", "gasloc134m"), page.split("\n## GASLoC"), strict=True):
         rows = re.findall(r"` \| `(--[^`]+)` \|", section)
         configs = {parse(["--config", recipe, *flags.split()])[0] for flags in rows}
         assert len(configs - {settings.preset(recipe)}) == len(rows) >= 3
