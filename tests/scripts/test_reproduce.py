@@ -56,7 +56,7 @@ def trained_by(job, recipe):
 @long
 @pytest.mark.parametrize("recipe", reproduce._TABLES)
 def test_the_jobs_train_the_documented_rows(recipe):
-    section = (ROOT / "docs/reproduce.md").read_text().split("## GASLoC")["gasloc" in recipe]
+    section = (ROOT / "docs/reproduce.md").read_text().split("\n## GASLoC")["gasloc" in recipe]
     documented = dict(re.findall(r"\| `([\w.-]+)` \| (?:none|`(--[^`]+)`) \|", section))
     jobs = submit(f"--config {recipe}")
     assert list(jobs) == list(documented)
