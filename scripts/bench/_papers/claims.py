@@ -32,8 +32,9 @@ def scape(read: Read) -> Iterator[Row]:
         claim = f"At density {density}, the loss equals dense AdamS's."
         yield _claim(claim, published[density], gaps[f"SCAPE, d = {density}"], *size_verdict_command)
 
-    claim, size = "The same holds with our rule, at density 0.01.", "0.3 M parameters, 100,000 steps"
-    yield _claim(claim, "not in the paper", long["SCAPE, compensated, d = 0.01"], size, "yes", "1c")
+    ours = ", ".join(long[f"SCAPE, compensated, d = {x}"] for x in published)
+    size = "0.3 M parameters, 100,000 steps"
+    yield _claim("Both hold with our rule.", "not in the paper", ours, size, "yes", "1c")
 
     def speedup(mbit: int) -> str:
         cells = _by_method(read("comm/comm.json")["cells"], bandwidth=1e6 * mbit)
