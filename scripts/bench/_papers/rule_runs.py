@@ -25,17 +25,31 @@ _STEPS = 8000
 _LLAMA = f"--config llama500m {trainer.shrunk(0.3, 16)}"
 _RATES = {"rate": tuple(english.on_grid(0.001 * 2 ** (i / 2)) for i in range(-4, 11))}
 _DENSE = "--optimizer.name adams"
+# Name -> configuration, flags, b1, and the rate at which tuning starts. The configuration of `onebit` also gives the
+# embedding a higher rate, and DiLoCo's outer step is the one that the trainer picks.
 _RIVALS = {
-    "AdamW": ("--optimizer.name adamw", 0.9),
+    "AdamW": ("llama500m", "--optimizer.name adamw", 0.9, 0.00283),
     "whitened `onebit`, d = 0.25": (
-        "--optimizer.name onebit --optimizer.density 0.25 --optimizer.whiten True --optimizer.linger 3",
+        "llama500m-onebit",
+        "--optimizer.name onebit --optimizer.density 0.25 --optimizer.whiten True",
         0.975,
+        0.00283,
     ),
     "DiLoCo, `int4`, 8 local steps": (
+        "llama500m",
         "--optimizer.name adamw --outer.name diloco --outer.payload_dtype int4 --outer.local_steps 8 --mesh.worker 8 "
-        "--mesh.data 1",
+        "--mesh.data 1 --outer.evaluate_workers False",
         0.9,
+        0.002,
     ),
+}
+_GPT = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
+# Name -> flags, workers, the rate at which tuning starts, and whether each worker has its own text.
+_SETTINGS = {
+    "a GPT with a tied head": (_GPT, 8, 0.00141, False),
+    "a kind of text for each worker": (_LLAMA, 8, 0.001, True),
+    "32 workers, 2,048 tokens in a step": (f"--config llama500m {trainer.shrunk(0.3, 32)}", 32, 0.001, False),
+    "1 M parameters": (f"--config llama500m {trainer.shrunk(1.0, 16)}", 8, 0.0005, False),
 }
 
 
@@ -78,10 +92,14 @@ def _scape(density: float, flags: str = "", rule: str = "compensated") -> str:
 
 
 def _dense(
-    study: Study[RuleRun], steps: int = _STEPS, setting: str = _LLAMA, own_text: bool = False
+    study: Study[RuleRun],
+    steps: int = _STEPS,
+    setting: str = _LLAMA,
+    own_text: bool = False,
+    rate: float = 0.00141,
 ) -> RuleRun:
     """Returns dense AdamS at its best rate, by default with 0.3 M parameters and 1,024 tokens in a step."""
-    run = RuleRun(f"{setting} --run.steps {steps} {_DENSE}", 0.00141, seed=study.seeds[0], own_text=own_text)
+    run = RuleRun(f"{setting} --run.steps {steps} {_DENSE}", rate, seed=study.seeds[0], own_text=own_text)
     return study.tuned(run, _RATES)
 
 
@@ -101,10 +119,10 @@ def methods(study: Study[RuleRun]) -> Iterator[Row]:
 
     def runs() -> Iterator[tuple[str, RuleRun]]:
         yield "dense AdamS", dense
-        for rule, name in (("compensated", "compensated"), ("paper", "published")):
-            yield from ((f"SCAPE, {name}, d = {x}", dense.but(_scape(x, rule=rule))) for x in (0.1, 0.01))
-        for name, (flags, b1) in _RIVALS.items():
-            yield name, study.tuned(replace(dense.but(flags), b1=b1), _RATES)
+        yield from ((f"SCAPE, compensated, d = {x}", dense.but(_scape(x))) for x in (0.1, 0.01))
+        for name, (config, flags, b1, rate) in _RIVALS.items():
+            rival = RuleRun(dense.but(flags).flags.replace("llama500m", config), rate, b1, dense.seed)
+            yield name, study.tuned(rival, _RATES)
 
     for name, run in runs():
         yield {
@@ -128,26 +146,23 @@ def options(study: Study[RuleRun]) -> Iterator[Row]:
         yield {"option": name, "bytes": _bytes(study, run, dense), "gap": _gap(study, run, dense)}
 
 
+def _setting(study: Study[RuleRun], name: str) -> Row:
+    flags, workers, rate, own_text = _SETTINGS[name]
+    # One worker computes the dense run's gradient sooner, unless the workers decide which text it is taken on.
+    setting = f"{flags} --mesh.data {workers if own_text else 1}"
+    dense = _dense(study, setting=setting, own_text=own_text, rate=rate)
+    sparse = replace(dense, flags=f"{flags} --mesh.data {workers} --run.steps {_STEPS} {_scape(0.01)}")
+    return {
+        "setting": name,
+        "learning rate": f"{dense.rate:g}",
+        "dense AdamS": f"{study.result(dense)['loss']:.3f}",
+        "gap": _gap(study, sparse, dense),
+    }
+
+
 def settings(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gap at density 0.01 with another model, more workers, or unlike workers."""
-    gpt = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
-    for name, setting, own_text in (
-        ("a GPT with a tied head", gpt, False),
-        ("a kind of text for each worker", _LLAMA, True),
-        (
-            "32 workers, 2,048 tokens in a step",
-            f"--config llama500m {trainer.shrunk(0.3, 32)} --mesh.data 32",
-            False,
-        ),
-        ("1 M parameters", f"--config llama500m {trainer.shrunk(1.0, 16)}", False),
-    ):
-        dense = _dense(study, setting=setting, own_text=own_text)
-        yield {
-            "setting": name,
-            "learning rate": f"{dense.rate:g}",
-            "dense AdamS": f"{study.result(dense)['loss']:.3f}",
-            "gap": _gap(study, dense.but(_scape(0.01)), dense),
-        }
+    return (_setting(study, name) for name in _SETTINGS)
 
 
 def _dense_for(study: Study[RuleRun], steps: int) -> RuleRun:
