@@ -44,13 +44,13 @@ _RIVALS = {
     ),
 }
 _GPT = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
-# Name -> flags, workers, the rate at which tuning starts, and whether each worker has its own text.
+# Name -> flags, workers, and the rate at which tuning starts.
 _SETTINGS = {
-    "a GPT with a tied head": (_GPT, 8, 0.00141, False),
-    "a kind of text for each worker": (_LLAMA, 8, 0.001, True),
-    "32 workers, 2,048 tokens in a step": (f"--config llama500m {trainer.shrunk(0.3, 32)}", 32, 0.001, False),
-    "1 M parameters": (f"--config llama500m {trainer.shrunk(1.0, 16)}", 8, 0.0005, False),
+    "a GPT with a tied head": (_GPT, 8, 0.00141),
+    "32 workers, 2,048 tokens in a step": (f"--config llama500m {trainer.shrunk(0.3, 32)}", 32, 0.001),
+    "1 M parameters": (f"--config llama500m {trainer.shrunk(1.0, 16)}", 8, 0.0005),
 }
+_OWN_TEXT = "a kind of text for each worker"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -92,14 +92,10 @@ def _scape(density: float, flags: str = "", rule: str = "compensated") -> str:
 
 
 def _dense(
-    study: Study[RuleRun],
-    steps: int = _STEPS,
-    setting: str = _LLAMA,
-    own_text: bool = False,
-    rate: float = 0.00141,
+    study: Study[RuleRun], steps: int = _STEPS, setting: str = _LLAMA, rate: float = 0.00141
 ) -> RuleRun:
     """Returns dense AdamS at its best rate, by default with 0.3 M parameters and 1,024 tokens in a step."""
-    run = RuleRun(f"{setting} --run.steps {steps} {_DENSE}", rate, seed=study.seeds[0], own_text=own_text)
+    run = RuleRun(f"{setting} --run.steps {steps} {_DENSE}", rate, seed=study.seeds[0])
     return study.tuned(run, _RATES)
 
 
@@ -147,11 +143,17 @@ def options(study: Study[RuleRun]) -> Iterator[Row]:
 
 
 def _setting(study: Study[RuleRun], name: str) -> Row:
-    flags, workers, rate, own_text = _SETTINGS[name]
-    # One worker computes the dense run's gradient sooner, unless the workers decide which text it is taken on.
-    setting = f"{flags} --mesh.data {workers if own_text else 1}"
-    dense = _dense(study, setting=setting, own_text=own_text, rate=rate)
-    sparse = replace(dense, flags=f"{flags} --mesh.data {workers} --run.steps {_STEPS} {_scape(0.01)}")
+    if (
+        name == _OWN_TEXT
+    ):  # the workers' mean gradient is still that of the whole text, so the best rate stays
+        dense = replace(_dense(study), own_text=True)
+        sparse = dense.but(_scape(0.01))
+    else:
+        flags, workers, rate = _SETTINGS[name]
+        dense = _dense(
+            study, setting=f"{flags} --mesh.data 1", rate=rate
+        )  # one worker gets the same loss sooner
+        sparse = replace(dense, flags=f"{flags} --mesh.data {workers} --run.steps {_STEPS} {_scape(0.01)}")
     return {
         "setting": name,
         "learning rate": f"{dense.rate:g}",
@@ -162,7 +164,7 @@ def _setting(study: Study[RuleRun], name: str) -> Row:
 
 def settings(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gap at density 0.01 with another model, more workers, or unlike workers."""
-    return (_setting(study, name) for name in _SETTINGS)
+    return (_setting(study, name) for name in (*_SETTINGS, _OWN_TEXT))
 
 
 def _dense_for(study: Study[RuleRun], steps: int) -> RuleRun:
