@@ -83,8 +83,12 @@ class NoWriter:
 
 def read(folder: str | Place) -> list[dict[str, Any]]:
     """Reads all metric records of a run, in order."""
-    path = place(folder) / METRICS_FILE
-    return [record for record, _ in _records(path)] if path.is_file() else []
+    return list(_streamed(place(folder)))
+
+
+def _streamed(folder: Place) -> Iterator[dict[str, Any]]:
+    if (path := folder / METRICS_FILE).is_file():
+        yield from (record for record, _ in _records(path))
 
 
 def series(records: list[dict[str, Any]], key: str, over: str = "step") -> tuple[list[Any], list[Any]]:

@@ -86,7 +86,8 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
         if isinstance(result, Outcome):
             try_write_report(files)
         else:
-            outcome = dataclasses.replace(outcome, summary=summarise(run.setup, *result, metrics.read(files)))
+            summary = summarise(run.setup, *result, metrics._streamed(files))
+            outcome = dataclasses.replace(outcome, summary=summary)
             write_whole(files / report.SUMMARY_FILE, (_json.dumps(outcome.summary, indent=2) + "\n").encode())
             report.write_report(files)
         run.held.publish(final=True)

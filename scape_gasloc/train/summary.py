@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import array
 import dataclasses
 import statistics
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -151,18 +153,21 @@ _ROUNDS = (
 )  # fmt: skip
 
 
-def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[str, Any]]) -> dict[str, Any]:
+def summarise(
+    setup: Setup, state: State, final: Evaluation, records: Iterable[dict[str, Any]]
+) -> dict[str, Any]:
     """Returns the results of a finished run. The training loss is the mean over the last 5 % of the steps."""
     config = setup.config
-    logged = [record for record in records if "loss_mean" in record]
-    if logged and logged[-1]["step"] < state.step - config.log.every and not config.swarm.is_on:
-        logged = []  # another host was rank 0 since, and has the log of the last steps
-    last = logged[-1] if logged else {}
-    tail = [r for r in logged if r["step"] > 0.95 * state.step] or logged[-1:]
+    last, logged = _training_columns(records)
+    if last and last["step"] < state.step - config.log.every and not config.swarm.is_on:
+        last = {}  # another host was rank 0 since, and has the log of the last steps
+    tail = [
+        x for step, x in zip(logged["step"], logged["loss_mean"], strict=True) if step > 0.95 * state.step
+    ]
     sent = state.method.sent_per_step(state.step)
     return {
         "steps": state.step,
-        "train_loss": statistics.fmean(r["loss_mean"] for r in tail) if logged else None,
+        "train_loss": statistics.fmean(tail or [last["loss_mean"]]) if last else None,
         **({BEFORE: state.totals[BEFORE]} if BEFORE in state.totals else {}),
         "validation_loss": final.loss,
         "validation_data": [
@@ -171,10 +176,10 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
         ],
         "perplexity": final.perplexity,
         "bits_per_byte": final.bits_per_byte,
-        "tokens_per_sec": statistics.median(r["tokens_per_sec"] for r in logged) if logged else None,
+        "tokens_per_sec": statistics.median(logged["tokens_per_sec"]) if last else None,
         "secs": state.totals["secs"],
         **state.simulated_time,
-        **_communication(logged),
+        **_communication(last, logged),
         "parameters": setup.parameters,
         "workers": config.mesh.worker * config.mesh.data,
         **(_round_settings(config) if setup.in_rounds else {}),
@@ -182,20 +187,32 @@ def summarise(setup: Setup, state: State, final: Evaluation, records: list[dict[
         "dense_bytes_per_step": sent.dense_bytes,
         "bytes_sent_total": state.totals["bytes_sent"],
         "dense_bytes_total": state.totals["dense_bytes"],
-        "skipped": last.get("skipped", 0) if logged else None,
+        "skipped": last.get("skipped", 0) if last else None,
         **final.disagreement,
         **{name: last[name] for name in _ROUNDS if name in last},
     }
 
 
-def _communication(logged: list[dict[str, Any]]) -> dict[str, Any]:
-    """Returns the median share of communication, or {} if the run ended without a link."""
-    if not logged or SHARE not in logged[-1]:
-        return {}
-    shares = {key: [x[key] for x in logged if key in x] for key in (SHARE, EXPOSED) if key in logged[-1]}
-    return {key: statistics.median(x) for key, x in shares.items()} | {
-        ESTIMATED: any(x.get(ESTIMATED) for x in logged)
+def _training_columns(
+    records: Iterable[dict[str, Any]],
+) -> tuple[dict[str, Any], Mapping[str, Sequence[float]]]:
+    """Returns the last record of the training loss, and the columns that are averaged. A whole log can take gigabytes."""
+    last: dict[str, Any] = {}
+    columns = {
+        key: array.array("d") for key in ("step", "loss_mean", "tokens_per_sec", SHARE, EXPOSED, ESTIMATED)
     }
+    for last in (record for record in records if "loss_mean" in record):
+        for key in columns.keys() & last.keys():
+            columns[key].append(last[key])
+    return last, columns
+
+
+def _communication(last: dict[str, Any], logged: Mapping[str, Sequence[float]]) -> dict[str, Any]:
+    """Returns the median share of communication, or {} if the run ended without a link."""
+    if SHARE not in last:
+        return {}
+    shares = {key: statistics.median(logged[key]) for key in (SHARE, EXPOSED) if key in last}
+    return shares | {ESTIMATED: any(logged[ESTIMATED])}
 
 
 def _round_settings(config: Config) -> dict[str, Any]:
