@@ -18,6 +18,8 @@ _THRESHOLDS = "jax_persistent_cache_min_compile_time_secs", "jax_persistent_cach
 
 def disable_unshared_cache() -> None:
     """Probes the cache with a new program, since a shared folder also misses if the keys differ. All ranks must call it."""
+    if jax.default_backend() != "gpu" or jax.process_count() == 1:
+        return
     folder = jax.config.jax_enable_compilation_cache and jax.config.jax_compilation_cache_dir
     if not any(of_all("cache", str(folder or ""))):
         return

@@ -39,8 +39,7 @@ def compile_once(folder: str | pathlib.Path) -> None:
       folder: of compiled programs. JAX_COMPILATION_CACHE_DIR overrides it. It may be kept, and need not be shared: the key
         contains the version of JAX, the program, its compiler options and the type of processor.
     """
-    if jax.default_backend() == "gpu" and jax.process_count() > 1:
-        _gpu_cache.disable_unshared_cache()
+    _gpu_cache.disable_unshared_cache()
     if jax.default_backend() != "cpu":
         return
     compression = _compat.set_cache_key_processor(_cpu_isa.fingerprint())

@@ -124,8 +124,7 @@ def main() -> None:
         require_same_devices()
     except ValueError as error:
         sys.exit(f"error: {error}")
-    if jax.default_backend() == "gpu" and jax.process_count() > 1:
-        disable_unshared_cache()
+    disable_unshared_cache()
     cells = _CellRunner()
     cells.names |= {"jax": jax, "jnp": jnp, "np": np}
     cells.names |= {"worker": jax.process_index(), "workers": jax.process_count()}

@@ -69,6 +69,7 @@ class Cluster:
             self.bandwidths[worker] = parse_bandwidth(other)
         self.latency_secs = 0.0 if latency is None else parse_latency(latency)
         self.failure = ""
+        self._failed_status = 0  # of the worker that `failure` names
         self._starts = 0
         self._running = False
         self._ended = threading.Condition()
@@ -218,7 +219,10 @@ class Cluster:
                     case "line" if self._problem is None:
                         self._emit_line(message["worker"], message["stream"], message["text"])
                     case "failed":
-                        self.failure = _describe_exit_status(message["worker"], message["status"])
+                        self._failed_status = message["status"]
+                        self.failure = (
+                            f"worker {message['worker']} {_describe_exit_status(message['status'])}"
+                        )
                         if self._on_line is None:
                             print(f"{self.failure}; ending the others", file=sys.stderr, flush=True)
                     case "exit":
@@ -263,13 +267,13 @@ def _free_port() -> int:
         return s.getsockname()[1]
 
 
-def _describe_exit_status(worker: int, status: int) -> str:
+def _describe_exit_status(status: int) -> str:
     if status - 128 in (signal.SIGINT, signal.SIGTERM):  # a signal from elsewhere asked it to end
-        return f"worker {worker} left with exit code {status} ({signal.Signals(status - 128).name})"
+        return f"left with exit code {status} ({signal.Signals(status - 128).name})"
     if status >= 0:
-        return f"worker {worker} failed with exit code {status}"
+        return f"failed with exit code {status}"
     try:
         name = signal.Signals(-status).name
     except ValueError:
         name = f"signal {-status}"
-    return f"worker {worker} was ended by {name}"
+    return f"was ended by {name}"

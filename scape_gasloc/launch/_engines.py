@@ -16,13 +16,12 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from scape_gasloc.launch._cluster import Cluster, _free_port
+from scape_gasloc.launch._cluster import Cluster, _describe_exit_status, _free_port
 from scape_gasloc.launch._gpus import divide_gpus, visible_gpus
 from scape_gasloc.launch._processes import Processes
 
 _ARRIVAL_SECS, _ANSWER_SECS, _STOP_SECS = 120.0, 60.0, 5.0
 _READ_SECS = 0.5  # an engine serves one request at a time, so an interrupt waits this long
-_PEER_LOST = 75  # distributed._peers.EXIT_CODE, whose import would load JAX into the engines
 _NAME = "_scape_gasloc_relay"  # in an engine's namespace
 
 
@@ -33,6 +32,13 @@ class _Place(NamedTuple):
     address: str
     port: int
     gpus: tuple[str, ...]
+
+
+class _Failure(NamedTuple):
+    """Says what happened to a worker. It is no cause of the group's end if the worker only lost a peer."""
+
+    text: str
+    is_cause: bool = True
 
 
 class _Relay:
@@ -51,13 +57,16 @@ class _Relay:
             self._owner, self._processes = owner, Processes(Cluster(1, loopback=True), [arguments[1]])
             arguments = arguments[:1]
         if owner != self._owner or self._processes is None:
-            return None, "worker 0 was taken over by another notebook"
+            return None, _Failure("was taken over by another notebook")
         if method != "read":
             getattr(self._processes, method)(*arguments)
         if method == "close":
             self._processes = None
-            return None, ""
-        return self._processes.read([0], _READ_SECS), self._processes.failure
+            return None, None
+        lines, status = self._processes.read([0], _READ_SECS), self._processes.failed_status
+        return lines, None if status is None else _Failure(
+            _describe_exit_status(status), status != os.EX_TEMPFAIL
+        )
 
 
 relay = _Relay()
@@ -108,14 +117,14 @@ class Engines:
         self._ended: set[int] = set()
         self.hosts: list[str] = []
         self._environments: dict[int, Mapping[str, str]] = {}  # by engine
-        self._failures: list[str] = []
+        self._failures: list[_Failure] = []
         self.workers = 0
 
     @property
     def failure(self) -> str:
         """Names the first worker that failed by itself. One that only missed another counts once all have answered."""
-        causes = [x for x in self._failures if not x.endswith(f"exit code {_PEER_LOST}")]
-        return next(iter(causes if any(self._requests) else causes + self._failures), "")
+        causes = [x for x in self._failures if x.is_cause]
+        return next((x.text for x in (causes if any(self._requests) else causes + self._failures)), "")
 
     def start(self, arguments: Sequence[str]) -> None:
         """Ends the last program, and starts Python with these arguments on the engines that are there now."""
@@ -151,13 +160,13 @@ class Engines:
             while requests and requests[0].done():
                 request = requests.popleft()
                 error = request.exception()
-                lines, failure = (None, f"worker 0 was lost ({error})") if error else request.result()
+                lines, failure = (None, _Failure(f"was lost ({error})")) if error else request.result()
                 found += [(rank, line) for _, line in lines or ()]
                 if lines is None:
                     self._record_end(rank, failure)
             if requests and requests[0].elapsed > _ANSWER_SECS:
                 requests.clear()
-                self._record_end(rank, "worker 0 cannot be reached")
+                self._record_end(rank, _Failure("cannot be reached"))
         return found
 
     def stop(self) -> None:
@@ -174,15 +183,17 @@ class Engines:
     def _request(self, ranks: Iterable[int], method: str, *arguments: Any, is_final: bool = False) -> None:
         for rank in ranks:
             if self._ids[rank] not in self._client.ids:
-                self._record_end(rank, "worker 0 was lost with its engine")
+                self._record_end(rank, _Failure("was lost with its engine"))
             elif is_final or rank not in self._ended:
                 view = self._client[self._ids[rank]]
                 self._requests[rank].append(view.apply_async(self._relay, self._owner, method, *arguments))
 
-    def _record_end(self, rank: int, failure: str) -> None:
+    def _record_end(self, rank: int, failure: _Failure | None) -> None:
         self._ended.add(rank)
-        if failure:  # each engine numbers its only worker 0
-            self._failures.append(failure.replace("worker 0", f"worker {rank} on {self.hosts[rank]}", 1))
+        if failure:
+            self._failures.append(
+                failure._replace(text=f"worker {rank} on {self.hosts[rank]} {failure.text}")
+            )
 
     def _find_engines(self) -> dict[int, _Place]:
         """Returns the engines by their ids, in the order of the ranks, which are consecutive on each host."""

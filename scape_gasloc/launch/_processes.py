@@ -28,6 +28,10 @@ class Processes:
     def failure(self) -> str:
         return self._cluster.failure
 
+    @property
+    def failed_status(self) -> int | None:
+        return self._cluster._failed_status if self.failure else None
+
     def start(self, arguments: Sequence[str]) -> None:
         """Ends the last program, and starts Python with these arguments."""
         self.stop()

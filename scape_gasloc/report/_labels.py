@@ -48,9 +48,9 @@ def descriptions(runs: Sequence[RunResults]) -> list[str]:
     """Returns each run's method, and the settings that set it apart."""
     settings = [_settings(run) for run in runs]
     differing, texts = _differing(settings), []
-    share_optimizer = len(runs) > 1 and len({run._method.rpartition(" around ")[2] for run in runs}) == 1
+    share_optimizer = len(runs) > 1 and len({run._inner for run in runs}) == 1
     for run, values in zip(runs, settings, strict=True):
-        words = [run._method.partition(" around ")[0] if share_optimizer else run._method]
+        words = [(run._outer or run._inner) if share_optimizer else run._method]
         for key, (form, unsaid) in _MAIN.items():
             if key in differing and values.get(key, unsaid) != unsaid:
                 words.append(form.format(values[key]))

@@ -62,13 +62,20 @@ class RunResults:
 
     @property
     def _method(self) -> str:
+        return f"{self._outer} around {self._inner}" if self._outer else self._inner
+
+    @property
+    def _inner(self) -> str:
         optimizer = self.config["optimizer"]
         kind = OPTIMIZERS.get(optimizer["name"])
         density = f" at density {optimizer['density']:g}" if kind is None or kind.takes("density") else ""
         bits = optimizer.get("bits")
-        inner = optimizer["name"] + (f" with {bits}-bit gradients" if bits else density)
-        outer = self.config.get("outer", {}).get("name", "none")
-        return inner if outer == "none" else f"{outer} around {inner}"
+        return optimizer["name"] + (f" with {bits}-bit gradients" if bits else density)
+
+    @property
+    def _outer(self) -> str | None:
+        name = self.config.get("outer", {}).get("name", "none")
+        return None if name == "none" else name
 
 
 def read_run(folder: str | Place) -> RunResults:
