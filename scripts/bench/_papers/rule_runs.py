@@ -19,14 +19,14 @@ from scape_gasloc.train._sharing import mesh_for
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench._lib import english, loop, trainer
-from scripts.bench._lib.study import Row, Study
+from scripts.bench._lib.study import Row, Study, with_error
 
 _STEPS = 8000
 _LLAMA = f"--config llama500m {trainer.shrunk(0.3, 16)}"
 _RATES = {"rate": tuple(english.on_grid(0.001 * 2 ** (i / 2)) for i in range(-4, 11))}
 _DENSE = "--optimizer.name adams"
 # Name -> configuration, flags, b1, and the rate at which tuning starts. The configuration of `onebit` also gives the
-# embedding a higher rate, and DiLoCo's outer step is the one that the trainer picks.
+# embedding a higher rate. DiLoCo has the outer step that the trainer picks, and the b2 and decay of docs/gossip.md.
 _RIVALS = {
     "AdamW": ("llama500m", "--optimizer.name adamw", 0.9, 0.00283),
     "whitened `onebit`, d = 0.25": (
@@ -38,9 +38,9 @@ _RIVALS = {
     "DiLoCo, `int4`, 8 local steps": (
         "llama500m",
         "--optimizer.name adamw --outer.name diloco --outer.payload_dtype int4 --outer.local_steps 8 --mesh.worker 8 "
-        "--mesh.data 1 --outer.evaluate_workers False",
+        "--mesh.data 1 --outer.evaluate_workers False --optimizer.b2 0.999 --optimizer.weight_decay 0.01",
         0.9,
-        0.002,
+        0.00141,
     ),
 }
 _GPT = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
@@ -110,23 +110,21 @@ def _gap(study: Study[RuleRun], run: RuleRun, dense: RuleRun) -> str:
 
 
 def methods(study: Study[RuleRun]) -> Iterator[Row]:
-    """Yields dense AdamS's loss over all seeds, and that of each other method minus it."""
+    """Yields dense AdamS's loss and SCAPE's gaps over all seeds, and each rival's gap with the seed that tuned it."""
     dense = _dense(study)
 
-    def runs() -> Iterator[tuple[str, RuleRun]]:
-        yield "dense AdamS", dense
-        yield from ((f"SCAPE, compensated, d = {x}", dense.but(_scape(x))) for x in (0.1, 0.01))
-        for name, (config, flags, b1, rate) in _RIVALS.items():
-            rival = RuleRun(dense.but(flags).flags.replace("llama500m", config), rate, b1, dense.seed)
-            yield name, study.tuned(rival, _RATES)
+    def row(name: str, run: RuleRun, loss: str) -> Row:
+        cells = name, f"{run.rate:g}", _bytes(study, run, dense), loss
+        return dict(zip(("method", "learning rate", "bytes", "validation loss"), cells, strict=True))
 
-    for name, run in runs():
-        yield {
-            "method": name,
-            "learning rate": f"{run.rate:g}",
-            "bytes": _bytes(study, run, dense),
-            "validation loss": study.gap(run, dense) or f"{study.over_seeds(run).mean():.3f}",
-        }
+    yield row("dense AdamS", dense, with_error(study.over_seeds(dense)))
+    for density in (0.1, 0.01):
+        run = dense.but(_scape(density))
+        yield row(f"SCAPE, compensated, d = {density}", run, study.gap(run, dense))
+    for name, (config, flags, b1, rate) in _RIVALS.items():
+        start = RuleRun(dense.but(flags).flags.replace("llama500m", config), rate, b1, dense.seed)
+        run = study.tuned(start, _RATES)
+        yield row(name, run, _gap(study, run, dense))
 
 
 def options(study: Study[RuleRun]) -> Iterator[Row]:
