@@ -158,6 +158,12 @@ def _torch_hook() -> Iterator[Row]:
     return ({"measure": name, "result": x} for name, x in rows.items())
 
 
+def _compress() -> Iterator[Row]:
+    """Yields the rivals that send about as many bytes as `compress`."""
+    shown = ("float32", "`compress`", "plain quantiser, 6 levels", "PowerSGD")
+    return (row for row in read("compress/tables.json")["sizes"] if row["exchange"] in shown)
+
+
 def _scape_gaps() -> Iterator[Row]:
     tables = read("scape_paper/tables.json")
     yield from tables["rule_rules"]
@@ -171,7 +177,9 @@ def _scape_gaps() -> Iterator[Row]:
 
 def _overview() -> Iterator[Row]:
     """Yields the README's table, from the rows of the tables that it links to."""
-    *_, short, long = (row["compensated, d = 0.01"].strip(")").split(" (") for row in _scape_gaps())
+    scape, sparse = read("scape_paper/tables.json"), "SCAPE, compensated, d = 0.01"
+    short = next(row for row in scape["rule_methods"] if row["method"] == sparse)
+    long = next(row for row in scape["long_runs"] if row["run"] == sparse)
     *_, few, many = read("demo/tables.json")["gasloc_lengths"]
     gossip = [f"""{row["GASLoC's gap"]} after {row["steps"]}""" for row in (few, many)]
     two_bits = next(row for row in read("compress/tables.json")["sizes"] if "compress" in row["exchange"])
@@ -179,8 +187,8 @@ def _overview() -> Iterator[Row]:
         "[SCAPE](docs/scape.md)": (
             "AdamS that all-reduces 1 to 10 % of its entries",
             "the run has thousands of steps",
-            f"{short[1]} to {long[1]} at density 0.01",
-            f"{short[0]} after 8,000 steps, {long[0]} after 100,000",
+            f"{short['bytes']} to {long['bytes']} at density 0.01",
+            f"{short['validation loss']} after 8,000 steps, {long['validation loss']} after 100,000",
             "5, in place of AdamW's 8",
         ),
         "[GASLoC](docs/gossip.md)": (
@@ -216,7 +224,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "scape_gaps": _scape_gaps,
     "scape_claims": lambda: claims.scape(read),
     "scape_long": _of("scape_paper/tables.json", "long_runs"),
-    "rule_options": _of("scape_paper/tables.json", "rule_options"),
+    **{f"rule_{x}": _of("scape_paper/tables.json", f"rule_{x}") for x in ("methods", "options")},
     "gasloc_claims": lambda: claims.gasloc(read),
     "gasloc_paper": lambda: claims.gasloc_rows(read),
     "local_dadam": lambda: claims.local_dadam(read),
@@ -224,7 +232,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "demo": _of("demo/tables.json", "demo"),
     "gasloc_lengths": _of("demo/tables.json", "gasloc_lengths"),
     "largest": _of("memory.json", "largest"),
-    "compress": _of("compress/tables.json", "sizes"),
+    "compress": _compress,
     "compress_overlap": _of("compress/tables.json", "overlap"),
     "compress_hard": _of("compress/tables.json", "hard"),
     "compress_limits": _of("compress/tables.json", "limits"),

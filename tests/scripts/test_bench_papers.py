@@ -4,12 +4,14 @@ import functools
 import json
 import shutil
 
+import pytest
+
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config import preset
 from scape_gasloc.data.corpus import prepare_stdlib
 from scripts.bench import update_docs
 from scripts.bench._lib.study import Study
-from scripts.bench._papers import long_report, long_run
+from scripts.bench._papers import long_report, long_run, rule_runs
 from scripts.bench._papers.long_run import LongRun
 from tests.helpers import long
 
@@ -32,6 +34,12 @@ def test_long_runs_are_resumed_and_compared_step_by_step(tmp_path, monkeypatch):
     rows = json.loads((tmp_path / "tables.json").read_text())["long_runs"]
     assert rows[1]["validation loss"] == f"{sparse['loss'] - dense['loss']:+.3f}"
     assert sparse["bytes"] < dense["bytes"] and (tmp_path / "gap.png").exists()
+
+
+@pytest.mark.parametrize("name", ["methods", "options", "lengths", "rules"])
+def test_the_stored_tables_follow_from_the_shorter_runs(name):
+    study = Study(update_docs.RESULTS / "scape_paper" / "rule.jsonl")
+    assert list(rule_runs.TABLES[name](study)) == update_docs.read("scape_paper/tables.json")[f"rule_{name}"]
 
 
 def test_the_stored_tables_follow_from_the_long_runs(tmp_path):

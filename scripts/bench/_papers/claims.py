@@ -21,19 +21,17 @@ def _by_method(rows: list[Row], **wanted: Any) -> dict[str, Row]:
 def scape(read: Read) -> Iterator[Row]:
     tables = read("scape_paper/tables.json")
     long = {row["run"]: row["validation loss"] for row in tables["long_runs"]}
-    tiny = {row["method"]: row["to dense"] for row in tables["repeated_text"]}
     published = {0.1: "+0.00, -0.02", 0.01: "+0.03, -0.01"}
-    for density, gaps, *size_verdict_command in (
-        (0.1, long, "0.3 M parameters, 100,000 steps", "no", "1a"),
-        (0.1, tiny, "4,400 parameters, 8,960 steps", "nearly", "1b"),
-        (0.01, long, "0.3 M parameters, 100,000 steps", "no", "1a"),
-        (0.01, tiny, "4,400 parameters, 8,960 steps", "no", "1b"),
+    size = "0.3 M parameters, 100,000 steps"
+    for density, *gap_size_verdict_command in (
+        (0.1, long["SCAPE without clipping, d = 0.1"], size, "yes, without clipping", "1b"),
+        (0.1, long["SCAPE, d = 0.1"], size, "not with clipping", "1a"),
+        (0.01, long["SCAPE, d = 0.01"], size, "not with clipping", "1a"),
     ):
         claim = f"At density {density}, the loss equals dense AdamS's."
-        yield _claim(claim, published[density], gaps[f"SCAPE, d = {density}"], *size_verdict_command)
+        yield _claim(claim, published[density], *gap_size_verdict_command)
 
     ours = ", ".join(long[f"SCAPE, compensated, d = {x}"] for x in published)
-    size = "0.3 M parameters, 100,000 steps"
     yield _claim("Both hold with our rule.", "not in the paper", ours, size, "yes", "1c")
 
     def speedup(mbit: int) -> str:

@@ -47,7 +47,7 @@ _GPT = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.ma
 # Name -> flags, workers, and the rate at which tuning starts.
 _SETTINGS = {
     "a GPT with a tied head": (_GPT, 8, 0.00141),
-    "32 workers, 2,048 tokens in a step": (f"--config llama500m {trainer.shrunk(0.3, 32)}", 32, 0.001),
+    "32 workers, 2,048 tokens in a step": (f"--config llama500m {trainer.shrunk(0.3, 32)}", 32, 0.002),
     "1 M parameters": (f"--config llama500m {trainer.shrunk(1.0, 16)}", 8, 0.0005),
 }
 _OWN_TEXT = "a kind of text for each worker"
@@ -152,12 +152,7 @@ def _setting(study: Study[RuleRun], name: str) -> Row:
             study, setting=f"{flags} --mesh.data 1", rate=rate
         )  # one worker gets the same loss sooner
         sparse = replace(dense, flags=f"{flags} --mesh.data {workers} --run.steps {_STEPS} {_scape(0.01)}")
-    return {
-        "setting": name,
-        "learning rate": f"{dense.rate:g}",
-        "dense AdamS": f"{study.result(dense)['loss']:.3f}",
-        "gap": _gap(study, sparse, dense),
-    }
+    return {"setting": name, "learning rate": f"{dense.rate:g}", "gap": _gap(study, sparse, dense)}
 
 
 def settings(study: Study[RuleRun]) -> Iterator[Row]:
