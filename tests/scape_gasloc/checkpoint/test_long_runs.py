@@ -16,8 +16,9 @@ from scape_gasloc.data import make_loader
 from scape_gasloc.data._mixture import mixture
 from scape_gasloc.data._shuffle import Order
 from scape_gasloc.data.token_file import open_tokens, write_tokens
+from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import compare, metrics, read_run
-from scape_gasloc.train import _train, summary
+from scape_gasloc.train import _state, _train, build
 from tests.helpers import long
 from tests.quick_compile import quick_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import options, python, stored_arrays, tiny, write_corpus
@@ -247,16 +248,19 @@ def test_a_later_stage_computes_the_same_model_and_a_longer_run_has_the_same_den
 
 
 @long
-def test_a_log_of_a_million_lines_takes_little_memory(run, monkeypatch):
+def test_a_log_of_a_million_lines_takes_little_memory(run, corpus):
     line = json.dumps(metrics.read(run)[0] | {"step": "%d"}).replace('"%d"', "%d") + "\n"
     with (run / "metrics.jsonl").open("w") as file:
         file.writelines(line % step for step in range(1, 1_000_001))
-    columns, stored = summary._training_columns, json.loads((run / "summary.json").read_text())
-    monkeypatch.setattr(_train, "summarise", lambda *x: stored | {"steps": len(columns(x[-1])[1]["step"])})
-    ending = Stub(folder=run, setup=None, held=Stub(files=run, publish=lambda final: None))
+    setup = build(tiny(corpus, **RUN))
+    state = _state.start(setup)
+    state.loader.close()
+    state.step = 1_000_000
+    ending = Stub(folder=run, setup=setup, held=Stub(files=run, publish=lambda final: None))
     tracemalloc.start()
     metrics.truncate_after(run / "metrics.jsonl", 1_000_000)
-    outcome = _train._write_results(ending, (Stub(step=1_000_000), Stub(loss=1.0)))  # and the report
+    outcome = _train._write_results(ending, (state, Evaluation(1.0, 1)))  # and the report
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert peak < 150e6 and outcome.summary["steps"] == metrics._thinned(run)[-1]["step"] == 1_000_000
+    assert peak < 150e6 and metrics._thinned(run)[-1]["step"] == 1_000_000
+    assert outcome.summary["train_loss"] == pytest.approx(metrics._thinned(run)[0]["loss_mean"])
