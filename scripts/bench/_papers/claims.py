@@ -23,13 +23,13 @@ def scape(read: Read) -> Iterator[Row]:
     long = {row["run"]: row["validation loss"] for row in tables["long_runs"]}
     published = {0.1: "+0.00, -0.02", 0.01: "+0.03, -0.01"}
     size = "0.3 M parameters, 100,000 steps"
-    for density, *gap_size_verdict_command in (
-        (0.1, long["SCAPE without clipping, d = 0.1"], size, "yes, without clipping", "1b"),
-        (0.1, long["SCAPE, d = 0.1"], size, "not with clipping", "1a"),
-        (0.01, long["SCAPE, d = 0.01"], size, "not with clipping", "1a"),
+    for density, run, verdict, command in (
+        (0.1, "SCAPE without clipping", "yes, without clipping", "1b"),
+        (0.1, "SCAPE", "not with clipping", "1a"),
+        (0.01, "SCAPE", "not with clipping", "1a"),
     ):
         claim = f"At density {density}, the loss equals dense AdamS's."
-        yield _claim(claim, published[density], *gap_size_verdict_command)
+        yield _claim(claim, published[density], long[f"{run}, d = {density}"], size, verdict, command)
 
     ours = ", ".join(long[f"SCAPE, compensated, d = {x}"] for x in published)
     yield _claim("Both hold with our rule.", "not in the paper", ours, size, "yes", "1c")
