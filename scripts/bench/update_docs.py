@@ -224,7 +224,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "scape_gaps": _scape_gaps,
     "scape_claims": lambda: claims.scape(read),
     "scape_long": _of("scape_paper/tables.json", "long_runs"),
-    **{f"rule_{x}": _of("scape_paper/tables.json", f"rule_{x}") for x in ("methods", "options")},
+    **{f"rule_{x}": _of("scape_paper/tables.json", f"rule_{x}") for x in ("methods", "options", "settings")},
     "gasloc_claims": lambda: claims.gasloc(read),
     "gasloc_paper": lambda: claims.gasloc_rows(read),
     "local_dadam": lambda: claims.local_dadam(read),

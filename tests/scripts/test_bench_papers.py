@@ -36,7 +36,7 @@ def test_long_runs_are_resumed_and_compared_step_by_step(tmp_path, monkeypatch):
     assert sparse["bytes"] < dense["bytes"] and (tmp_path / "gap.png").exists()
 
 
-@pytest.mark.parametrize("name", ["methods", "options", "lengths", "rules"])
+@pytest.mark.parametrize("name", rule_runs.TABLES)
 def test_the_stored_tables_follow_from_the_shorter_runs(name):
     study = Study(update_docs.RESULTS / "scape_paper" / "rule.jsonl")
     assert list(rule_runs.TABLES[name](study)) == update_docs.read("scape_paper/tables.json")[f"rule_{name}"]

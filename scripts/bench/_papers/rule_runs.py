@@ -44,10 +44,12 @@ _RIVALS = {
     ),
 }
 _GPT = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
+_TWICE_THE_BATCH = f"--config llama500m {trainer.shrunk(0.3, 32)}"
 # Name -> flags, workers, and the rate at which tuning starts.
 _SETTINGS = {
     "a GPT with a tied head": (_GPT, 8, 0.00141),
-    "32 workers, 2,048 tokens in a step": (f"--config llama500m {trainer.shrunk(0.3, 32)}", 32, 0.002),
+    "twice the batch": (_TWICE_THE_BATCH, 8, 0.002),
+    "twice the batch, 32 workers": (_TWICE_THE_BATCH, 32, 0.002),
     "1 M parameters": (f"--config llama500m {trainer.shrunk(1.0, 16)}", 8, 0.0005),
 }
 _OWN_TEXT = "a kind of text for each worker"
@@ -91,12 +93,15 @@ def _scape(density: float, flags: str = "", rule: str = "compensated") -> str:
     return f"--optimizer.name scape --optimizer.rule {rule} --optimizer.density {density} {flags}".strip()
 
 
+def _dense_run(study: Study[RuleRun], steps: int, setting: str, rate: float) -> RuleRun:
+    return RuleRun(f"{setting} --run.steps {steps} {_DENSE}", rate, seed=study.seeds[0])
+
+
 def _dense(
     study: Study[RuleRun], steps: int = _STEPS, setting: str = _LLAMA, rate: float = 0.00141
 ) -> RuleRun:
     """Returns dense AdamS at its best rate, by default with 0.3 M parameters and 1,024 tokens in a step."""
-    run = RuleRun(f"{setting} --run.steps {steps} {_DENSE}", rate, seed=study.seeds[0])
-    return study.tuned(run, _RATES)
+    return study.tuned(_dense_run(study, steps, setting, rate), _RATES)
 
 
 def _bytes(study: Study[RuleRun], run: RuleRun, dense: RuleRun) -> str:
@@ -141,17 +146,15 @@ def options(study: Study[RuleRun]) -> Iterator[Row]:
 
 
 def _setting(study: Study[RuleRun], name: str) -> Row:
-    if (
-        name == _OWN_TEXT
-    ):  # the workers' mean gradient is still that of the whole text, so the best rate stays
+    if name == _OWN_TEXT:
+        # The workers' mean gradient is still that of the whole text, so the best rate stays.
         dense = replace(_dense(study), own_text=True)
         sparse = dense.but(_scape(0.01))
     else:
         flags, workers, rate = _SETTINGS[name]
-        dense = _dense(
-            study, setting=f"{flags} --mesh.data 1", rate=rate
-        )  # one worker gets the same loss sooner
-        sparse = replace(dense, flags=f"{flags} --mesh.data {workers} --run.steps {_STEPS} {_scape(0.01)}")
+        # One worker gets the same loss sooner.
+        dense = _dense(study, setting=f"{flags} --mesh.data 1", rate=rate)
+        sparse = _dense_run(study, _STEPS, f"{flags} --mesh.data {workers}", dense.rate).but(_scape(0.01))
     return {"setting": name, "learning rate": f"{dense.rate:g}", "gap": _gap(study, sparse, dense)}
 
 
