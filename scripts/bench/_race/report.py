@@ -124,11 +124,11 @@ def headline_picture(field: Field, study: Study[Run], timings: Timings) -> Figur
     for name, (_, run) in timings.fastest(field, EVEN).items():
         if name in PLOTTED and timings.clocks(run, EVEN):
             _draw(axes, study, timings, run, EVEN, f"C{PLOTTED.index(name)}")
+    axes.legend(handles=list(axes.lines), title=KEY, frameon=False)
     axes.axhline(goal, color="grey", linewidth=0.8)
     axes.text(1, goal - 0.08, "final loss of the dense run", color="grey")
     axes.set(xlabel="training time (s)", ylabel="validation loss (nats per token)")
     axes.set(xlim=0, ylim=(goal - 0.1, goal + 1))
-    axes.legend(title=KEY, frameon=False)
     return figure
 
 
