@@ -110,6 +110,7 @@ def test_the_wheel_has_every_file_of_its_packages(wheels):
     assert {path.as_posix() for path in tracked_files() if path.parts[0] in PACKAGES} <= packed
 
 
+MAIN = 'if __name__ == "__main__":'
 # Each script is forked, as if Python had been started with it, after the imports that all of them need.
 HELP = """
 import os, runpy, sys, jax, optax, scape_gasloc.train
@@ -124,6 +125,11 @@ for script in sys.argv[1:]:
 
 def test_the_manuals_scripts_start_in_the_clone(installed: Callable[..., str], clone: Path):
     named = {x for page in PAGES for x in re.findall(r"python (scripts/[\w/]+\.py)", page.read_text())}
+    named |= {
+        str(path.relative_to(clone))
+        for path in clone.glob("scripts/bench/[a-z]*.py")
+        if MAIN in path.read_text()
+    }
     assert installed(clone, "python", "-c", HELP, *sorted(named)).count("usage: ") == len(named) > 25
     # It makes the tables from docs/results, which no wheel has, by modules that it imports.
     installed(clone, "python", "scripts/bench/update_docs.py", "--check")
