@@ -51,6 +51,7 @@ def test_same_metrics_and_checkpoints_that_pass_both_ways(name, tmp_path):
         found.append(lines(first, folder))
         shutil.rmtree(folder / "checkpoints" / "6")
         found.append(lines(second, folder, resume=True))
+        found[-1].remove({"step": 4, "changes": [f"mesh.workers_per_device: {first} -> {second}"]})
     assert found[0][-1]["simulated_secs"] > 0.6
     assert "loss over simulated time" in [axes.get_title() for axes in run_figure(read_run(folder)).axes]
     for other in found[1:]:
