@@ -255,9 +255,10 @@ def weights(tx, params, state):
         if master is not None:
             copy = params[path]
             params[path] = master.reshape(-1)[: copy.size].reshape(copy.shape)
-            np.testing.assert_allclose(
-                np.float32(copy), params[path], rtol=0.012 * (copy.dtype != np.float32)
-            )
+            if copy.dtype == np.float32:  # XLA may compute the value twice, with other fused multiply-adds
+                assert_close(copy, params[path], "f32")
+            else:
+                np.testing.assert_allclose(np.float32(copy), params[path], rtol=0.012)
     return on_host(tx.sharded.weights(params, state))
 
 
