@@ -65,6 +65,14 @@ def cluster(tmp_path_factory):
         yield found
 
 
+@pytest.fixture(autouse=True)
+def interruptible():
+    """A kernel takes SIGINT, but a shell's background job ignores it."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
+
+
 @pytest.fixture
 def group(cluster):
     with notebook.attach(2, cluster[0]) as group:
