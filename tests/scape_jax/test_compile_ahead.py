@@ -132,7 +132,7 @@ assert any(thread.name == "compile-ahead" for thread in threading.enumerate())
 """
 
 
-def test_process_that_ends_while_compiling_ends_well():
+def test_process_that_ends_while_compiling_ends_well(empty_cache):
     """A thread that the interpreter does not wait for is torn out of the compiler, which aborts the process."""
     ended = subprocess.run(
         [sys.executable, "-c", LEAVES_EARLY], cwd=ROOT, capture_output=True, text=True, timeout=120
