@@ -33,7 +33,8 @@ def params_of(model: Decoder) -> Params:
 @functools.lru_cache(maxsize=64)
 def _graphdef_and_shapes(config: Config) -> tuple[Any, Params]:
     graphdef, state = nnx.split(nnx.eval_shape(lambda: build(config)))
-    return graphdef, nnx.to_pure_dict(state)
+    # Without shardings, which would tie the cached shapes to the mesh of the first caller.
+    return graphdef, jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), nnx.to_pure_dict(state))
 
 
 def abstract_params(config: Config) -> Params:

@@ -159,3 +159,11 @@ def test_abstract_params_cannot_be_corrupted_by_a_caller():
 def test_configs_are_frozen():
     with pytest.raises(dataclasses.FrozenInstanceError):
         models.preset("tiny").width = 3
+
+
+def test_abstract_params_do_not_keep_the_mesh_of_their_first_caller():
+    config = dataclasses.replace(models.preset("tiny"), vocab_size=263)  # which no other test has cached
+    with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ("data",))):
+        models.abstract_params(config)
+    batch = {"tokens": jax.ShapeDtypeStruct((2, 9), jnp.int32)}
+    assert jax.jit(models.loss_fn(config)).lower(models.abstract_params(config), batch).out_info.shape == ()
