@@ -262,11 +262,11 @@ def _worker_groups(state: CompressState, device: torch.device) -> tuple[Any, Any
 
 def _timeout(group: Any, device: torch.device) -> Any:
     """Returns a group's timeout, which new groups do not inherit and for which torch has no public getter."""
-    group = group or dist.group.WORLD
+    known: Any = group or dist.group.WORLD  # the types of torch lack these attributes
     try:
-        return group._get_backend(device).options._timeout
+        return known._get_backend(device).options._timeout
     except (AttributeError, RuntimeError):  # not every backend has options
-        return group.get_group_store().timeout  # the same, unless the program made its own store
+        return known.get_group_store().timeout  # the same, unless the program made its own store
 
 
 def _pieces(grads: dict[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
