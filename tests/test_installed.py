@@ -123,7 +123,9 @@ for script in sys.argv[1:]:
 """
 
 
-def test_the_manuals_scripts_start_in_the_clone(installed: Callable[..., str], clone: Path):
+def test_the_manuals_scripts_and_all_benchmarks_start_in_the_clone(
+    installed: Callable[..., str], clone: Path
+):
     named = {x for page in PAGES for x in re.findall(r"python (scripts/[\w/]+\.py)", page.read_text())}
     named |= {
         str(path.relative_to(clone))

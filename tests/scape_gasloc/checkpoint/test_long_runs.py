@@ -249,9 +249,9 @@ def test_a_later_stage_computes_the_same_model_and_a_longer_run_has_the_same_den
 
 @long
 def test_a_log_of_a_million_lines_takes_little_memory(run, corpus):
-    line = json.dumps(metrics.read(run)[0] | {"step": "%d"}).replace('"%d"', "%d") + "\n"
+    line = json.dumps(metrics.read(run)[0] | {"step": "%d", "loss_mean": "%d"}).replace('"%d"', "%d") + "\n"
     with (run / "metrics.jsonl").open("w") as file:
-        file.writelines(line % step for step in range(1, 1_000_001))
+        file.writelines(line % (step, step) for step in range(1, 1_000_001))
     setup = build(tiny(corpus, **RUN))
     state = _state.start(setup)
     state.loader.close()
@@ -263,4 +263,4 @@ def test_a_log_of_a_million_lines_takes_little_memory(run, corpus):
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < 150e6 and metrics._thinned(run)[-1]["step"] == 1_000_000
-    assert outcome.summary["train_loss"] == pytest.approx(metrics._thinned(run)[0]["loss_mean"])
+    assert outcome.summary["train_loss"] == 975_000.5  # the mean of every one of the last 50,000 lines
