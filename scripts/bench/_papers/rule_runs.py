@@ -7,7 +7,7 @@ import dataclasses
 import pathlib
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -45,13 +45,21 @@ _RIVALS = {
 }
 _GPT = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
 _TWICE_THE_BATCH = f"--config llama500m {trainer.shrunk(0.3, 32)}"
-# Name -> flags, workers, the rate at which tuning starts, and flags for SCAPE alone.
+
+
+class _Setting(NamedTuple):
+    flags: str
+    workers: int
+    first_rate: float  # at which tuning starts
+    scape_flags: str = ""
+
+
 _SETTINGS = {
-    "a GPT with a tied head": (_GPT, 8, 0.00141, ""),
-    "twice the batch": (_TWICE_THE_BATCH, 8, 0.002, ""),
-    "twice the batch, 32 workers": (_TWICE_THE_BATCH, 32, 0.002, ""),
-    "the same without clipping": (_TWICE_THE_BATCH, 32, 0.002, "--optimizer.clip_norm 0"),
-    "1 M parameters": (f"--config llama500m {trainer.shrunk(1.0, 16)}", 8, 0.0005, ""),
+    "a GPT with a tied head": _Setting(_GPT, 8, 0.00141),
+    "twice the batch": _Setting(_TWICE_THE_BATCH, 8, 0.002),
+    "twice the batch, 32 workers": _Setting(_TWICE_THE_BATCH, 32, 0.002),
+    "the same without clipping": _Setting(_TWICE_THE_BATCH, 32, 0.002, "--optimizer.clip_norm 0"),
+    "1 M parameters": _Setting(f"--config llama500m {trainer.shrunk(1.0, 16)}", 8, 0.0005),
 }
 _OWN_TEXT = "a kind of text for each worker"
 
@@ -152,11 +160,11 @@ def _setting(study: Study[RuleRun], name: str) -> Row:
         dense = replace(_dense(study), own_text=True)
         sparse = dense.but(_scape(0.01))
     else:
-        flags, workers, rate, further = _SETTINGS[name]
+        flags, workers, rate, scape_flags = _SETTINGS[name]
         # One worker gets the same loss sooner.
         dense = _dense(study, setting=f"{flags} --mesh.data 1", rate=rate)
         on_workers = _dense_run(study, _STEPS, f"{flags} --mesh.data {workers}", dense.rate)
-        sparse = on_workers.but(_scape(0.01, further))
+        sparse = on_workers.but(_scape(0.01, scape_flags))
     return {"setting": name, "learning rate": f"{dense.rate:g}", "gap": _gap(study, sparse, dense)}
 
 
