@@ -23,6 +23,7 @@ os.environ["_SCAPE_NO_FIGURE"] = "1"
 import hypothesis
 import jax
 import pytest
+from jax.experimental.compilation_cache import compilation_cache
 
 from tests import s3_server
 
@@ -72,6 +73,15 @@ def _drop_compiled_programs(request: pytest.FixtureRequest) -> Iterator[None]:
         if isinstance(shared, functools._lru_cache_wrapper):
             shared.cache_clear()
     gc.collect()
+
+
+@pytest.fixture(autouse=True)
+def _restore_compilation_cache() -> Iterator[None]:
+    """A sharded worker disables the cache for the process, which would slow down all later tests."""
+    yield
+    if not jax.config.jax_enable_compilation_cache:
+        jax.config.update("jax_enable_compilation_cache", True)
+        compilation_cache.reset_cache()
 
 
 def pytest_collection_finish() -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
+from jax.experimental.compilation_cache import compilation_cache
 from jax.sharding import Mesh, PartitionSpec
 
 from _scape_common.collectives.hierarchical import shard_messages
@@ -113,6 +114,9 @@ class Replica:
 def make_replica(params: Params, specs: Specs, mesh: Mesh, workers: tuple[str, ...]) -> Replica:
     """Builds a `Replica`, after validating the PartitionSpecs against the parameters and the mesh.
 
+    If a worker spans several CPU devices, this disables JAX's persistent compilation cache for the process, since such a
+    worker's programs can deadlock when they are loaded from it.
+
     Args:
       params: arrays or ShapeDtypeStructs.
       specs: a tree of PartitionSpecs like them, or one for all.
@@ -153,7 +157,20 @@ def make_replica(params: Params, specs: Specs, mesh: Mesh, workers: tuple[str, .
         return spec
 
     padded_specs = jax.tree_util.tree_map_with_path(validate_and_pad, params, specs)
+    device = mesh.abstract_mesh.abstract_device  # None if the mesh has only sizes
+    if math.prod(inner.values()) > 1 and device is not None and device.device_kind == "cpu":
+        _disable_compilation_cache()
     return Replica(padded_specs, tuple(inner), inner)
+
+
+def _disable_compilation_cache() -> None:
+    """Makes this process compile every program itself. Without the cache, JAX also shares none between hosts.
+
+    A CPU program that XLA has deserialized no longer orders the collectives inside a loop against those outside it (JAX 0.10
+    and 0.12). A sharded model has both kinds, so two devices could each wait in another one. JAX has no setting per program.
+    """
+    jax.config.update("jax_enable_compilation_cache", False)
+    compilation_cache.reset_cache()  # JAX reads that setting only once
 
 
 def state_specs(tree: PyTree, lead: tuple[Any, ...], own: tuple[Any, ...], replica: Replica | None) -> Any:

@@ -47,7 +47,8 @@ def make_train_step(
         the gradients are computed. "auto" does so if the devices have such memory, and otherwise logs a warning.
       param_specs: PartitionSpecs of the parameters over the other axes of the mesh, if a worker spans several devices: a
         tree like the parameters, or one for all. XLA partitions the model by them and by the batch's sharding, and the
-        optimizer runs on each device's shard. None replicates the parameters.
+        optimizer runs on each device's shard. None replicates the parameters. On CPUs a sharded worker disables JAX's
+        persistent compilation cache: see `make_replica`.
       wrt: what is trained; the rest of the model is neither sent nor stored for the optimizer. For a module a filter of
         flax.nnx, as `nnx.Optimizer` takes it; None: nnx.Param. For a dict the name of one entry, such as "params" among the
         variables of flax.linen; None: the whole tree.

@@ -190,6 +190,25 @@ def test_a_bad_gradient_on_one_device_stops_all():
     assert_bit_equal((params, state._replace(stats=before[1].stats)), before)
 
 
+@pytest.mark.parametrize("fsdp", [1, 2])
+def test_a_sharded_worker_on_cpus_loads_no_program_from_the_cache(fsdp):
+    """Loaded from there, the step of the test's Llama deadlocks within a few hundred calls."""
+
+    def loads_the_step():
+        loss = lambda params, x: jnp.sum(x * params["w"][None])  # noqa: E731
+        tx, events = scape_jax.adams(1e-3, axis_name="data"), []
+        step = scape_jax.make_train_step(loss, tx, mesh_of(2, fsdp, 1), param_specs={"w": P("fsdp")})
+        params = step.place({"w": np.ones(8, np.float32)})
+        lowered = step.lower(params, step.init(params), np.ones((4, 8), np.float32))
+        jax.monitoring.register_event_listener(listener := lambda event, **_: events.append(event))
+        lowered.compile()
+        jax.monitoring.unregister_event_listener(listener)
+        return "/jax/compilation_cache/cache_hits" in events
+
+    loads_the_step()
+    assert loads_the_step() == (fsdp == 1)
+
+
 def test_settings_that_cannot_work_are_refused():
     mesh, params = mesh_of(2, 2, 2), {"w": np.ones((6, 8), np.float32)}
     tx = scape_jax.adams(1e-3, axis_name="data")
