@@ -77,10 +77,10 @@ def unavailable_reason() -> str | None:
     """Returns why Triton kernels cannot be compiled here, or None if they can. It imports Triton and jax-triton."""
     try:
         _import_patched_jax_triton()
-        _import_or_raise("triton")
+        triton = _import_or_raise("triton")
     except NotImplementedError as error:
         return str(error).rstrip(".")
-    return None
+    return "TRITON_INTERPRET is set, so Triton compiles nothing" if triton.knobs.runtime.interpret else None
 
 
 def _import_or_raise(module: str) -> Any:

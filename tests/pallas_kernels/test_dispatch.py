@@ -220,6 +220,19 @@ def test_triton_says_what_decides_how_it_runs():
         jax.eval_shape(fn, jax.ShapeDtypeStruct((40,), jnp.float32))
 
 
+@needs_triton
+def test_the_default_is_plain_jax_where_triton_only_interprets(monkeypatch, caplog):
+    monkeypatch.setattr(_dispatch._pallas, "has_backend", lambda: False)
+    monkeypatch.setattr(_triton, "_import_patched_jax_triton", lambda: None)  # needs CUDA on JAX 0.10
+    monkeypatch.setattr(_triton, "unavailable_reason", _triton.unavailable_reason.__wrapped__)
+    _dispatch._log_fallback.cache_clear()
+    x = np.array([0.0, -3.0, 1.0, 3.0], np.float32)
+    fn = functools.partial(select.select_rows, k=2, block=32)
+    assert fn(x).tolist() == [0b1010]
+    assert KERNEL not in lowered(fn, x, platform="cuda")
+    assert "TRITON_INTERPRET is set" in caplog.text
+
+
 def test_a_named_kernel_raises_outside_of_jit_too():
     with pytest.raises(NotImplementedError, match="CUDA devices only"):
         bits.pack_rows(np.ones(5, bool), implementation="pallas")
