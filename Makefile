@@ -55,7 +55,7 @@ NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_backends
 help:
 	@echo "make demo    compare dense training, compress, SCAPE and GASLoC on a small model (about 6 minutes, no GPU)"
 	@echo "make test    run the tests          (TESTS=tests/scape_gasloc/models PYTEST_FLAGS=-x)"
-	@echo "make test-all     run the long tests and the other environments too (JOBS='swarm oldest' for some)"
+	@echo "make test-all     run the long tests and the other environments too (JOBS='main oldest' for some)"
 	@echo "make test-weekly  run the soaks, and what depends on the outside world: the newest packages, hub models, Tunix"
 	@echo "make test-faults  plant each fault of tests/faults.toml in a copy, and say which test catches it (FAULTS='sharded-*')"
 	@echo "make test-gpu-stub  run compress and SCAPE on JAX's CUDA backend with a stub driver (no GPU needed)"
@@ -101,18 +101,30 @@ demo: $(VENV)/.installed-test
 test: $(VENV)/.installed-test $(if $(filter Linux,$(shell uname)),triton)
 	$(PYTEST) $(CHOICE) $(PYTEST_FLAGS) $(TESTS)
 
-# The jobs of tests/jobs.py, or those that JOBS names. TESTS runs without jobs.
-RUN_JOBS = set -f; exec "$(PYTHON)" -m tests.jobs --flags='$(subst ','\'',$(PYTEST_FLAGS))'
-ifeq ($(TESTS),tests)
+# Each job is one environment. make goes on after a failure, and names the failed jobs at its end.
+JOBS ?= main $(if $(filter tests,$(TESTS)),next next-stub oldest libraries torch notebooks)
+WHOLE = CHOICE='-m "not weekly"'
+REPORT = PYTEST_FLAGS='--junitxml=$(CURDIR)/.test-all/$@.xml --durations=20 $(subst ','\'',$(PYTEST_FLAGS))'
+# The long files come first, so that all cores are busy to the end. Other jobs have the notebooks and the rest of the stub.
+MAIN_TESTS = tests/gpu_compile tests/gpu_stub/test_first_run.py tests/gpu_stub/test_kernels.py tests/scripts \
+	$(wildcard tests/test_*.py) tests/scape_gasloc tests/scape_jax tests/gasloc_jax tests/pallas_kernels tests/common
 test-all:
-	@$(RUN_JOBS) $(JOBS)
-else
-test-all: ecosystem gpu-compile s3-server sphinx
-	$(PYTEST) -m "not weekly" $(PYTEST_FLAGS) $(TESTS)
-endif
+	@$(MAKE) --keep-going $(addprefix job-,$(JOBS))
+job-main: dev ecosystem gpu-compile s3-server sphinx
+	$(MAKE) test $(WHOLE) $(REPORT) TESTS="$(if $(filter tests,$(TESTS)),$(MAIN_TESTS),$(TESTS))"
+job-next job-notebooks:
+	$(MAKE) $(@:job-%=test-%) $(WHOLE) $(REPORT)
+job-next-stub:
+	$(MAKE) test-gpu-stub $(WHOLE) $(REPORT)
+job-oldest job-torch:
+	$(MAKE) $(@:job-%=test-%) $(REPORT)
+job-libraries:
+	$(MAKE) test-libraries JAX=$(LIBRARY_JAX) LIBRARY_TESTS='$(LIBRARY_CORE_TESTS)' $(REPORT)
 
 test-weekly:
-	@$(RUN_JOBS) weekly newest*
+	@$(MAKE) --keep-going job-weekly test-newest test-libraries
+job-weekly: dev ecosystem gpu-compile s3-server tunix
+	$(MAKE) test CHOICE='-m weekly' $(REPORT)
 
 test-faults: gpu-compile s3-server
 	set -f; $(PY) -m tests.faults $(FAULTS)

@@ -9,7 +9,7 @@ from setuptools.command.build_py import build_py
 
 
 class BuildPy(build_py):
-    """Keeps them from hiding a user's folders; see scape_gasloc/_legacy_finder.py. Editable installs find them last."""
+    """Keeps them from hiding a user's folders; see scape_gasloc/_top_level.py. Editable installs find them last."""
 
     def run(self) -> None:
         root = Path(self.build_lib)
@@ -18,11 +18,13 @@ class BuildPy(build_py):
         super().run()
         if self.editable_mode:
             return
-        earlier = root / "scape_gasloc" / "_earlier"
-        earlier.mkdir()
-        for name in ("models", "training", "scripts"):
-            (root / name).rename(earlier / name)
-        (root / "scape_gasloc.pth").write_text("import scape_gasloc._legacy_finder\n")
+        nested = root / "scape_gasloc" / "_nested"
+        (nested / "models").mkdir(parents=True)
+        (root / "scripts").rename(nested / "scripts")
+        # The link scape_gasloc/models has brought the modules, and `import models` needs only their names.
+        (root / "models" / "__init__.py").rename(nested / "models" / "__init__.py")
+        shutil.rmtree(root / "models")
+        (root / "scape_gasloc.pth").write_text("import scape_gasloc._top_level\n")
 
 
 # That a user's folders come before ours of the same name is what we want.

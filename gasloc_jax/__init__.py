@@ -4,9 +4,9 @@ Start with `with_gossip`, which wraps your training step. To exchange in every s
 """
 
 from _scape_common.collectives.traffic import traffic
-from _scape_common.legacy import legacy_getattr
 from _scape_common.memory.heap import keep_heap
 from _scape_common.mesh.shared_mesh import SharedMesh, shared_mesh
+from _scape_common.pickles import Unpickler
 from gasloc_jax._gossip.graphs import Graph, Pool
 from gasloc_jax._gossip.payload import Payload, make_payload
 from gasloc_jax._gossip.topology import (
@@ -61,6 +61,7 @@ __all__ = [
     "Swarm",
     "SwarmRound",
     "Topology",
+    "Unpickler",
     "complete",
     "dadam",
     "diloco",
@@ -85,4 +86,3 @@ __all__ = [
     "traffic",
     "with_gossip",
 ]
-__getattr__ = legacy_getattr(__name__)

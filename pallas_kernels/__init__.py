@@ -9,7 +9,6 @@
     bits          all that send bits          GPU            packs and unpacks masks
     one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
     _compress     compress                    GPU            projects, quantizes, decodes and updates the residual
-    low_rank      programs for version 0.2    GPU            a low-rank split with a rotation, and its inverse
     dense_pass    AdamW, AdamS                CPU            the update
     _gram         whitening                   CPU            a matrix times its transpose
     _whiten       whitening                   CPU            the whole step of a small matrix
@@ -30,9 +29,7 @@ Before its first use on a card, `_verify.py` compares a kernel with its referenc
 fails, None takes the reference in all processes (`_admission.py`), and a named kernel raises RuntimeError.
 """
 
-from _scape_common.legacy import legacy_getattr
 from pallas_kernels._dispatch import IMPLEMENTATIONS, divided_by_xla
 from pallas_kernels._rows import MAX_KERNEL_BLOCK
 
 __all__ = ["IMPLEMENTATIONS", "MAX_KERNEL_BLOCK", "divided_by_xla"]
-__getattr__ = legacy_getattr(__name__)

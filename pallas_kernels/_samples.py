@@ -217,17 +217,3 @@ def compress(name: str, *_: jax.Array, blocks: Any = None) -> Sample:
         arrays = [draw.normal(*shape), owned, worker, np.ones((), bool), *arrays]
         return Sample(arrays, {"blocks": blocks}, variants=[{3: np.zeros((), bool)}])
     return Sample(arrays, {"blocks": blocks})
-
-
-def low_rank(*given: jax.Array | None, **options: Any) -> Sample:
-    """Serves `split`, and with the option `bits` `join`, of `low_rank.reference`."""
-    draw, side = _Draw(), 80
-    arrays = [draw.normal(2, side, 24), draw.normal(2, side, 24), draw.integers((2, 1, side), 1, 4)]
-    if not options:
-        return Sample([draw.normal(2, side, side), *arrays], options)
-    arrays += [draw.integers((2, side), 0, 4, bool) for _ in range(2)]
-    arrays += [
-        draw.integers((2, side, side * options["bits"] // 8), 0, 256, np.uint8),
-        draw.normal(2, side, 1),
-    ]
-    return Sample(arrays + [draw.normal(2, side, side) for x in given[7:] if x is not None], options)

@@ -25,12 +25,6 @@ def _first_column_axis(shape: tuple[int, ...]) -> int:
     return axis
 
 
-def as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
-    """Returns the (rows, columns) of a leaf viewed as one matrix."""
-    axis = _first_column_axis(shape)
-    return math.prod(shape[:axis]), math.prod(shape[axis:])
-
-
 def as_matrices(shape: tuple[int, ...]) -> tuple[int, int, int]:
     """Returns the (matrices, rows, columns) of a leaf viewed as a stack, with one matrix per layer or expert."""
     last = first = _first_column_axis(shape)

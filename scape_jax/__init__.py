@@ -9,10 +9,10 @@ Start with `compress`, a 2-bit all-reduce for any optimizer, and `value_and_grad
 """
 
 from _scape_common.collectives.traffic import traffic
-from _scape_common.legacy import legacy_getattr
 from _scape_common.memory.heap import keep_heap
 from _scape_common.mesh.replica import make_replica
 from _scape_common.mesh.shared_mesh import SharedMesh, shared_mesh
+from _scape_common.pickles import Unpickler
 from scape_jax._baselines.all_reduce import AllReduceState, adams, adamw, all_reduce_gradients
 from scape_jax._baselines.demo import DemoState, demo
 from scape_jax._baselines.distributed_lion import DistributedLionState, distributed_lion
@@ -58,6 +58,7 @@ __all__ = [
     "StepStats",
     "TopKState",
     "TrainStep",
+    "Unpickler",
     "WhitenState",
     "WireBytes",
     "adams",
@@ -92,4 +93,3 @@ __all__ = [
     "whiten",
     "wire_bytes",
 ]
-__getattr__ = legacy_getattr(__name__)

@@ -1,3 +1,4 @@
-from scape_gasloc.commands import as_script
+from scape_gasloc.commands import run
 
-as_script(__name__, "generate")
+if __name__ == "__main__":
+    run("generate")

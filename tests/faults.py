@@ -40,9 +40,9 @@ def copy_project(copy):
     """Copies the files that git does not ignore, and links what make has installed."""
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     for name in subprocess.check_output(command, cwd=ROOT, text=True).split("\0"):
-        if (ROOT / name).is_file():
+        if (ROOT / name).is_file() or (ROOT / name).is_symlink():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, copy / name)
+            shutil.copy(ROOT / name, copy / name, follow_symlinks=False)
     for folder in (*ROOT.glob(".venv*"), *ROOT.glob(".s3-server")):
         (copy / folder.name).symlink_to(folder)
 

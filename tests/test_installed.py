@@ -1,4 +1,4 @@
-"""The wheel in a new environment, beside a project whose folders have names that ours once had."""
+"""The wheel in a new environment, beside a project whose folders have the names of ours."""
 
 import os
 import re
@@ -40,6 +40,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for path in tracked_files():
         (folder / path.parent).mkdir(parents=True, exist_ok=True)
         shutil.copyfile(ROOT / path, folder / path)
+    (folder / "scape_gasloc/models").symlink_to((ROOT / "scape_gasloc/models").readlink())
     return folder
 
 
@@ -95,18 +96,15 @@ def test_folders_of_a_project_are_its_own(installed: Callable[..., str], tmp_pat
     assert installed(tmp_path, "python", "-m", "scripts.base_train") == "3 2 True\n"
 
 
-def test_legacy_names_import_unless_shadowed(installed: Callable[..., str], tmp_path: Path):
-    code = (
-        "import models, scripts.generate, training.tokenizer; from training import presets;"
-        "import scape_gasloc.data.tokenizer as new; assert new is training.tokenizer; print(models.loss_fn.__name__)"
-    )
-    assert "loss_fn" in installed(tmp_path, "python", "-c", code)
+def test_models_and_scripts_import_unless_shadowed(installed: Callable[..., str], tmp_path: Path):
+    code = "import models, scape_gasloc.models; print(models.Decoder is scape_gasloc.models.Decoder)"
+    assert installed(tmp_path, "python", "-c", code) == "True\n"
     assert "Predicts the time" in installed(tmp_path, "python", "-m", "scripts.plan", "--help")
 
 
 def test_the_wheel_has_every_file_of_its_packages(wheels):
     with zipfile.ZipFile(wheels["scape_gasloc"]) as wheel:
-        packed = {name.removeprefix("scape_gasloc/_earlier/") for name in wheel.namelist()}
+        packed = {re.sub("^scape_gasloc/(_nested/|(?=models/))", "", name) for name in wheel.namelist()}
     assert {path.as_posix() for path in tracked_files() if path.parts[0] in PACKAGES} <= packed
 
 
@@ -190,7 +188,7 @@ def test_types_find_a_wrong_argument(installed: Callable[..., str], tmp_path: Pa
 @pytest.mark.parametrize("removed", ["scape_gasloc", "scape_gasloc_libraries"])
 def test_uninstalling_one_distribution_leaves_the_other_working(wheels, removed, tmp_path):
     run = install(tmp_path / "new", *wheels.values())
-    locate = "import gasloc_jax, pallas_kernels.workers.digest, scape_jax; print(scape_jax.__file__)"
+    locate = "import gasloc_jax, pallas_kernels.bits, scape_jax; print(scape_jax.__file__)"
     assert "site-packages/scape_jax/" in run(tmp_path, "python", "-c", locate)
     subprocess.run([*PIP, "--python", tmp_path / "new", "uninstall", "-y", removed], check=True)
     assert run(tmp_path, "python", "-c", locate).startswith(str(tmp_path))

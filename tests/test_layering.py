@@ -24,9 +24,6 @@ MAY_IMPORT = {
     "gasloc_jax": {"pallas_kernels", "_scape_common"},
     "scape_gasloc": {"scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common"},
     "scripts": {"scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common"},
-    # What is left of earlier names.
-    "models": {"scape_gasloc", "_scape_common"},
-    "training": {"scape_gasloc", "_scape_common"},
 }
 
 # The folders of `scape_gasloc`, each above those that it may import; `scape_gasloc` itself holds what all of them use.
@@ -71,7 +68,8 @@ def imported_names(source: str, package: str, file: str = "source") -> Iterator[
 
 def modules() -> list[Path]:
     """Every Python file of the packages, relative to the root."""
-    return sorted(p.relative_to(ROOT) for package in MAY_IMPORT for p in (ROOT / package).rglob("*.py"))
+    folders = [*MAY_IMPORT, "scape_gasloc/models"]  # rglob does not follow that link
+    return sorted({path.relative_to(ROOT) for folder in folders for path in (ROOT / folder).rglob("*.py")})
 
 
 @functools.cache
@@ -103,7 +101,6 @@ def test_imports_respect_the_layers():
         ("scape_jax", "def f():\n    import scape_gasloc.config"),
         ("pallas_kernels", "if True:\n    import scape_jax"),
         ("scape_gasloc", "from scripts import pretrain"),
-        ("scape_gasloc", "from training.config import Config"),
         ("scape_jax", "from tests.helpers import make_mesh"),
     ],
 )
@@ -173,34 +170,16 @@ def test_no_modules_import_each_other_in_a_circle():
     graphlib.TopologicalSorter(imported_modules()).prepare()  # CycleError names one
 
 
-def test_live_code_imports_no_legacy_module():
-    legacy = {
-        ".".join(path.with_suffix("").parts).removesuffix(".__init__")
-        for path in modules()
-        if (ROOT / path).read_text(encoding="utf-8").startswith('"""Legacy: ')
-    }
-    assert {"training", "pallas_kernels.low_rank", "scape_gasloc.train.simulated"} <= legacy
-    importers = {module for module, used in imported_modules().items() if used & legacy} - legacy
-    assert importers == {"scripts.gpu._calls"}  # which checks every released kernel on a card
-
-
 def test_relative_imports_stay_inside():
     names = [name for _, name in imported_names("from . import _masks\nfrom .._b import c", "scape_jax.sub")]
     assert names == ["scape_jax.sub._masks", "scape_jax._b.c"]
 
 
-def test_scape_reference_is_independent_of_the_fast_code():
-    """It may use numpy only, and nothing but tests may use it: a bug in shared code would go unseen."""
-    is_reference = lambda path: path.stem.startswith("reference") and path.parts[0].endswith("_jax")  # noqa: E731
-    references = [path for path in modules() if is_reference(path)]
-    for path in references:
-        allowed = set(sys.stdlib_module_names) | {"numpy"}
-        names = [name for _, name in imports_of(path) if not name.startswith("scape_jax.reference")]
-        assert not [name for name in names if name.split(".")[0] not in allowed], path
-    for path in modules():
-        package = path.parts[0]
-        if package in ("scape_jax", "gasloc_jax") and path not in references:
-            assert not [name for _, name in imports_of(path) if name.startswith(f"{package}.reference")], path
+def test_the_references_are_independent_of_the_fast_code():
+    """A fault in shared code would go unseen. That of the decoder reads the models' configurations."""
+    paths = [path.relative_to(ROOT) for path in ROOT.glob("tests/reference/*.py") if path.stem != "decoder"]
+    names = {name for path in paths for _, name in imports_of(path) if not name.startswith("tests.reference")}
+    assert {name.split(".")[0] for name in names} - sys.stdlib_module_names == {"numpy"}
 
 
 def test_readable_steps_are_independent_of_the_fast_code():

@@ -74,10 +74,6 @@ def commands_of(page: Path) -> list[str]:
 def program_of(words: list[str]) -> Path:
     """The file that does what `python WORDS` asks for."""
     file = ROOT / (words[1].replace(".", "/") + ".py" if words[0] == "-m" else words[0])
-    if file.is_file() and (
-        stub := re.search(r'earlier_name\(__name__, "(.+)"\)', file.read_text(encoding="utf-8"))
-    ):
-        return program_of(["-m", stub[1]])
     is_command = file.stem in NAMES and file.parent.name != "bench"
     return ROOT / "scape_gasloc" / "commands" / file.name if is_command else file
 
@@ -108,7 +104,7 @@ def test_packages_listed_are_the_packages_there_are():
     top_level = [p.parent.name for p in ROOT.glob("*/__init__.py") if p.parent.name != "tests"]
     there = {
         ".".join(init.parent.relative_to(ROOT).parts)
-        for name in top_level
+        for name in (*top_level, "scape_gasloc/models")  # rglob does not follow that link
         for init in (ROOT / name).rglob("__init__.py")
     }
     assert sorted(PACKAGES) == sorted(there)
@@ -266,8 +262,7 @@ def test_the_index_leads_to_every_page():
         (index.parent / link).resolve()
         for link in re.findall(r"^- \[.+?\]\((.+?)\)", text_of(index), re.MULTILINE)
     }
-    merged = {page for page in PAGES if "orphan: true" in text_of(page)}  # they keep old links working
-    assert {*PAGES, *ROOT.glob("notebooks/*.ipynb")} - linked - merged == {index}
+    assert {*PAGES, *ROOT.glob("notebooks/*.ipynb")} - linked == {index}
 
 
 @each_page
@@ -301,3 +296,17 @@ def test_the_version_is_above_those_of_all_released_commits():
 
 def test_continuous_check_is_executable():
     assert (ROOT / ".ci" / "run").stat().st_mode & 0o111
+
+
+def test_the_makefile_names_tests_there_are_and_every_folder_of_them():
+    named = re.findall(r"(tests/[\w/]*\w(?:\.py)?)(?:::(\w+))?(?=\s)", text_of(ROOT / "Makefile"))
+    assert {f"tests/{path.relative_to(ROOT).parts[1]}" for path in ROOT.glob("tests/*/**/test_*.py")} <= dict(
+        named
+    ).keys()
+    for path, function in named:
+        assert f"def {function}(" in text_of(ROOT / path) if function else (ROOT / path).exists(), path
+
+
+def test_the_workflow_installs_the_documented_packages():
+    command = re.search(r"--no-install-recommends .*", (ROOT / "CONTRIBUTING.md").read_text())[0]
+    assert command in (ROOT / ".github/workflows/test-all.yml").read_text()

@@ -27,7 +27,7 @@ from tests.scape_jax.compress_cases import assert_nearly_all_close, gradients
 from tests.torch_hook_recipes import train_by_recipe
 
 # By its path, since its package imports JAX.
-Reference = runpy.run_path(str(Path(__file__).parents[1] / "scape_jax/reference_compress.py"))["Compress"]
+Reference = runpy.run_path(str(Path(__file__).parents[1] / "tests/reference/compress.py"))["Compress"]
 
 
 def main(rank, ranks, folder, case, arguments):

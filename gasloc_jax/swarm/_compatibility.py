@@ -13,9 +13,7 @@ from gasloc_jax._gossip.spice import CHUNK, Sparse
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.worker_round import WorkerRound
 
-PROTOCOL = "1"
-# Older versions print this when they are refused. Rewording it would split swarms.
-_INT4 = "int4 (older versions must upgrade to use it)"
+PROTOCOL = "2"
 
 
 def check_round_supported(worker: WorkerRound) -> None:
@@ -54,7 +52,7 @@ def shared_settings(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age:
         "protocol": PROTOCOL,
         "model": tree_fingerprint(params),
         "outer state": tree_fingerprint(chain),
-        "payload": _INT4 if isinstance(payload, modulo.Modulo) else f"{values.dtype}{blocks}{kept}",
+        "payload": "int4" if isinstance(payload, modulo.Modulo) else f"{values.dtype}{blocks}{kept}",
         "topology": f"{pool.name} (peers {neighbours}, graphs {len(pool.graphs)}, seed {pool.seed})",
         "fragments": str(worker.fragments.count),
         "max_age": str(max_age),

@@ -112,10 +112,7 @@ class Health:
     def proposal_share(self, peer: Status, round: int, drift: Drift | None, distance: float) -> float:
         """Returns the fraction of its weight that a peer's proposal gets, and records an objection if that is low."""
         own = self._rounds[-1]
-        if drift is not None:
-            loss = drift.loss
-        else:  # an earlier version, whose status may have no loss yet
-            loss = own.loss if peer.loss is None else peer.loss
+        loss = None if drift is None else drift.loss
         share, reason = _outliers.weigh_proposal(drift, loss, distance, self._rounds)
         self.objections = tuple(x for x in self.objections if x.id != peer.id)
         # Compared with a stalled round, every healthy one looks like an outlier.

@@ -222,9 +222,9 @@ class Member:
 
     def _weigh_arrival(self, arrival: Arrival, distance: float) -> Arrival:
         """Sets the share by which a proposal counts, which the outlier checks may lower."""
-        # The status from before its steps would not show what they did.
-        peer = next((x for x in self.membership.compatible_peers() if x.id == arrival.peer.id), arrival.peer)
-        share = self._health.proposal_share(peer, arrival.message.round, arrival.message.drift, distance)
+        share = self._health.proposal_share(
+            arrival.peer, arrival.message.round, arrival.message.drift, distance
+        )
         return dataclasses.replace(arrival, share=share)
 
     def _check_peer_objections(self) -> None:

@@ -97,7 +97,7 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
     """Decides which fraction of its weight a peer's proposal gets, down-weighting or rejecting outliers.
 
     Args:
-      peer, loss: its round's statistics, which older versions do not send, and that member's loss.
+      peer, loss: its round's statistics and that member's loss, each None if it is missing or not finite.
       distance: from this member's proposal of the same round.
       own: this member's recent rounds, the latest last.
     """

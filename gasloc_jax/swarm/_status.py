@@ -53,7 +53,7 @@ class Status:
       objections: to the latest proposals of others.
       sees: names of the members that it hears from.
       link_secs: how long a proposal takes to arrive there; 0 until that is measured.
-      frozen: a digest of its frozen weights; "pending" before its first round, and empty if it reports none.
+      frozen: a digest of its frozen weights; "pending" before its first round, and empty if it has none.
     """
 
     id: str
@@ -97,7 +97,7 @@ class Status:
 
     @classmethod
     def decode(cls, data: bytes) -> "Status":
-        """Parses a status, ignoring the fields of newer versions and using defaults for those that older ones lack.
+        """Parses a status. It ignores unknown fields, so that members of another protocol are still seen and refused.
 
         Raises:
           ValueError: the data is not a valid status.
@@ -105,20 +105,19 @@ class Status:
         fields = json.loads(data) if len(data) <= _LARGEST_BYTES else None
         if not isinstance(fields, dict):
             raise ValueError(f"a status must be a JSON object of at most {_LARGEST_BYTES} bytes")
-        wanted = _REQUIRED_FIELDS | {name: fits for name, fits in _OPTIONAL_FIELDS.items() if name in fields}
-        for name, fits in wanted.items():
+        for name, fits in _FIELDS.items():
             if name not in fields or not fits(fields[name]):
                 raise ValueError(f"its {name} is missing or malformed")
         known: dict[str, Any] = {
-            name: tuple(x) if isinstance(x := fields[name], list) else x for name in wanted
+            name: tuple(x) if isinstance(x := fields[name], list) else x for name in _FIELDS
         }
         known["drift"] = parse_drift(fields.get("drift"))
-        known["objections"] = tuple(Objection(*x[:4]) for x in known.get("objections", ()))
+        known["objections"] = tuple(Objection(*x[:4]) for x in known["objections"])
         return cls(**_relative_to_now(known))
 
 
 def frozen_weights_differ(one: Status, other: Status) -> bool:
-    """Returns whether two members are known to have different frozen weights. Older versions do not tell theirs."""
+    """Returns whether two members are known to have different frozen weights."""
     return len({one.frozen, other.frozen} - {"", PENDING}) == 2
 
 
@@ -157,21 +156,17 @@ def _is_objection(x: Any) -> bool:
     return isinstance(x, list) and len(x) >= 4 and all(fits(y) for fits, y in zip(kinds, x, strict=False))
 
 
-_OPTIONAL_FIELDS = {
-    "trouble": is_text,
-    "frozen": is_text,
+_FIELDS = {
     "objections": lambda x: isinstance(x, list) and all(map(_is_objection, x)),
-    "sees": lambda x: isinstance(x, list) and all(map(is_text, x)),
-    "link_secs": _is_finite_number,
-}
-_REQUIRED_FIELDS = {
     "id": lambda x: is_text(x) and ID.fullmatch(x),
     "name": lambda x: is_text(x) and NAME.fullmatch(x),
-    **dict.fromkeys(("terms", "origin"), is_text),
+    **dict.fromkeys(("terms", "origin", "trouble", "frozen"), is_text),
     "phase": lambda x: x in _PHASES,
-    **dict.fromkeys(("addresses", "peers"), lambda x: isinstance(x, list) and all(map(is_text, x))),
+    **dict.fromkeys(("addresses", "peers", "sees"), lambda x: isinstance(x, list) and all(map(is_text, x))),
     **dict.fromkeys(("slot", "round"), lambda x: is_count(x) and x < 2**31),
     **dict.fromkeys(("work", "steps", "tokens", "bytes_sent", "bytes_received"), is_count),
-    **dict.fromkeys(("since", "full_secs", "steps_per_sec", "tokens_per_sec"), _is_finite_number),
+    **dict.fromkeys(
+        ("since", "full_secs", "steps_per_sec", "tokens_per_sec", "link_secs"), _is_finite_number
+    ),
     **dict.fromkeys(("loss", *_TIMESTAMPS), lambda x: x is None or _is_finite_number(x)),
 }

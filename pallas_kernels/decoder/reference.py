@@ -1,4 +1,4 @@
-"""Implements the decoder's kernel operations in plain JAX. Axes are named as in scape_gasloc/models/_layers.py."""
+"""Implements the decoder's kernel operations in plain JAX. Axes are named as in models/_layers.py."""
 
 import jax
 import jax.numpy as jnp

@@ -1,6 +1,5 @@
 """Saves and restores checkpoints, and manages run folders."""
 
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc.checkpoint._checkpoints import (
     CHECKPOINT_FOLDER,
     Checkpoints,
@@ -8,5 +7,3 @@ from scape_gasloc.checkpoint._checkpoints import (
     Restored,
     finished,
 )
-
-__getattr__ = legacy_getattr(__name__)

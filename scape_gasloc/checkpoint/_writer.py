@@ -230,10 +230,6 @@ class Writer:
             time.sleep(_POLL_SECS)
         self.check()
 
-    def wait_for_sums(self) -> None:
-        """Calls `wait`. This is a legacy method, since checksums are now written with the checkpoint."""
-        self.wait()
-
     @contextlib.contextmanager
     def clearly(self) -> Iterator[None]:
         """Turns any error inside into NotWritten, or into LostPeer if another process did not take part."""

@@ -15,7 +15,6 @@ from typing import Any
 
 import jax
 
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._compat import package_version
 from scape_gasloc._files import ABOUT, Place, names_below, place, write_whole
@@ -31,7 +30,6 @@ from scape_gasloc.distributed._host_collectives import from_first, gather_text
 from scape_gasloc.report import CONFIG_FILE
 
 ROOT = Path("runs")
-__getattr__ = legacy_getattr(__name__)
 CPU_DEVICES = "virtual devices"
 _PACKAGES = ("scape-gasloc", "jax", "jaxlib", "flax", "optax", "numpy")
 

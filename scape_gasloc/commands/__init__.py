@@ -38,13 +38,6 @@ def run(name: str) -> NoReturn:
         sys.exit(130)
 
 
-def as_script(module: str, name: str) -> None:
-    """Lets a file of scripts/ do what the command does when it is run, and be its module when it is imported."""
-    if module == "__main__":
-        run(name)
-    sys.modules[module] = importlib.import_module(_MODULES[name])
-
-
 def _exit_immediately(number: int, frame: object) -> None:
     """Ends this process and those that train with it: outside the training loop there is nothing to save."""
     with contextlib.suppress(OSError):  # Ctrl-C also ends the reader of a pipe

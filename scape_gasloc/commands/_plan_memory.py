@@ -1,14 +1,13 @@
 """Checks whether a planned run fits in device memory, and suggests settings with which it would."""
 
 import contextlib
-import dataclasses
 from collections.abc import Callable
 from typing import Any
 
-from scape_gasloc.config import Config, OptimizerConfig
+from scape_gasloc.config import Config
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.report.progress import amount
-from scape_gasloc.train._hardware import Device, usable_share
+from scape_gasloc.train._hardware import Device
 from scape_gasloc.train._memory import _BUDGET, _needed_bytes, what_fits
 
 Changes = dict[str, Any]
@@ -17,13 +16,6 @@ _SHARDED, _OFFLOADED = {"optimizer.sharded": True}, {"optimizer.offload": "on"}
 _SAME_RUN: tuple[Changes, ...] = ({}, {"model.loss_chunk": 256}, _OFFLOADED, _SHARDED | _OFFLOADED)
 _ONEBIT = {"optimizer.name": "onebit", "optimizer.bits": 0, "optimizer.density": 1, "optimizer.whiten": True}
 _NO_OVERLAP: Changes = {"optimizer.overlap": False}
-
-
-def has_room(config: Config, gpu: Device, name: str, bits: int) -> bool:
-    """Returns whether the run could fit with this optimizer and bit width, using micro-batches and rematerialization."""
-    optimizer: Any = {"name": name, "bits": bits}
-    other = dataclasses.replace(config, optimizer=OptimizerConfig(**optimizer))
-    return what_fits(other, usable_share() * gpu.memory_bytes, gpu) is not None
 
 
 def advice(

@@ -13,14 +13,12 @@ from collections.abc import Sequence
 from rich import box
 from rich.table import Table
 
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc._files import on_disk
 from scape_gasloc._shell_commands import here
 from scape_gasloc.commands._cli import print_anywhere
 from scape_gasloc.report import RunResults, _labels, compare, read_run
 from scape_gasloc.report._terminal import console_on
 
-__getattr__ = legacy_getattr(__name__)
 # Those of compare.COLUMNS, as narrow as their numbers.
 _HEADINGS = (
     "steps",

@@ -31,7 +31,6 @@ from rich.table import Table
 
 from scape_gasloc import _json
 from scape_gasloc._files import place, write_whole
-from scape_gasloc._files import replace_atomically as replace_atomically  # Earlier versions had it here.
 from scape_gasloc._shell_commands import install
 from scape_gasloc.commands._cli import run
 from scape_gasloc.evaluate import trained

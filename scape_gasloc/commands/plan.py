@@ -39,7 +39,6 @@ from scape_gasloc.commands._cli import print_anywhere, program, with_paths
 from scape_gasloc.commands._flag_values import respelled
 from scape_gasloc.commands._plan_candidates import ALONE, Search
 from scape_gasloc.commands._plan_memory import Changes, advice
-from scape_gasloc.commands._plan_memory import has_room as has_room  # a released import path
 from scape_gasloc.config import _resolver
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.config._unmatched_patterns import idle_words
@@ -50,7 +49,6 @@ from scape_gasloc.models._presets import of_size
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import amount, quantity
 from scape_gasloc.simulate import Network, compare
-from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate import _plan as planning
 from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest
@@ -88,8 +86,6 @@ class Settings:
     """Also show the memory that XLA plans for H100s. Compiling takes a minute, and needs no GPU."""
     curve: bool = False
     """Also predict the scaling over 4 to 1024 workers, as scaling.md, scaling.json and scaling.png."""
-    paper: bool = False
-    """Also show the step times of SCAPE's paper, with predictions."""
     curve_workers: tuple[int, ...] = (4, 8, 16, 32, 64, 128, 256, 512, 1024)
     """Numbers of workers for --curve."""
     measured: pathlib.Path | None = None
@@ -147,13 +143,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for line in (text[1], *planning.swarm_advice(plan, planned), *memory, "", *text[2:], ""):
         console.print(line, soft_wrap=True, markup=False)
     show(text[0], report.COLUMNS, report.plan_rows([planned, *alternatives]), console)
-    if options.paper:
-        show(report.PAPER, report.PAPER_COLUMNS, report.paper_rows(), console)
-        console.print(paper.explanation())
     if options.curve:
         report.write_scaling(
             options.out, plan.by_node(), [planned, *alternatives], text, workers=sorted(options.curve_workers),
-            title=f"{name}, {options.bandwidth} links (predicted)", with_paper=options.paper,
+            title=f"{name}, {options.bandwidth} links (predicted)",
             command=here(f"scape-gasloc plan {shlex.join(arguments)}"),
         )  # fmt: skip
         console.print(f"scaling.md, scaling.json, scaling.png: {options.out}", soft_wrap=True)

@@ -39,12 +39,10 @@ import jax
 from rich.console import Console
 from rich.table import Table
 
-from _scape_common.legacy import legacy_getattr
 from _scape_common.mesh.nodes import FLAT_MESH
 from scape_gasloc import config as settings
 from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import Place
-from scape_gasloc._files import place as place  # a released import path
 from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import _branch, finished, runs
 from scape_gasloc.commands import _exit_immediately, _finetuning, _new_host
@@ -79,7 +77,6 @@ from scape_gasloc.train.summary import worse_warning
 _NEWEST = "newest"
 _LOST_SECS = 5.0
 _FIRST_EXCHANGE_SECS = 600.0
-__getattr__ = legacy_getattr(__name__)
 
 
 class _Arguments(NamedTuple):

@@ -1,6 +1,5 @@
 """Defines and validates the settings of a run, and provides presets."""
 
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc.config._config import AXIS_NAME, FSDP_AXIS, TENSOR_AXIS, WORKER_AXIS, Config, division_of
 from scape_gasloc.config._fields import dotted, gathered, to_dict, update
 from scape_gasloc.config._link_section import LinkConfig
@@ -19,5 +18,3 @@ from scape_gasloc.config._sections import (
 from scape_gasloc.config._settings_file import read_values
 from scape_gasloc.config._swarm_section import SwarmConfig
 from scape_gasloc.config.presets import preset
-
-__getattr__ = legacy_getattr(__name__)

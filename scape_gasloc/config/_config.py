@@ -198,9 +198,9 @@ class Config(Settings):
         return update(cls(), {**file.values, **file.migrated})
 
 
-def division_of(config: Config) -> models.Division | None:
+def division_of(config: Config) -> models.Partitioning | None:
     """Returns how the model is sharded over a worker's devices, or None if a worker has one device."""
     mesh = config.mesh
     if mesh.devices_of_worker == 1:
         return None
-    return models.Division(((FSDP_AXIS, mesh.fsdp), (TENSOR_AXIS, mesh.tensor)))
+    return models.Partitioning(((FSDP_AXIS, mesh.fsdp), (TENSOR_AXIS, mesh.tensor)))

@@ -199,8 +199,6 @@ class OuterConfig(Settings):
         preset = ("learning_rate", "momentum") if self._step_is_preset else ()
         return [f.name for f in fields if getattr(self, f.name) != f.default and f.name not in preset]
 
-    given_in_vain = ignored_settings  # its name in the first release
-
     def step_warning(self) -> str | None:
         """Returns a warning if rounds of one step have the outer step of long rounds, or None."""
         if self.name not in ("gasloc", "diloco") or self.steps_per_round * self.fragments > 1:

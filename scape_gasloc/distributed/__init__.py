@@ -1,6 +1,5 @@
 """Starts and coordinates multi-process runs."""
 
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc.distributed._consistency import gpu_models, has_cuda_plugin
 from scape_gasloc.distributed._join import (
     START_TIMEOUT_SECS,
@@ -12,5 +11,3 @@ from scape_gasloc.distributed._join import (
     require_same_devices,
     take_flags,
 )
-
-__getattr__ = legacy_getattr(__name__)

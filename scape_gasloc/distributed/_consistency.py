@@ -3,6 +3,7 @@
 import hashlib
 import importlib.metadata
 import importlib.util
+import os
 import platform
 import sys
 from collections.abc import Iterable, Mapping
@@ -45,7 +46,9 @@ def collect_facts(settings: Mapping[str, object]) -> dict[str, str]:
         if spec is not None and spec.origin:
             # Sources rather than a commit: they are what runs, also without git and after a change.
             folder = Path(spec.origin).parent
-            sources = sorted([*folder.rglob("*.py"), *folder.rglob("*.[ch]")])
+            walk = os.walk(folder, followlinks=True)  # in a checkout, the models are behind a link
+            files = sorted(Path(parent, name) for parent, _, names in walk for name in names)
+            sources = [path for path in files if path.suffix in (".py", ".c", ".h")]
             facts[f"code of {package}"] = _hash_files(folder, sources)
     facts["Python"] = ".".join(platform.python_version_tuple()[:2])
     facts["kind of processor"] = platform.machine()

@@ -54,7 +54,7 @@ def place(
 
 @functools.lru_cache(maxsize=16)
 def _jit_loss_sums(
-    config: models.Config, mesh: Workers, division: models.Division | None
+    config: models.Config, mesh: Workers, division: models.Partitioning | None
 ) -> Callable[[Any, Any], Any]:
     """Returns the compiled function for the sums of losses and weights in a batch."""
     sums = models.loss_sums_fn(config, division)
@@ -87,7 +87,7 @@ def evaluate(
     mesh: Workers,
     axis_name: str | tuple[str, ...],
     *,
-    division: models.Division | None = None,
+    division: models.Partitioning | None = None,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> Evaluation | None:
     """Returns the mean loss over all batches, in which each token has its weight, or None if `should_stop` stopped it.
@@ -114,7 +114,7 @@ def evaluate_each(
     worker_axis: str,
     axis_name: str,
     *,
-    division: models.Division | None = None,
+    division: models.Partitioning | None = None,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> NDArray[np.float64] | None:
     """Returns the loss of each worker over all batches: (W,), or None if `should_stop` stopped it.
@@ -139,7 +139,11 @@ def _replicate(rows: np.ndarray, sharding: NamedSharding) -> jax.Array:
 
 @functools.lru_cache(maxsize=16)
 def _jit_worker_loss_sums(
-    config: models.Config, mesh: Workers, worker_axis: str, axis_name: str, division: models.Division | None
+    config: models.Config,
+    mesh: Workers,
+    worker_axis: str,
+    axis_name: str,
+    division: models.Partitioning | None,
 ) -> Callable[[Any, Any], jax.Array]:
     """Returns the compiled function for the sums of losses and weights of each worker: (2, W)."""
     sums = models.loss_sums_fn(config, division)

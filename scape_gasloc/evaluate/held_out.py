@@ -8,11 +8,10 @@ import numpy as np
 from jax.sharding import Mesh
 from numpy.typing import NDArray
 
-from scape_gasloc.data import eval_batches
+from scape_gasloc.data._loader import eval_batches
 from scape_gasloc.data._text_bytes import TextBytes
 from scape_gasloc.data._tokenizer_comparison import made_by
 from scape_gasloc.data.token_file import open_tokens
-from scape_gasloc.data.tokenizer import ByteTokenizer as ByteTokenizer  # Earlier versions had it here.
 from scape_gasloc.data.tokenizer import Tokenizer
 from scape_gasloc.evaluate._evaluate import evaluate
 from scape_gasloc.evaluate.trained import Trained

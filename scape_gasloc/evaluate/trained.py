@@ -14,7 +14,6 @@ import jax
 import numpy as np
 
 from _scape_common.adapters.initial_params import place_host_array
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc import models
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import Place, place
@@ -29,12 +28,10 @@ from scape_gasloc.data._packing import has_prompts
 from scape_gasloc.data._tokenizer_comparison import made_by
 from scape_gasloc.data.token_file import TokenFile
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer
-from scape_gasloc.data.tokenizer import tokenizer_of as tokenizer_of  # Earlier versions had it here.
 from scape_gasloc.distributed._host_collectives import require_same
 
 FLAG = "--checkpoint.parameters_from"
 """The option of scape-gasloc train that also takes the folder or the name of a Hugging Face model."""
-__getattr__ = legacy_getattr(__name__)
 
 
 @dataclasses.dataclass(frozen=True)

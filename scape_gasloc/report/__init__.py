@@ -1,6 +1,5 @@
 """Logs a run's metrics and progress, and writes its report."""
 
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc.report._report import (
     CONFIG_FILE,
     REPORT_FILE,
@@ -13,5 +12,3 @@ from scape_gasloc.report._report import (
     svg,
     write_report,
 )
-
-__getattr__ = legacy_getattr(__name__)

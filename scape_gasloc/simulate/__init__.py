@@ -1,6 +1,5 @@
 """Predicts the time and memory of a run before it starts."""
 
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc.network._links import Links, Machine, Network, tcp_share
 from scape_gasloc.simulate._methods import METHODS, Exchange, Method, exchange_of
 from scape_gasloc.simulate._simulate import SOCKETS, Comparison, Prediction, compare, predict, simulate
@@ -10,4 +9,3 @@ __all__ = [
     "METHODS", "SOCKETS", "Comparison", "Exchange", "Links", "Machine", "Method", "Network", "Prediction", "Run",
     "Segment", "compare", "exchange_of", "predict", "simulate", "tcp_share",
 ]  # fmt: skip
-__getattr__ = legacy_getattr(__name__)

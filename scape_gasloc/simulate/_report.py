@@ -1,6 +1,5 @@
 """Shows plans, scaling curves and comparisons as tables, JSON and a picture."""
 
-import dataclasses
 import datetime
 import platform
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,7 +12,6 @@ from matplotlib.ticker import EngFormatter, FixedLocator, NullLocator, PercentFo
 
 from scape_gasloc import _json
 from scape_gasloc.report.progress import amount, duration
-from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate._plan import DENSE, Plan, as_dict, curve_methods
 from scape_gasloc.simulate._simulate import Comparison, Prediction
 from scape_gasloc.simulate._time_to_loss import Candidate, fastest
@@ -21,8 +19,6 @@ from scape_gasloc.simulate._time_to_loss import Candidate, fastest
 COLUMNS = ("method", "step ms", "compute ms", "exposed ms", "update ms", "to dense", "sent")
 CANDIDATE_COLUMNS = ("way", "step ms", "compute ms", "communication", "round", "steps", "total")
 MEASURED_COLUMNS = ("method", "Mbit/s", "predicted s", "measured s", "error")
-PAPER = "SCAPE's published step times (arXiv 2607.01678), the sparse ones predicted from the dense ones alone"
-PAPER_COLUMNS = ("figure", "published", "predicted", "error")
 GOAL = 0.15  # relative error of a prediction
 
 
@@ -60,9 +56,6 @@ def curve_rows(curves: Mapping[str, Sequence[Prediction]]) -> list[tuple[str, ..
     return [(name, *(_format_ms(row.step_secs) for row in rows)) for name, rows in curves.items()]
 
 
-def paper_rows() -> list[tuple[str, ...]]:
-    """Formats the paper's results and their predictions as rows that match `PAPER_COLUMNS`."""
-    return [(f.name, f"{f.published:.3f}", f"{f.predicted:.3f}", f"{f.error:+.0%}") for f in paper.results()]
 
 
 def measured_rows(comparisons: Sequence[Comparison]) -> list[tuple[str, ...]]:
@@ -93,9 +86,8 @@ def write_scaling(
     workers: Sequence[int],
     title: str,
     command: str,
-    with_paper: bool,
 ) -> None:
-    """Writes scaling.md, scaling.json and scaling.png, with `text` above the tables and optionally the paper's results."""
+    """Writes scaling.md, scaling.json and scaling.png, with `text` above the tables."""
     methods, columns = curve_methods(), ("method", *(f"{w}" for w in workers))
     strong, weak = (dict(plan.curve(methods, workers, strong=kind)) for kind in (True, False))
     versions = f"Python {platform.python_version()}, JAX {jax.__version__}, {datetime.date.today()}"
@@ -114,9 +106,6 @@ def write_scaling(
     result: dict[str, Any] = {"command": command, "versions": versions, "plan": [as_dict(r) for r in rows]}
     for kind, curves in (("strong", strong), ("weak", weak)):
         result[kind] = {name: [as_dict(row) for row in curve] for name, curve in curves.items()}
-    if with_paper:
-        paragraphs += [PAPER, "\n".join(markdown(PAPER_COLUMNS, paper_rows())), paper.explanation()]
-        result["paper"] = [dataclasses.asdict(f) | {"error": f.error} for f in paper.results()]
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "scaling.md").write_text("\n\n".join(paragraphs) + "\n", encoding="utf-8", errors="replace")
     (folder / "scaling.json").write_text(_json.dumps(result, indent=1) + "\n")

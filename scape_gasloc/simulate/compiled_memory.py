@@ -13,7 +13,6 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME
@@ -24,8 +23,6 @@ from scape_gasloc.train._sharing import devices_for
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.rounds import sharding_of_batches
 from scape_gasloc.train.schedules import make_schedule
-
-__getattr__ = legacy_getattr(__name__)
 
 
 @dataclasses.dataclass(frozen=True)

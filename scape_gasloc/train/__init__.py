@@ -1,6 +1,5 @@
 """Sets up a run, and runs its training loop in steps or rounds."""
 
-from _scape_common.legacy import legacy_getattr
 from scape_gasloc.train._run_context import Outcome
 from scape_gasloc.train._setup import Setup, build
 from scape_gasloc.train._sharing import prepare_for
@@ -20,4 +19,3 @@ __all__ = [
     "start",
     "train",
 ]
-__getattr__ = legacy_getattr(__name__)

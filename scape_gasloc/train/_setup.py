@@ -117,7 +117,7 @@ class Setup:
         return "round" if self.in_rounds else "step"
 
     @property
-    def division(self) -> models.Division | None:
+    def division(self) -> models.Partitioning | None:
         """Returns how the model is sharded over a worker's devices, or None if a worker has one device."""
         return division_of(self.config)
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -14,7 +13,7 @@ from scape_gasloc.checkpoint import Checkpoints, Restored, runs
 from scape_gasloc.checkpoint._common_step import identity_of
 from scape_gasloc.checkpoint._leaves import changed
 from scape_gasloc.config import dotted, update
-from scape_gasloc.data import BatchLoader, make_loader
+from scape_gasloc.data._loader import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
 from scape_gasloc.train import _last_good
 from scape_gasloc.train._link_clock import SIMULATED
@@ -83,14 +82,7 @@ def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
 def make_method(setup: Setup) -> Method:
     """Creates the training method: data-parallel steps, rounds, or rounds in a swarm."""
     in_rounds = MemberRounds if setup.config.swarm.is_on else Rounds
-    method: Method = in_rounds(setup) if setup.in_rounds else DataParallel(setup)
-    vars(setup)["method"] = method  # that of the newest state, for programs written before `State.method`
-    return method
-
-
-# For programs written before `State.method`, which the trainer uses. The methods import Setup, so it cannot name them.
-Setup.method = functools.cached_property(make_method)
-Setup.method.__set_name__(Setup, "method")
+    return in_rounds(setup) if setup.in_rounds else DataParallel(setup)
 
 
 def _make_loader(setup: Setup) -> BatchLoader:
@@ -233,13 +225,12 @@ def abstract_state(setup: Setup) -> tuple[Any, Any]:
 
 def save(setup: Setup, state: State, checkpoints: Checkpoints) -> None:
     """Starts to write the whole state; returns as soon as the next step may change it."""
-    method = state.method or setup.method  # a State made by hand may have none
     checkpoints.save(
         state.step,
         state.params,
         state.opt_state,
         config=setup.config,
-        data_state=state.loader.get_state() | {"method": method.get_state()},
+        data_state=state.loader.get_state() | {"method": state.method.get_state()},
         totals=state.totals,
         also_keep=_last_good.steps_to_keep(state.totals, state.step),
     )

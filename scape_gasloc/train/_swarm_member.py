@@ -18,7 +18,7 @@ from _scape_common.memory.heap import trim_heap
 from _scape_common.typing import Batch, OptState, Params
 from scape_gasloc.checkpoint import Restored
 from scape_gasloc.config import to_dict
-from scape_gasloc.data import BatchLoader
+from scape_gasloc.data._loader import BatchLoader
 from scape_gasloc.report.members import as_record
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.method import Sent
@@ -44,9 +44,7 @@ class MemberRounds(Rounds):
         self._swarm: gasloc_jax.Swarm = self._round.swarm
         tokenizer = setup.data.train.tokenizer_name
         self._swarm.terms["tokenizer"] = tokenizer
-        # An earlier version, which may export this swarm, refuses the settings that it does not know.
-        model = {key: value for key, value in to_dict(setup.config.model).items() if value is not None}
-        self._swarm.about = {"model": model, "tokenizer": tokenizer}
+        self._swarm.about = {"model": to_dict(setup.config.model), "tokenizer": tokenizer}
         self._is_clocked, self._reported_bytes, self.in_flight = True, 0, 0
         self._outcomes: collections.Counter[str] = collections.Counter()
         self._secs: dict[str, float] = {}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import jax
 
-from scape_gasloc.data import EvalBatches, eval_batches
+from scape_gasloc.data._loader import EvalBatches, eval_batches
 from scape_gasloc.data._mixture import mixture
 from scape_gasloc.data._text_bytes import TextBytes
 from scape_gasloc.data._tokenizer_comparison import source_tokenizer
@@ -25,7 +25,7 @@ def validate(
     setup: Setup, state: State, batches: int, should_stop: Callable[[], bool] = lambda: False
 ) -> Evaluation | None:
     """Evaluates the mean model and the workers' spread on `batches` batches (0: all). Returns None if interrupted."""
-    method = state.method or setup.method  # a State made by hand may have none
+    method = state.method
     local_rows = _validation_batches(setup, batches, jax.process_index(), jax.process_count())
     params = method.model(state.params, state.opt_state)
     mesh, axes = setup.step.workers, setup.batch_axes

@@ -14,7 +14,7 @@ import scape_jax
 from _scape_common.typing import Batch, OptState, Params
 from scape_gasloc import models
 from scape_gasloc.config import OptimizerConfig
-from scape_gasloc.data import BatchLoader
+from scape_gasloc.data._loader import BatchLoader
 from scape_gasloc.evaluate import place
 from scape_gasloc.train._overlap import overlap_start
 from scape_gasloc.train._setup import Setup

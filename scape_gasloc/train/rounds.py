@@ -24,7 +24,7 @@ from gasloc_jax.swarm._leader import Leader
 from scape_gasloc import models
 from scape_gasloc.checkpoint import Restored
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
-from scape_gasloc.data import BatchLoader
+from scape_gasloc.data._loader import BatchLoader
 from scape_gasloc.distributed._host_collectives import gathered
 from scape_gasloc.evaluate import evaluate_each
 from scape_gasloc.train._adaptive_steps import Pace

@@ -22,8 +22,6 @@ from pallas_kernels.bits import arg_specs as bits_specs
 from pallas_kernels.bits import pack_rows, unpack_rows
 from pallas_kernels.compact import arg_specs as compact_specs
 from pallas_kernels.compact import compact_rows, index_rows, mask_rows, scatter_rows
-from pallas_kernels.low_rank import arg_specs as tile_specs
-from pallas_kernels.low_rank import join_tiles, split_tiles
 from pallas_kernels.moment_pass import arg_specs as moment_specs
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from pallas_kernels.one_bit import arg_specs as one_bit_specs
@@ -189,17 +187,6 @@ def _of_apply(call: Call, key: jax.Array) -> tuple[Any, ...]:
     return *buffers, *masks, values(next(keys), total), jnp.asarray(NUMBERS, jnp.float32), *ages
 
 
-def _of_tiles(call: Call, key: jax.Array) -> tuple[Any, ...]:
-    """Floats use all their bits, which shows whether the products lose any. Sizes and steps stay away from 0."""
-
-    def one(key: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
-        if like.dtype != jnp.float32:
-            return jax.random.randint(key, like.shape, 0, 4 if like.dtype == bool else 256).astype(like.dtype)
-        return jax.random.uniform(key, like.shape, minval=0.5 if 1 in like.shape[1:] else -1.0)
-
-    return tuple(map(one, _keys(key), call.arrays))
-
-
 # Bytes -------------------------------------------------------------------------------------------------------------
 
 
@@ -284,12 +271,6 @@ def _moved_apply(call: Call) -> float:
     return _size(theta, h, g, last, words, total, *age) + written + _size(h, last, *age)
 
 
-def _moved_tiles(call: Call) -> float:
-    """All operands, and a float32 for each entry of the matrices."""
-    sizes = next(x for x in call.arrays if x.shape[1] == 1)
-    return _size(*call.arrays) + call.arrays[0].shape[1] * _size(sizes)
-
-
 def _compress_pass(
     function: Any, calls: Mapping[str, Call], inputs: Any = strip_specs.random_inputs, **options: Any
 ) -> Op:
@@ -344,6 +325,4 @@ OPS = {
     "inverse_cholesky": _compress_pass(
         _compress.inverse_cholesky, strip_specs.INVERSE_CHOLESKY, strip_specs.random_gram, inexact=(0,)
     ),
-    "split_tiles": Op(split_tiles, tile_specs.SPLIT, _of_tiles, _moved_tiles, inexact=(0,)),
-    "join_tiles": Op(join_tiles, tile_specs.JOIN, _of_tiles, _moved_tiles, inexact=(0, 1, 2)),
 }

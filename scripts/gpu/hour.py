@@ -1,7 +1,7 @@
 """Spends some minutes of one GPU on what our runs on CPUs cannot show: the kernels, and a table of larger models.
 
-    python scripts/gpu_hour.py --minutes 25
-    python scripts/gpu_hour.py --minutes 5 --methods adamw onebit --no-kernels --out runs/two-methods
+    python scripts/gpu/hour.py --minutes 25
+    python scripts/gpu/hour.py --minutes 5 --methods adamw onebit --no-kernels --out runs/two-methods
 
 First the kernels are checked and timed, in a fifth of the time. Then 8 workers that share the card train a byte-level Llama
 of 32 M parameters, and later one of 101 M, on the sources of Python's library: by AdamW, onebit, DiLoCo, GASLoC and SCAPE,

@@ -9,7 +9,7 @@ import numpy as np
 from jax.sharding import AxisType, Mesh
 
 import gasloc_jax
-from gasloc_jax import reference
+from tests.reference import gossip as reference
 
 # Three layers stacked, a leaf whose rows do not divide by 2, a vector and a scalar.
 SHAPES = {"embedding": (7, 3), "layers/bias": (3, 5), "layers/kernel": (3, 2, 5), "scale": ()}

@@ -7,7 +7,6 @@ import optax
 import pytest
 
 import gasloc_jax as gj
-from gasloc_jax import reference as ref
 from gasloc_jax._round.fragments import Fragments
 from tests.gasloc_jax.side_by_side import (
     SHAPES,
@@ -21,6 +20,7 @@ from tests.gasloc_jax.side_by_side import (
 )
 from tests.helpers import assert_bit_equal, assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.reference import gossip as ref
 
 
 def masks(count: int) -> list[dict[str, np.ndarray]]:

@@ -8,7 +8,6 @@ import optax
 import pytest
 
 import gasloc_jax as gj
-from gasloc_jax import reference as ref
 from tests.gasloc_jax.side_by_side import (
     gradient_of,
     make_batches,
@@ -20,6 +19,7 @@ from tests.gasloc_jax.side_by_side import (
 )
 from tests.helpers import assert_close, marked_long
 from tests.quick_compile import compiled_quickly
+from tests.reference import gossip as ref
 
 ROUNDS, MOST = 10, 4
 RATE = 0.02

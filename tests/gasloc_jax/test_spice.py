@@ -8,7 +8,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import gasloc_jax as gj
-from gasloc_jax import plain, reference
+from gasloc_jax import plain
 from gasloc_jax._gossip import buckets as _pieces
 from gasloc_jax._gossip.spice import CHUNK
 from pallas_kernels import masked
@@ -16,6 +16,7 @@ from tests.gasloc_jax.side_by_side import make_mesh, on_host, stacked
 from tests.gasloc_jax.test_mix import ASYMMETRIC
 from tests.helpers import assert_bit_equal, assert_close
 from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.reference import gossip as reference
 
 # Three chunks of which the last is short, so an odd number of positions; and a leaf with fewer entries than are kept.
 SHAPES, KEEP = {"large": (90, 100), "small": (20,)}, 205

@@ -1,7 +1,5 @@
 """Members must have the same frozen weights, but not the same statistics, keys or precision."""
 
-import json
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -9,7 +7,6 @@ import optax
 import pytest
 
 import gasloc_jax as gj
-from gasloc_jax.swarm._status import Status
 from tests.gasloc_jax.members import LONG_SECS, address, at_once, member, until  # noqa: F401
 from tests.gasloc_jax.side_by_side import loss_fn, make_params
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -55,16 +52,7 @@ def test_the_joiner_with_another_base_is_refused_before_it_is_mixed(member, join
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_older", [False, True])
-def test_other_statistics_keys_precision_and_versions_are_admitted(member, monkeypatch, is_older):
-    encode = Status.encode
-
-    def encode_without_digest(status):
-        fields = json.loads(encode(status))
-        return json.dumps({k: x for k, x in fields.items() if (k, status.name) != ("frozen", "bob")}).encode()
-
-    if is_older:
-        monkeypatch.setattr(Status, "encode", encode_without_digest)
+def test_other_statistics_keys_and_precision_are_admitted(member):
     ada, bob = start(member, "ada", BASE, 1), start(member, "bob", BASE.astype(jnp.bfloat16), 2)
     ada.sees(bob)
     at_once(ada.train, bob.train)

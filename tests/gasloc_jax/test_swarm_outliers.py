@@ -73,7 +73,7 @@ def test_a_member_that_stalls_near_zero_follows_a_better_one():
 
 @given(st.floats(0, 1e30), st.none() | st.floats(0, 1e30), st.sampled_from([None, USUAL, DIVERGED]))
 def test_no_proposal_pulls_far_and_only_a_worse_one_is_refused(distance, loss, told):
-    """Also one of an earlier version, which tells nothing of its round."""
+    """Also one that tells nothing of its round."""
     share, reason = _outliers.weigh_proposal(told, loss, distance, [USUAL])
     assert 0 <= share <= 1 and share * distance <= 18.01 * USUAL.moved and bool(reason) == (share < 1)
     assert share > 0 or loss is None or loss > (1 if told is DIVERGED else 1.5) * USUAL.loss
@@ -114,13 +114,14 @@ def test_a_member_that_got_worse_while_cut_off_knows_it():
     assert found == [False, False, True]
 
 
-def test_statuses_pass_between_this_version_and_the_released_one():
+def test_a_status_arrives_whole_or_is_refused():
     added = {"drift": DIVERGED, "trouble": "x", "objections": (Objection("0" * 16, 3, 0.5, "y"),)}
     added |= {"sees": ("ada",), "link_secs": 2.0}
     fields = json.loads(status(1, **added).encode())
     heard = lambda fields: dataclasses.replace(Status.decode(json.dumps(fields).encode()), heard_at=None)  # noqa: E731
     assert heard(fields) == status(1, **added)
-    assert heard({name: x for name, x in fields.items() if name not in added}) == status(1)
+    with pytest.raises(ValueError, match="its frozen is missing"):
+        heard({name: x for name, x in fields.items() if name != "frozen"})
 
 
 def test_rounds_last_as_long_as_the_shared_link_needs():

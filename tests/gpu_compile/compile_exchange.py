@@ -8,7 +8,7 @@ from jax.sharding import Mesh
 
 import gasloc_jax
 from scape_gasloc import models
-from scripts.bench import round as bench_round
+from scape_gasloc.models._presets import of_size
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.hlo import entry_operations
 
@@ -17,7 +17,7 @@ WORKERS = 8
 
 def main() -> None:
     mesh = Mesh(np.array(deviceless.devices(WORKERS)), ("worker",))
-    config = bench_round.model(4.0)
+    config = of_size(4.0)
     outer = gasloc_jax.gasloc(
         optax.sgd(0.7, momentum=0.9, nesterov=True), gasloc_jax.random_pairs(), "worker"
     )

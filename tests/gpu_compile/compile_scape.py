@@ -21,7 +21,7 @@ from _scape_common.adapters.partition import EMPTY_REST
 from _scape_common.mesh.shard_map import shard_map_any_mesh as on_workers
 from scape_gasloc import models
 from scape_jax._core.layout import LeafLayout, leaf_layouts
-from scripts.bench import round as bench_round
+from scape_gasloc.models._presets import of_size
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.hlo import Operation, entry_operations, shape_bytes
 
@@ -164,7 +164,7 @@ def collectives(operations: list[Operation]) -> list[tuple[str, list[str], int]]
 
 def train_step_report(name: str, accumulate: int, mesh: Mesh) -> dict[str, Any]:
     """Where the masks' all-gather stands among the matrix products of forward and backward."""
-    config = bench_round.model(4.0)
+    config = of_size(4.0)
     tx = scape_jax.scape(1e-3, density=0.1, weight_decay=0.1, axis_name="data")
     step = scape_jax.make_train_step(models.loss_fn(config), tx, mesh, accumulate=accumulate)
     params = models.abstract_params(config)

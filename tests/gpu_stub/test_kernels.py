@@ -10,7 +10,7 @@ from tests.gpu_stub.log import pointer_fault
 from tests.gpu_stub.stub import SCAPE
 from tests.helpers import long
 
-WITH_PRODUCTS = [name for name in OPS if name.endswith(("_strips", "_tiles", "_bits"))]
+WITH_PRODUCTS = [name for name in OPS if name.endswith(("_strips", "_bits"))]
 
 
 @long

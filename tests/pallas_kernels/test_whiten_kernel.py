@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from pallas_kernels._whiten import LIBRARY
-from scape_jax import reference_whiten
 from scape_jax._whiten.transformation import _whiten_by_xla, _whiten_stack
 from tests.helpers import assert_bit_equal
 from tests.quick_compile import quickest_compile  # noqa: F401
+from tests.reference import whiten as reference_whiten
 
 
 @pytest.fixture(autouse=True)

@@ -66,12 +66,12 @@ def advance(setup, state, steps):
     """Takes so many steps, whole rounds of them, as the trainer does; returns the losses that it would log."""
     losses, end = [], state.step + steps
     while state.step < end:
-        ahead = setup.method.steps_ahead(state.step)
-        batch = setup.method.read(state.loader, ahead)
-        state.params, state.opt_state, measured = setup.method.advance(
+        ahead = state.method.steps_ahead(state.step)
+        batch = state.method.read(state.loader, ahead)
+        state.params, state.opt_state, measured = state.method.advance(
             state.params, state.opt_state, batch, ahead
         )
-        losses += [float(found["loss"]) for found in setup.method.collect([measured])]
+        losses += [float(found["loss"]) for found in state.method.collect([measured])]
         state.step += ahead
     return losses
 

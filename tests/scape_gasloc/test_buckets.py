@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import json
 import shutil
 import time
 
@@ -19,8 +20,7 @@ from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import _segments, metrics
 from scape_gasloc.train import build, train
-from scripts.bench import hosts
-from scripts.bench._lib import hosts as _hosts
+from scripts.bench._lib import hosts
 from scripts.bench._lib.processes import Group, losses
 from tests import helpers, s3_server
 from tests.helpers import long
@@ -320,17 +320,28 @@ def test_errors_name_the_cause(bucket, monkeypatch):
 
 
 @long
-@pytest.mark.skipif(not _hosts.can_be_made(), reason=_hosts.NEEDS)
+@pytest.mark.skipif(not hosts.can_be_made(), reason=hosts.NEEDS)
 def test_two_hosts_with_only_a_bucket_between_them_lose_one_and_their_disks(bucket, byte_corpus, tmp_path):
     changes = {"mesh.data": 2, "model.vocab_size": 257, "run.steps": 400, "checkpoint.every": 50}
-    arguments = tuple(options(update(tiny(byte_corpus), changes)))
-    result = hosts.main(
-        hosts.Settings(out=tmp_path, source=byte_corpus, arguments=arguments, bucket=str(bucket))
-    )
-    assert list(result["runs"]) == ["shared folder", "bucket"]
-    for run in result["runs"].values():
-        assert run["exit_code_of_the_other"] == 75 and 0 < run["resumed_from_step"] < 400
-        assert not run["steps_with_another_loss"] and run["validation_loss"] == result["validation_loss"]
+    run, calm = bucket / "run", tmp_path / "undisturbed"
+    copy(byte_corpus, bucket / "tokens")
+
+    def start_new_hosts(name, *arguments):
+        (folder := tmp_path / name).mkdir()
+        return Group(folder, arguments, [hosts.Host(folder / f"host{i}") for i in range(2)], environment())
+
+    config = update(tiny(byte_corpus), changes)
+    with Group(tmp_path, (*options(config), f"--run.folder={calm}"), 2, environment()) as group:
+        assert group.codes(600) == [0, 0], group.told(0)
+    config = update(config, {"run.folder": str(run), "data.source": str(bucket / "tokens")})
+    with start_new_hosts("killed", *options(config)) as group:
+        group.wait_until(lambda: bool(finished(run)), 600)
+        group.processes[1].kill()
+        assert group.codes(600)[0] == 75 and 0 < finished(run)[-1] < 400
+    with start_new_hosts("resumed", "--resume", str(run)) as group:
+        assert group.codes(600) == [0, 0], group.told(0) + group.told(1)
+    found, expected = (json.loads((x / "summary.json").read_bytes())["validation_loss"] for x in (run, calm))
+    assert losses(run) == losses(calm) and found == expected
 
 
 @long

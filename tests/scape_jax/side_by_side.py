@@ -9,10 +9,10 @@ import numpy as np
 
 import scape_jax
 from _scape_common.adapters.partition import EMPTY_REST
-from scape_jax import reference
 from scape_jax._core.layout import leaf_layouts
 from tests.helpers import TOLERANCES, assert_close, make_mesh
 from tests.pallas_kernels.reference_numpy import numpy_unpack
+from tests.reference import scape as reference
 
 BLOCK = 64
 

@@ -15,9 +15,9 @@ import pytest
 
 import scape_jax
 from pallas_kernels import dense_pass
-from scape_jax import reference
 from tests.helpers import TOLERANCES, assert_close, marked_long
 from tests.quick_compile import compiled_quickly
+from tests.reference import scape as reference
 from tests.scape_jax.side_by_side import (
     BLOCK,
     SHAPES,

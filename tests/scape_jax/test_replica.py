@@ -30,8 +30,8 @@ def mesh_of(data: int, fsdp: int, tensor: int) -> Mesh:
     return Mesh(devices, ("data", "fsdp", "tensor"), axis_types=(AxisType.Auto,) * 3)
 
 
-def divided(mesh: Mesh) -> tuple[models.Division, Any]:
-    division = models.Division((("fsdp", mesh.shape["fsdp"]), ("tensor", mesh.shape["tensor"])))
+def divided(mesh: Mesh) -> tuple[models.Partitioning, Any]:
+    division = models.Partitioning((("fsdp", mesh.shape["fsdp"]), ("tensor", mesh.shape["tensor"])))
     return division, models.param_specs(CONFIG, division)
 
 

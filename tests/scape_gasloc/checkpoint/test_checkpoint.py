@@ -20,7 +20,6 @@ from scape_gasloc.checkpoint import Checkpoints, _snapshot
 from scape_gasloc.checkpoint._integrity import checksum_files
 from scape_gasloc.checkpoint._leaves import by_path, like
 from scape_gasloc.checkpoint._stores import FolderStore
-from scripts.bench import checkpoint as bench_checkpoint
 from tests import helpers
 from tests.helpers import long
 
@@ -135,6 +134,10 @@ def test_newest_are_kept_and_the_newest_is_taken(tmp_path):
             checkpoints.restore(*make_state(mesh), CONFIG, step=1)
 
 
+def peak_bytes():
+    return 1024 * int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
+
+
 @long
 @pytest.mark.skipif(
     not Path("/proc/self/clear_refs").exists(), reason="Linux tells the peak of a process's memory"
@@ -147,11 +150,11 @@ def test_memory_grows_by_one_copy_and_the_second_save_by_none(tmp_path):
     grown = []
     with Checkpoints(tmp_path / "run") as checkpoints:
         for step in range(2):
-            bench_checkpoint.reset_peak()
-            before = bench_checkpoint.peak_bytes()
+            Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+            before = peak_bytes()
             checkpoints.save(step, params, {"b": jnp.ones(3)}, config=CONFIG, data_state={}, totals={})
             checkpoints.wait()
-            grown.append((bench_checkpoint.peak_bytes() - before) / sum(x.nbytes for x in params.values()))
+            grown.append((peak_bytes() - before) / sum(x.nbytes for x in params.values()))
     assert grown[0] < 1.5, grown
     assert grown[1] < 0.5, grown
 

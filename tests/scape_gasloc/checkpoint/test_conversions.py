@@ -86,7 +86,7 @@ def test_the_parameters_alone_are_taken_over(source, worker, target, factor, set
     assert f"step 7 of {folder}" in state.source
     assert state.source.startswith("worker 2 of 4, ") == (worker == 2)
 
-    losses = advance(setup, state, setup.method.steps_ahead(0))
+    losses = advance(setup, state, state.method.steps_ahead(0))
     assert np.all(np.isfinite(losses)) and state.step > 0
     for one in (state, fresh):
         one.loader.close()

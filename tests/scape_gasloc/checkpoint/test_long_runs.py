@@ -12,7 +12,7 @@ import pytest
 from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import Checkpoints, _branch, _stores, finished, runs
 from scape_gasloc.commands import pretrain
-from scape_gasloc.data import make_loader
+from scape_gasloc.data._loader import make_loader
 from scape_gasloc.data._mixture import mixture
 from scape_gasloc.data._shuffle import Order
 from scape_gasloc.data.token_file import open_tokens, write_tokens

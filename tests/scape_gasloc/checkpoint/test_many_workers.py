@@ -72,7 +72,7 @@ def test_the_padding_of_workers_does_not_enter_their_state(before, after, tmp_pa
     ],
 )
 def test_memory_stays_at_a_few_workers(figure, limit):
-    command = [sys.executable, "-c", f"from scripts.bench._scale.memory import *; print({figure})"]
+    command = [sys.executable, "-c", f"from tests.scape_gasloc.checkpoint.resize_memory import *; print({figure})"]
     assert (
         1
         < float(subprocess.check_output(command, env=environment() | {"JAX_NUM_CPU_DEVICES": "30"}))

@@ -54,9 +54,11 @@ LATER = {
     "ea194f9": ("compress-adamw", "compress-muon", "picked-diloco"),
     "0f28764": ("compress-overlap", "signs-diloco", "delayed-gossip"),
     "07b54008": ("aged-scape", "decayed-sharded", "four-bit-gossip"),
+    "57085153": ("compensated", "compensated-sharded", "replay", "slow-masks"),
 }
 STORED = [(commit, name) for commit in LATER for name in LATER[commit]]
-# Together they have every format: of onebit, a swarm, whitening, chats, Muon, compress, overlap and four-bit gossip.
+# Together they have every format: of onebit, a swarm, whitening, chats, Muon, compress, overlap, four-bit gossip and
+# the compensated rule.
 OF_EACH_FORMAT = (
     "onebit",
     "member",
@@ -65,6 +67,7 @@ OF_EACH_FORMAT = (
     "compress-muon",
     "compress-overlap",
     "four-bit-gossip",
+    "compensated",
 )
 
 
@@ -113,10 +116,17 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
 
 
 @long
-@pytest.mark.parametrize(("commit", "loss"), [("95c9835", 0.977935), ("ea194f9", 0.623337)])
-def test_a_users_own_step_continues_from_its_stored_state(commit, loss, tmp_path):
-    """The scripts use whitened SCAPE and `compress`, and restore by Flax's serialization, which goes by field names."""
-    folder = unpacked(f"released-{commit}", tmp_path)
-    ended = python("own_step.py", cwd=folder)
+@pytest.mark.parametrize(
+    ("commit", "arguments", "loss", "tolerance"),
+    [
+        ("95c9835", [], 0.977935, None),
+        ("ea194f9", [], 0.623337, 0.02),
+        ("57085153", ["default"], 0.8300, 1e-4),
+        ("57085153", ["compensated"], 0.2568, 1e-4),
+    ],
+)
+def test_a_users_own_step_continues_from_its_stored_state(commit, arguments, loss, tolerance, tmp_path):
+    """The scripts use SCAPE and `compress`, and restore by Flax's serialization, which goes by field names."""
+    ended = python("own_step.py", *arguments, cwd=unpacked(f"released-{commit}", tmp_path))
     assert ended.returncode == 0, ended.stderr
-    assert float(ended.stdout) == pytest.approx(loss, rel=2e-5, abs=0.02 if commit == "ea194f9" else None)
+    assert float(ended.stdout) == pytest.approx(loss, rel=2e-5, abs=tolerance)

@@ -144,7 +144,7 @@ def test_resume_is_bit_exact_and_needs_every_buffer(case, corpus, tmp_path):
     def resumed(opt_state):
         state.step = n
         state.loader.set_state(halfway)
-        setup.method.set_state(setup.method.get_state())  # as a start does: nothing is known of rounds before
+        state.method.set_state(state.method.get_state())  # as a start does: nothing is known of rounds before
         state.params, state.opt_state = jax.device_put((params, opt_state), shardings)
         return advance(setup, state, n)
 

@@ -32,7 +32,7 @@ def rows_of(config="llama500m", bandwidth="400gbit", **changes):
 
 def test_a_plan_prints_every_method_and_one_to_take(capsys):
     assert (
-        plan.main("--config llama1p8b --workers 64 --bandwidth 25gbit --densities 0.1 0.03 --paper".split())
+        plan.main("--config llama1p8b --workers 64 --bandwidth 25gbit --densities 0.1 0.03".split())
         == 0
     )
     shown = lines(capsys)
@@ -54,7 +54,6 @@ def test_a_plan_prints_every_method_and_one_to_take(capsys):
     assert "1.00x" in dense and "14.4 GB" in dense
     text = " ".join(" ".join(shown).split())
     assert "gh200 at 40% of 989 TFLOP/s (assumed, not measured)" in text
-    assert "1.983" in text and "573 TFLOP/s a GPU" in text
 
 
 @pytest.mark.long

@@ -181,7 +181,7 @@ def test_a_damaged_cache_is_made_again(many, tmp_path, caplog, name, damage):
 
 def test_several_processes_prepare_at_once(many, tmp_path):
     code = (
-        "import sys; from training.corpus import prepare_stdlib\n"
+        "import sys; from scape_gasloc.data.corpus import prepare_stdlib\n"
         "for _ in range(3):\n"
         "    c = prepare_stdlib(sys.argv[1], folder=sys.argv[2])\n"
         "    print(c.train.header.checksum, c.validation.header.checksum)"

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scape_gasloc.data import eval_batches, make_loader
+from scape_gasloc.data._loader import eval_batches, make_loader
 from scape_gasloc.data._mixture import mixture
 from scape_gasloc.data._shuffle import Order
 from scape_gasloc.data.token_file import TokenFile, open_tokens, write_tokens

@@ -153,7 +153,7 @@ def test_an_open_file_survives_its_replacement(path):
 
 def test_a_killed_writer_leaves_no_file_of_that_name(path):
     code = (
-        "import os, sys; from training.token_file import write_tokens\n"
+        "import os, sys; from scape_gasloc.data.token_file import write_tokens\n"
         "def chunks():\n    yield list(range(200)) * 10000\n    os.kill(os.getpid(), 9)\n"
         "write_tokens(sys.argv[1], chunks(), 257, 'test')"
     )

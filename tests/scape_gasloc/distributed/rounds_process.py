@@ -60,7 +60,8 @@ def slow_in_process_1(setup):
 def main(port: str, index: int, corpus: str, out: str) -> None:
     jax.distributed.initialize(f"127.0.0.1:{port}", PROCESSES, index)
     setup, told, rounds, read = slow_in_process_1(build(settings_of(corpus))), [], [], {}
-    method, state = setup.method, start(setup)
+    state = start(setup)
+    method = state.method
     method.check(0, told.append)
     while state.step < STEPS:
         steps = method.steps_ahead(state.step)

@@ -409,3 +409,10 @@ def test_the_code_of_the_trainer_is_compared_and_not_that_of_a_users_folders():
         "pallas_kernels",
         "_scape_common",
     }
+
+
+def test_the_code_of_the_models_is_compared(monkeypatch):
+    monkeypatch.setattr(
+        "scape_gasloc.distributed._consistency._hash_files", lambda folder, files: {x.name for x in files}
+    )
+    assert "_decoder.py" in collect_facts({})["code of scape_gasloc"]

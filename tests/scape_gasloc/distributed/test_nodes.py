@@ -142,7 +142,6 @@ def test_the_layout_follows_the_cluster_and_keeps_the_micro_batch(hosts, gpus, c
     monkeypatch.setattr(_nodes, "_count_devices", lambda config, processes: gpus)
     now = dataclasses.replace(resolve(request_of("--config llama500m-compressed")), given=frozenset(chosen))
     config = _nodes.node_rule(now, len(hosts))(now).config
-    assert pretrain.lay_out_by_node(now.config, chosen, len(hosts), picks_batch=False) == config
     assert (config.mesh.data, config.mesh.replicas, config.data.accumulate) == expected
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from scape_gasloc.config import update
-from scape_gasloc.data import make_loader
+from scape_gasloc.data._loader import make_loader
 from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.distributed import join
 from scape_gasloc.report import metrics

@@ -8,7 +8,7 @@ import pytest
 
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME
-from scape_gasloc.data import eval_batches
+from scape_gasloc.data._loader import eval_batches
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.evaluate import Evaluation, evaluate, place
 from tests import helpers

@@ -217,7 +217,8 @@ def test_output_head_is_exported_after_scape_steps(tied, byte_corpus, tmp_path):
 def test_a_run_with_sharded_parameters_gives_the_exact_ones(byte_corpus, tmp_path):
     changes = {"optimizer.sharded": True, "optimizer.density_warmup_fraction": 0.0, "mesh.data": 2}
     setup = build(settings.update(tiny(byte_corpus, model__vocab_size=257), changes))
-    state, method = start(setup), setup.method
+    state = start(setup)
+    method = state.method
     advance(setup, state, 2)
     save_run(setup, state, tmp_path / "run")
     exact, found = method.model(state.params, state.opt_state), trained.load(tmp_path / "run").params

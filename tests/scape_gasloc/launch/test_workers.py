@@ -1,11 +1,10 @@
-"""Commands to all workers and their answers, and what is said where a worker ends without one; interface's count."""
+"""Commands to all workers and their answers, and what is said where a worker ends without one."""
 
 import sys
 
 import pytest
 
 from scape_gasloc.launch import Cluster
-from scape_gasloc.launch.interface import interfaces, sent
 from scape_gasloc.launch.workers import Workers
 
 SCRIPT = """
@@ -53,8 +52,3 @@ def test_a_worker_that_never_gets_ready_leaves_nothing_running():
         cluster.start([sys.executable, "-c", "pass"])  # it was closed
 
 
-@pytest.mark.skipif(not interfaces(), reason="the kernel has no table of interfaces")
-def test_missing_interface_is_an_error():
-    with pytest.raises(ValueError, match=r"net0 is missing, .*lo.*\. Start by"):
-        sent("net0")
-    assert sent("lo")().bytes >= 0

@@ -12,7 +12,7 @@ import pytest
 
 from scape_gasloc import models
 from tests.helpers import assert_close
-from tests.scape_gasloc.models import reference_numpy as reference
+from tests.reference import decoder as reference
 from tests.scape_gasloc.models.random_models import of_family, random_params
 
 TINY = models.LlamaConfig(

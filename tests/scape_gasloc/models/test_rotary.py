@@ -9,7 +9,7 @@ from pallas_kernels import decoder
 from scape_gasloc import models
 from scape_gasloc.models._layers import rotary_at
 from tests.helpers import assert_close
-from tests.scape_gasloc.models import reference_numpy as reference
+from tests.reference import decoder as reference
 
 LLAMA3 = models.RopeScaling(factor=8.0, low_freq_factor=1.0, high_freq_factor=4.0, original_length=8192)
 

@@ -4,10 +4,11 @@ import pathlib
 import sys
 
 from scape_gasloc import prepare
+from scape_gasloc.prepare import _prepare
 from scape_gasloc.text import _sources
 
 if __name__ == "__main__":
-    _sources.BLOCK_BYTES, prepare._COMMIT_SECS = 2**13, 0.1
+    _sources.BLOCK_BYTES, _prepare._COMMIT_SECS = 2**13, 0.1
     out, source, workers, tokenizer = sys.argv[1:]
     settings = prepare.Settings(
         source=source,

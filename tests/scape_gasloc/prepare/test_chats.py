@@ -11,7 +11,8 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from scape_gasloc.data import eval_batches, make_loader, mixture
+from scape_gasloc.data import mixture
+from scape_gasloc.data._loader import eval_batches, make_loader
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer

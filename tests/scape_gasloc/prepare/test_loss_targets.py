@@ -5,7 +5,7 @@ import json
 import pytest
 
 from scape_gasloc.commands.prepare_data import main
-from scape_gasloc.data import eval_batches
+from scape_gasloc.data._loader import eval_batches
 from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer

@@ -15,7 +15,6 @@ import gasloc_jax
 import scape_jax
 from scape_gasloc import simulate as sim
 from scape_gasloc.network import _collectives as collectives
-from scape_gasloc.simulate import _paper as paper
 from scape_gasloc.simulate import _simulate
 from scape_gasloc.simulate._methods import resolve_method, scape_method
 
@@ -198,13 +197,6 @@ def test_the_examples_print_what_they_say():
     assert found.failed == 0 and found.attempted >= 10
 
 
-def test_the_papers_sparse_steps_follow_from_its_dense_ones():
-    """Every prediction is too fast, since the cost of choosing entries is in no dense step: by up to 35 %."""
-    for name, secs in paper.DENSE_SECS.items():
-        assert paper.step_secs(name, paper.MANY, None) == pytest.approx(secs, rel=1e-6)
-    figures = paper.results()
-    assert [f.published for f in figures] == [1.077, 0.908, 1.983, 1.473, 0.372, 0.478]
-    assert all(-0.35 < f.error < 0 for f in figures[:4]) and all(0 < f.error < 0.45 for f in figures[4:])
 
 
 rates = st.floats(1e3, 1e12)

@@ -9,8 +9,8 @@ import lzma
 
 import pytest
 
-from scape_gasloc import prepare
 from scape_gasloc.prepare import Notes, Settings, _documents
+from scape_gasloc.prepare._source import _open_text_source
 from scape_gasloc.text import _json_cursor, _raw_files, _sources, _utf8
 
 TEXTS = [
@@ -36,7 +36,7 @@ def read(folder, name, data, **settings):
     path.write_bytes(data.encode() if isinstance(data, str) else data)
     asked, notes = Settings(source=str(path), out=folder / "out", **settings), Notes()
     how = asked.column, asked.unescaped_separator, asked.limit_bytes, notes
-    blocks = prepare._open_text_source(asked, None).blocks()
+    blocks = _open_text_source(asked, None).blocks()
     return [x.text.rstrip("\n") for block in blocks for x in _documents.documents(block, *how)], notes.counts
 
 

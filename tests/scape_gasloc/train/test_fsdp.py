@@ -45,7 +45,7 @@ def test_sharded_scape_with_fsdp_resumes_exactly(byte_corpus, tmp_path):
         advance(setup, state, 2)
         save(setup, state, checkpoints)
         checkpoints.wait()
-        exact = jax.tree.map(np.asarray, setup.method.model(state.params, state.opt_state))
+        exact = jax.tree.map(np.asarray, state.method.model(state.params, state.opt_state))
         on = advance(setup, state, 2)
         again = restore(setup, checkpoints)
         assert advance(setup, again, 2) == on
@@ -90,10 +90,10 @@ def test_sharded_islands_resume_exactly(byte_corpus, tmp_path):
 
 def round_of(setup, state):
     """One round."""
-    batch = setup.method.read(state.loader, 2)
-    state.params, state.opt_state, measured = setup.method.advance(state.params, state.opt_state, batch, 2)
+    batch = state.method.read(state.loader, 2)
+    state.params, state.opt_state, measured = state.method.advance(state.params, state.opt_state, batch, 2)
     state.step += 2
-    (told,) = setup.method.collect([measured])
+    (told,) = state.method.collect([measured])
     return [float(told[name]) for name in ("loss", "grad_norm", "loss_worker_max")]
 
 

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from gasloc_jax import make_payload
-from gasloc_jax.reference import Optax, Sgd
 from scape_gasloc import config as settings
 from scape_gasloc.train.outer import disagreement_growth, growth_warning, make_outer
+from tests.reference.gossip import Optax, Sgd
 
 
 def config_of(name, workers, **outer):

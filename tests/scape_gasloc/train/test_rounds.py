@@ -19,10 +19,11 @@ import gasloc_jax
 import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.data import make_loader
+from scape_gasloc.data._loader import make_loader
 from scape_gasloc.report import metrics, write_report
 from scape_gasloc.train import State, _worker_metrics, build, start
 from scape_gasloc.train._run_clock import CLOCK
+from scape_gasloc.train._state import make_method
 from scape_gasloc.train._validation import validate
 from scape_gasloc.train.outer import local_step, make_outer
 from scape_gasloc.train.summary import startup_text
@@ -108,7 +109,7 @@ def test_round_metrics_are_logged(whole):
 
 def test_metrics_of_a_round_wait_for_nobody(whole):
     """They stay with their workers until a line is due; an all-reduce in each round would make all wait for the slowest."""
-    method, sharding = whole[1].method, NamedSharding(whole[1].mesh, PartitionSpec("worker"))
+    method, sharding = make_method(whole[1]), NamedSharding(whole[1].mesh, PartitionSpec("worker"))
     x, n = (jax.device_put(np.zeros(4, dtype), sharding) for dtype in (np.float32, np.int32))
     program = method._metrics.program.lower({"loss": x}, n, n, n).compile()
     assert not re.search("all-|collective|permute", program.as_text())
@@ -170,11 +171,11 @@ def test_metrics_match_the_workers_that_count():
 def test_run_that_trained_nobody_is_a_failure(whole):
     _, setup, _, _, _ = whole
     state = saved_state(setup, whole[0], 10).opt_state
-    assert setup.method.failure(10, state) is None
+    assert make_method(setup).failure(10, state) is None
     lost = state._replace(skipped=state.round)
-    assert "every round of every worker was dropped" in setup.method.failure(10, lost)
+    assert "every round of every worker was dropped" in make_method(setup).failure(10, lost)
     one = jax.device_put(np.array([3, 3, 2, 3], np.int32), state.round.sharding)
-    assert setup.method.failure(10, state._replace(skipped=one)) is None
+    assert make_method(setup).failure(10, state._replace(skipped=one)) is None
 
 
 def test_scape_with_nothing_to_send_is_told_of(corpus):
@@ -203,7 +204,7 @@ def test_the_mean_is_evaluated_and_taken_over(whole, corpus):
     assert f"parameters of the mean of 4 workers, step 10 of {folder}" in startup_text(
         other, folder, start(other)
     )
-    state = State(10, taken, None, None, {}, method=other.method)
+    state = State(10, taken, None, None, {}, method=make_method(other))
     assert validate(other, state, 1).loss == pytest.approx(outcome.summary["validation_loss"], rel=1e-5)
     losses = []
     for n in range(4):
@@ -387,7 +388,7 @@ def test_every_name_makes_its_outer_optimizer(corpus, name, kind):
     graphs = outer.pool(4)
     assert graphs.all_reduce is (name in ("diloco", "local_sgd"))
     assert outer.local_steps == (1 if name == "dadam" else None)
-    abstract = build(config).method.abstract()[1]
+    abstract = make_method(build(config)).abstract()[1]
     assert isinstance(abstract.outer, kind)
 
 

@@ -1,7 +1,7 @@
 """Implements DeMo and SparseLoCo for W workers in NumPy float64, as a reference for tests.
 
 Sources: arXiv 2411.19870 with the optimizer released with it; arXiv 2508.15706, Algorithm 1 with H = 1. One chunk and one
-worker after the other. It imports only numpy and `reference`, and the package does not import it.
+worker after the other.
 """
 
 import math
@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from scape_jax.reference import Settings, Tree, all_finite, clip_own, keep_of, largest, round_to_bfloat16
+from tests.reference.scape import Settings, Tree, all_finite, clip_own, keep_of, largest, round_to_bfloat16
 
 
 def is_vector(path: str, x: np.ndarray) -> bool:

@@ -1,14 +1,14 @@
 """Implements Distributed Lion (arXiv 2404.00438) in NumPy float64, treating signs of 0 as `_baselines/vote.py` does.
 
-JAX is tested against this. It takes scalars, vectors and matrices, and the package does not import it.
+JAX is tested against this. It takes scalars, vectors and matrices.
 """
 
 from collections.abc import Sequence
 
 import numpy as np
 
-from scape_jax.reference import Settings, Tree, _Method, clip_own
-from scape_jax.reference_onebit import moves
+from tests.reference.onebit import moves
+from tests.reference.scape import Settings, Tree, _Method, clip_own
 
 
 def coins(word: int) -> np.ndarray:

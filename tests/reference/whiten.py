@@ -1,6 +1,6 @@
 """Implements `whiten` for one matrix of one worker in NumPy float64, from `_whiten/transformation.py`.
 
-JAX is tested against this. It imports only numpy, and the package does not import it.
+JAX is tested against this.
 """
 
 import numpy as np

@@ -1,18 +1,11 @@
 """Implements `compress` for a stack of matrices in NumPy float64, from the equations in `plain.compress_step`.
 
-JAX and examples/torch_hook.py are tested against this. It imports only numpy, and the package does not import it.
+JAX and examples/torch_hook.py are tested against this.
 """
 
-import importlib
 import math
 
 import numpy as np
-
-
-def __getattr__(name: str) -> object:
-    if name not in ("rounded", "exchanged", "orthonormal"):
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module("scape_jax._legacy_reference"), name)
 
 
 def sign(number: int) -> float:

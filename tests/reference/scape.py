@@ -1,8 +1,8 @@
 """Implements SCAPE and AdamS for W workers in NumPy float64, literally as published, as a reference for tests.
 
 Sources: SCAPE (arXiv 2607.01678), Algorithm 1; AdamS (arXiv 2505.16363). One worker after the other, m and e
-apart, boolean masks, full-size arrays: slow, and meant to be read. It imports only numpy, and the package does not import
-it. Parameters and gradients are flat dicts {path: array}; `step` takes one dict of gradients for each worker.
+apart, boolean masks, full-size arrays: slow, and meant to be read.
+Parameters and gradients are flat dicts {path: array}; `step` takes one dict of gradients for each worker.
 """
 
 import dataclasses

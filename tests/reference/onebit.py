@@ -1,6 +1,6 @@
 """Implements `onebit` for W workers in NumPy float64, from `_onebit/optimizer.py`, as a reference for tests.
 
-One row and one worker after the other. It imports only numpy and `reference`, and the package does not import it.
+One row and one worker after the other.
 """
 
 import collections
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from scape_jax.reference import Dense, Settings, Tree, clip_own, is_dense
+from tests.reference.scape import Dense, Settings, Tree, clip_own, is_dense
 
 
 def hadamard(size: int) -> np.ndarray:

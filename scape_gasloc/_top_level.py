@@ -1,4 +1,4 @@
-"""Legacy: imports the packages `models`, `training` and `scripts`, unless another package has their name.
+"""Imports the packages `models` and `scripts`, unless another package has their name.
 
 In site-packages they would shadow users' folders, so a wheel nests them (setup.py) and a .pth file imports this module.
 """
@@ -9,8 +9,8 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
 
-FOLDER = "_earlier"
-PACKAGES = ("models", "training", "scripts")
+FOLDER = "_nested"
+PACKAGES = ("models", "scripts")
 
 
 class _Finder:
