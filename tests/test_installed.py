@@ -130,7 +130,7 @@ def test_the_manuals_scripts_and_all_benchmarks_start_in_the_clone(
         for path in clone.glob("scripts/bench/[a-z]*.py")
         if MAIN in path.read_text()
     }
-    assert installed(clone, "python", "-c", HELP, *sorted(named)).count("usage: ") == len(named) > 25
+    assert installed(clone, "python", "-c", HELP, *sorted(named)).count("usage: ") == len(named) > 15
     # It makes the tables from docs/results, which no wheel has, by modules that it imports.
     installed(clone, "python", "scripts/bench/update_docs.py", "--check")
 

@@ -10,7 +10,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from scripts.bench import _two_machines, chaos
+from scripts.bench import chaos
+from scripts.bench._chaos import two_machines
 from scripts.bench._lib import hosts
 from tests.helpers import long
 from tests.scape_gasloc.distributed.test_hosts import at_start
@@ -40,7 +41,7 @@ def listening_ports(process):
 @long
 @needs_hosts
 def test_the_page_leads_to_an_export_also_after_the_first_disk_is_lost(tmp_path):
-    pair = _two_machines.Pair(tmp_path, ["--run.steps", "1000"], environment(), 600)
+    pair = two_machines.Pair(tmp_path, ["--run.steps", "1000"], environment(), 600)
     with pair.start() as group:
         group.wait_until(lambda: "first step after" in group.told(0), 600)
         first, second = map(listening_ports, group.processes)
@@ -54,7 +55,7 @@ def test_the_page_leads_to_an_export_also_after_the_first_disk_is_lost(tmp_path)
     assert coordinator in first and second and all(low <= x <= high for x in (first | second) - {coordinator})
 
     shutil.rmtree(pair.hosts[0].home)
-    _two_machines.furnish(pair.hosts[0].home)
+    two_machines.furnish(pair.hosts[0].home)
     pair.hosts.reverse(), pair.runs.reverse()
     # The new host tokenizes for longer than JAX waits for its devices.
     pair.hosts[0].variables["JAX_CPU_GET_LOCAL_TOPOLOGY_TIMEOUT_MINUTES"] = "1"
@@ -63,7 +64,7 @@ def test_the_page_leads_to_an_export_also_after_the_first_disk_is_lost(tmp_path)
     assert "such as residuals, restarts" in group.told(0)
 
     for host in pair.hosts:
-        export = [sys.executable, "-m", "scape_gasloc", "export", *_two_machines.commands("export")[0]]
+        export = [sys.executable, "-m", "scape_gasloc", "export", *two_machines.commands("export")[0]]
         subprocess.run(export, cwd=host.home, env=environment(), check=True)
     exports = [{x.name: x.read_bytes() for x in (host.home / "exported").iterdir()} for host in pair.hosts]
     assert "model.safetensors" in exports[0] and exports[0] == exports[1]
@@ -73,5 +74,5 @@ def test_the_page_leads_to_an_export_also_after_the_first_disk_is_lost(tmp_path)
 @needs_hosts
 def test_the_commands_survive_kills_bit_for_bit(tmp_path):
     result = chaos.main(chaos.Settings(out=tmp_path, method="two-machines", faults=2))
-    assert result["kept"] and result["compared"] == result["steps"]
+    assert result["kept"] and result["compared"] == 112 + 1  # the steps, and the validation
     assert [fault["as_documented"] for fault in result["faults"]] == [True, True]

@@ -56,8 +56,6 @@ def curve_rows(curves: Mapping[str, Sequence[Prediction]]) -> list[tuple[str, ..
     return [(name, *(_format_ms(row.step_secs) for row in rows)) for name, rows in curves.items()]
 
 
-
-
 def measured_rows(comparisons: Sequence[Comparison]) -> list[tuple[str, ...]]:
     """Formats comparisons as rows that match `MEASURED_COLUMNS`, and counts those within the goal in a last row."""
     rows = []

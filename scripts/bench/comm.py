@@ -1,46 +1,54 @@
 """Measures the time of a step or round over links of a known speed, split into compute, update and exposed communication.
 
-    python scripts/bench/comm.py --out docs/results/comm
     python scripts/bench/comm.py --methods adams scape_d0.01_index --speeds 100 --out runs/comm
 
 Starts 4 processes on this machine, each behind a link of its own (scape_gasloc/launch, which needs Linux with iproute2), and
 runs each method at each speed. Besides whole steps it times the same program without its messages, in turns on the same
 workers. That is compute and update, and the difference to a whole step is exposed communication. The ideal time is compute +
 update + bytes / bandwidth, with the bytes of the library's closed form. The table also shows how many more bytes the
-interface counted, apart from the headers of its packets. Writes comm.md, comm.json and comm.png; cells in comm.json are not
-measured again.
+interface counted, apart from the headers of its packets. Cells that comm.json has are not measured again.
 """
 
 import dataclasses
+import itertools
+import json
 import pathlib
 import statistics
-import time
+import sys
 from typing import Any
 
 from scape_gasloc.commands import _cli
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers, stopped_by_hand
-from scape_gasloc.report._terminal import console_on
-from scripts.bench._lib import common as bench
+from scape_gasloc.simulate import METHODS
 from scripts.bench._lib import revisions
-from scripts.bench._links import comm_report as report
-from scripts.bench._links.comm_worker import Task
+from scripts.bench._lib.common import make_links, provenance, require_among, save
+from scripts.bench._lib.interface import HEADER_BYTES
+from scripts.bench._lib.tables import Row, markdown
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Settings(Task):
+class Settings:
     """Methods over links of several speeds."""
 
     out: pathlib.Path
-    """Folder for comm.md, comm.json and comm.png."""
-    methods: tuple[str, ...] = report.METHODS
+    """Folder for comm.json."""
+    methods: tuple[str, ...] = tuple(METHODS)
     """Methods to measure. The table also shows earlier results from the folder."""
     speeds: tuple[float, ...] = (1000, 100, 50, 10)
     """Rates in Mbit/s at which a worker can send and receive."""
-    workers: int = 4
-    """Number of processes."""
     cell_secs: float = 15.0
     """Approximate measuring time of each method at each speed; at least two steps are timed."""
+    workers: int = 4
+    """Number of processes."""
+    million: float = 5.0
+    """Size of the model, a byte-level Llama with 4 layers, in millions of parameters."""
+    rows: int = 4
+    """Sequences of 32 bytes in a worker's step."""
+    local_steps: int = 10
+    """Inner steps of a round."""
+    cache: pathlib.Path = pathlib.Path("runs/compiled")
+    """Folder for compiled programs. One worker compiles for all, and later commands reuse them."""
 
 
 def measure(
@@ -71,10 +79,12 @@ def measure(
         wholes.append(workers.ask(whole=repeats // turns))
     alone, compute = (statistics.median(part[name] for part in parts) for name in ("alone", "compute"))
     secs = statistics.median(statistics.fmean(answer["secs"] for answer in whole) for whole in wholes)
-    sent = {
-        name: [statistics.fmean(answer[name] for answer in own) for own in zip(*wholes, strict=True)]
-        for name in ("sent_bytes", "sent_packets")
-    }
+    excess = []
+    for own in zip(*wholes, strict=True):
+        sent, packets = (
+            statistics.fmean(answer[x] for answer in own) for x in ("sent_bytes", "sent_packets")
+        )
+        excess.append(sent / (made["bytes"] + HEADER_BYTES * packets) - 1)
     return {
         "method": method,
         "bandwidth": bandwidth,
@@ -86,7 +96,8 @@ def measure(
         "exposed_secs": secs - alone,
         "ideal_secs": alone + ideal_wire_secs,
         "bytes_per_step": made["bytes"],
-    } | sent
+        "excess_bytes_fraction": max(excess, key=abs),
+    }
 
 
 def _methods(method: str) -> set[str]:
@@ -94,43 +105,45 @@ def _methods(method: str) -> set[str]:
     return {name} | {f"gossip in {x}" for x in options if x in ("int8", "int4")}
 
 
-def main(settings: Settings) -> dict[str, Any]:
-    unknown = [name for name in settings.methods if name not in report.METHODS]
-    if unknown or settings.workers < 2 or not settings.speeds or min(settings.speeds) <= 0:
-        raise SystemExit(
-            f"methods must be among {', '.join(report.METHODS)}, workers at least 2 and speeds positive; got "
-            f"{unknown or 'known methods'}, {settings.workers} and {settings.speeds}."
+def _row(cell: Row) -> Row:
+    times = {
+        f"{x} (ms)": f"{1e3 * cell[f'{x}_secs']:,.0f}"
+        for x in ("step", "compute", "update", "exposed", "ideal")
+    }
+    sent = {
+        "KB sent": f"{cell['bytes_per_step'] / 1e3:,.0f}",
+        "counted": f"{cell['excess_bytes_fraction']:+.1%}",
+    }
+    return {"Mbit/s": f"{cell['bandwidth'] / 1e6:g}", "method": cell["method"]} | times | sent
+
+
+def main(settings: Settings) -> None:
+    require_among("methods", settings.methods, METHODS)
+    if settings.workers < 2 or min(settings.speeds, default=0) <= 0:
+        raise ValueError(
+            f"workers must be at least 2 and speeds above 0, got {settings.workers} and {settings.speeds}."
         )
-    settings.out.mkdir(parents=True, exist_ok=True)
-    path, console = settings.out / "comm.json", console_on()
-    task = {field.name: getattr(settings, field.name) for field in dataclasses.fields(Task)}
-    del task["cache"]
-    result = bench.kept(path, task | {"workers": settings.workers}, "cells")
-    result["cells"] = [c for c in result["cells"] if revisions.is_reusable(c, _methods(c["method"]), path)]
+    path = settings.out / "comm.json"
+    task = {name: getattr(settings, name) for name in ("million", "rows", "local_steps", "workers")}
+    stored = json.loads(path.read_text()) if path.exists() else {"settings": task, "cells": []}
+    if stored["settings"] != task:
+        raise ValueError(f"{path} holds cells of other settings: {stored['settings']}. Use another --out.")
+    cells = {(x["method"], x["bandwidth"] / 1e6): x for x in stored["cells"] if revisions.is_current(x, path)}
+    wanted = [x for x in itertools.product(settings.methods, settings.speeds) if x not in cells]
     prepare_stdlib()
-    wanted = [
-        (method, mbit)
-        for method in settings.methods
-        for mbit in settings.speeds
-        if not any((c["method"], c["bandwidth"]) == (method, mbit * 1e6) for c in result["cells"])
-    ]
-    with bench.start(settings.workers, "bench._links.comm_worker", settings, Task, console) as workers:
-        made_by = bench.provenance("bench/comm")
-        result |= workers.ready[0] | made_by
-        for method in dict.fromkeys(method for method, _ in wanted):
+    command = [sys.executable, "-m", "scripts.bench._comm.worker", str(settings.cache), json.dumps(task)]
+    with Workers(make_links(settings.workers), command, environment={"JAX_PLATFORMS": "cpu"}) as workers:
+        origin = workers.ready[0] | provenance("bench/comm")
+        for method, own in itertools.groupby(wanted, lambda x: x[0]):
+            print(f"{method} ...", flush=True)
             workers.cluster.set_bandwidth(None)
-            start = time.perf_counter()
             made = workers.ask(prepare=method)[0]
-            console.print(f"{method}: ready after {time.perf_counter() - start:.0f} s")
-            for mbit in (speed for name, speed in wanted if name == method):
-                cell = measure(workers, settings, method, mbit, made)
-                cell |= {name: made_by[name] for name in ("date", "command")}
-                result["cells"].append(cell | revisions.stamp(_methods(method)))
-                bench.save(path, result, indent=1)
-                console.print(f"  {report.line(cell)}")
-    result["cells"].sort(key=lambda c: (-c["bandwidth"], report.METHODS.index(c["method"])))
-    bench.write_report(path, result, report, console, indent=1)
-    return result
+            for _, mbit in own:
+                cells[method, mbit] = measure(workers, settings, method, mbit, made) | revisions.stamp(
+                    _methods(method)
+                )
+                save(path, {"settings": task, **origin, "cells": list(cells.values())}, indent=1)
+    print(markdown([_row(x) for x in sorted(cells.values(), key=lambda x: -x["bandwidth"])]))
 
 
 if __name__ == "__main__":

@@ -8,13 +8,15 @@ about half an hour on one core, and resumes where it was stopped.
 """
 
 import dataclasses
+import functools
 import pathlib
+import statistics
 from collections.abc import Iterator
 
 from scape_gasloc.commands import _cli
-from scripts.bench._lib import trainer
-from scripts.bench._lib.study import Row, Study, climbed, rank, write_table
-from scripts.bench._lib.trainer import Command
+from scripts.bench._lib.study import Study, climb
+from scripts.bench._lib.tables import Row, byte_share
+from scripts.bench._lib.trainer import Command, train
 
 _MODEL = "--config demo --model.n_layers 2 --model.width 64 --model.ff_width 192 --data.length 64"
 _STEPS, _LENGTHS = 4000, (250, 1000, 4000, 16000)
@@ -30,7 +32,7 @@ _TUNING_SEED = 3
 
 
 @dataclasses.dataclass(frozen=True)
-class _Settings:
+class Settings:
     """The study of the demo."""
 
     out: pathlib.Path
@@ -43,10 +45,10 @@ def _run(rate: float, optimizer: str, workers: str = "--mesh.data 4", steps: int
 
 
 def _best_rate(study: Study[Command], optimizer: str) -> float:
-    return study.tuned(_run(0.004, optimizer), {"rate": _RATES}).rate
+    return study.tune(_run(0.004, optimizer), {"rate": _RATES}).rate
 
 
-def _tuned(study: Study[Command]) -> dict[str, Command]:
+def tuned_runs(study: Study[Command]) -> dict[str, Command]:
     """Returns each method's run, by the name of its folder in the demo. All use AdamS, which SCAPE sparsifies."""
     rate = _best_rate(study, "adams")
     gasloc = [_run(rate, "adams", _GASLOC.format(*step)) for step in _OUTER_STEPS]
@@ -54,18 +56,18 @@ def _tuned(study: Study[Command]) -> dict[str, Command]:
         "dense": _run(rate, "adams"),
         "compress": _run(rate, "adams --optimizer.bits 2"),
         "scape": _run(rate, f"scape {_SCAPE}"),
-        "gasloc": climbed(gasloc[1], gasloc, lambda run: rank(study.result(run))),
+        "gasloc": climb(gasloc[1], gasloc, study.loss),
     }
 
 
 def _table(study: Study[Command]) -> Iterator[Row]:
-    best = _tuned(study)
-    dense, dense_bytes = study.over_seeds(best["dense"]), study.result(best["dense"])["bytes"]
+    best = tuned_runs(study)
     for name, run in best.items():
-        losses, fewer = study.over_seeds(run), dense_bytes / study.over_seeds(run, "bytes").mean()
-        cells = [f"{x:.3f}" for x in losses] if name == "dense" else [f"{x:+.3f}" for x in losses - dense]
-        row = {"run": name, "times fewer bytes": f"{fewer:.1f}"}
-        yield row | {f"seed {seed}": cell for seed, cell in zip(study.seeds, cells, strict=True)}
+        runs = [dataclasses.replace(run, seed=seed) for seed in study.seeds]
+        sent = statistics.fmean(study.result(x)["bytes"] for x in runs)
+        row = {"run": name, "times fewer bytes": f"{study.result(best['dense'])['bytes'] / sent:.1f}"}
+        dense = None if name == "dense" else best["dense"]
+        yield row | {f"seed {seed}": study.cell(run, dense, [seed]) for seed in study.seeds}
 
 
 def _gasloc_lengths(study: Study[Command]) -> Iterator[Row]:
@@ -78,15 +80,18 @@ def _gasloc_lengths(study: Study[Command]) -> Iterator[Row]:
             "steps": f"{steps:,}",
             "dense AdamW's loss": f"{dense['loss']:.3f}",
             "GASLoC's gap": f"{gasloc['loss'] - dense['loss']:+.3f}",
-            "GASLoC's bytes": f"1/{dense['bytes'] / gasloc['bytes']:.0f}",
+            "GASLoC's bytes": byte_share(gasloc["bytes"], dense["bytes"]),
         }
 
 
-def _main(settings: _Settings) -> None:
-    study = Study(settings.out / "runs.jsonl", trainer.train)
-    for name, table in (("demo", _table), ("gasloc_lengths", _gasloc_lengths)):
-        write_table(settings.out, name, list(table(study)))
+TABLES = {"demo": _table, "gasloc_lengths": _gasloc_lengths}
+
+
+def main(settings: Settings) -> None:
+    study = Study(settings.out / "runs.jsonl", functools.partial(train, settings.out, "stdlib"))
+    study.fill(list(TABLES.values()))
+    study.write(TABLES)
 
 
 if __name__ == "__main__":
-    _cli.run(_main, _Settings, __doc__)
+    _cli.run(main, Settings, __doc__)

@@ -26,8 +26,10 @@ import numpy as np
 import scape_jax
 from scape_gasloc.commands import _cli
 from scape_gasloc.data.token_file import open_tokens
-from scripts.bench._lib.folder import bind_to_text
-from scripts.bench._lib.study import Missing, Row, Study, with_error, write_table
+from scripts.bench._lib.common import require_among
+from scripts.bench._lib.english import bind_to_text
+from scripts.bench._lib.study import Missing, Study
+from scripts.bench._lib.tables import Row, with_error, write_table
 from scripts.bench._public import tasks
 
 
@@ -75,7 +77,7 @@ class Run:
     compressed: bool
     seed: int
 
-    def _methods(self) -> set[str]:
+    def methods(self) -> set[str]:
         return {"compress"} if self.compressed else set()
 
 
@@ -154,8 +156,7 @@ def main(settings: Settings) -> None:
     """Trains what the folder lacks, and writes the table."""
     if settings.seeds < 2:
         raise ValueError(f"seeds must be at least 2, got {settings.seeds}. One run has no spread.")
-    if unknown := [x for x in settings.scripts if x not in SCRIPTS]:
-        raise ValueError(f"scripts must be among {', '.join(map(repr, SCRIPTS))}, got {unknown[0]!r}.")
+    require_among("scripts", settings.scripts, SCRIPTS)
     sources = settings.sources
     for name in (tasks.FLAX, tasks.HAIKU):
         if sources and not (sources / name / "examples").is_dir():

@@ -18,22 +18,19 @@ import contextlib
 import dataclasses
 import math
 import pathlib
+import subprocess
 
 from scape_gasloc.commands import _cli
 from scape_gasloc.launch.workers import stopped_by_hand
-from scripts.bench._lib import journal
-from scripts.bench._lib.english import SHAPES
-from scripts.bench._lib.folder import bind_to_text
-from scripts.bench._lib.processes import torchft_versions
-from scripts.bench._lib.study import Missing, Study, write_table
-from scripts.bench._race import contestants as _contestants
+from scripts.bench._lib.common import require_among
+from scripts.bench._lib.english import SHAPES, bind_to_text
+from scripts.bench._lib.study import Missing, Study
+from scripts.bench._lib.tables import write_table
 from scripts.bench._race import curves, plan, report
+from scripts.bench._race.contestants import BASELINE, CONTESTANTS, DEFAULT_CONTESTANTS
 from scripts.bench._race.run import Track
 from scripts.bench._race.task import LINE, Run
 from scripts.bench._race.timings import Field, Timings
-
-ROUND = LINE  # the steps of every run are a multiple of it
-UNSHAPED = 0.0  # in legacy timings, the speed of links without a limit
 
 
 @dataclasses.dataclass(frozen=True)
@@ -47,9 +44,9 @@ class Settings:
     peer_python: pathlib.Path | None = None
     """Python of an environment that has the packages of scripts/bench/_race/torchft.txt."""
     contestants: tuple[str, ...] = dataclasses.field(
-        default=_contestants.DEFAULT_CONTESTANTS, metadata={"choices": _contestants.CONTESTANTS}
+        default=DEFAULT_CONTESTANTS, metadata={"choices": CONTESTANTS}
     )
-    """Methods to train and time, beside DDP. The last five choices are not among the defaults."""
+    """Methods to train and time, beside DDP. The last four choices are not among the defaults."""
     optimizers: tuple[str, ...] = tuple(plan.OPTIMIZERS)
     """Optimizers that the contestants use. Each one's dense loss is the goal."""
     speeds: tuple[float, ...] = (100,)
@@ -71,27 +68,26 @@ class Settings:
 
 
 def _check(settings: Settings) -> None:
-    for name, known in (("contestants", _contestants.CONTESTANTS), ("optimizers", plan.OPTIMIZERS)):
-        if unknown := [x for x in getattr(settings, name) if x not in known]:
-            raise ValueError(f"{name} must be among {', '.join(map(repr, known))}, got {unknown[0]!r}.")
-    if settings.size not in SHAPES:
-        raise ValueError(f"size must be among {', '.join(map(str, SHAPES))}, got {settings.size}.")
-    if settings.steps < 2 * ROUND or settings.steps % ROUND:
-        raise ValueError(f"steps must be a multiple of {ROUND} from {2 * ROUND} on, got {settings.steps}.")
+    require_among("contestants", settings.contestants, CONTESTANTS)
+    require_among("optimizers", settings.optimizers, plan.OPTIMIZERS)
+    require_among("size", [settings.size], SHAPES)
+    if settings.steps < 2 * LINE or settings.steps % LINE:
+        raise ValueError(f"steps must be a multiple of {LINE} from {2 * LINE} on, got {settings.steps}.")
     if min(settings.speeds, default=0) <= 0 or settings.rows < 1:
         raise ValueError(f"speeds and rows must be above 0, got {settings.speeds} and {settings.rows}.")
-    if any("optimizer" not in run["point"] for run in journal.read(settings.out / "runs.jsonl")):
+    # The import fails with some versions of torchft's dependencies.
+    check = [str(settings.peer_python), "-c", "import torchft"]
+    if settings.text and (not settings.peer_python or subprocess.run(check, capture_output=True).returncode):
         raise ValueError(
-            f"{settings.out} holds a race whose contestants had unlike optimizers. Use another --out."
+            f"--peer-python must have torch and torchft, got {settings.peer_python}. Install "
+            "scripts/bench/_race/torchft.txt into an environment of its own."
         )
-    if settings.text:
-        torchft_versions(settings.peer_python)
 
 
 def _field(study: Study[Run], base: Run, names: tuple[str, ...]) -> Field:
     """The contestants whose runs are there, or can be trained."""
     field = {}
-    for name in (_contestants.BASELINE, *names):
+    for name in (BASELINE, *names):
         with contextlib.suppress(Missing):
             field[name] = plan.entries(study, base, name)
     return field
@@ -107,42 +103,32 @@ def _race(settings: Settings, track: Track, study: Study[Run], timings: Timings,
         print(
             f"{run.contestant}, {link}: {timings.secs(run, link)[-1]:.0f} s for {run.steps} steps", flush=True
         )
-    for entry in (*field[_contestants.BASELINE], *timings.fastest(field, plan.EVEN).values()):
-        for seed in plan.SEEDS:
+    for entry in (*field[BASELINE], *timings.fastest(field, plan.EVEN).values()):
+        for seed in study.seeds:
             study.result(dataclasses.replace(entry.tuned, seed=seed))
 
 
 def _at_speed(settings: Settings, timings: Timings) -> None:
     study = Study[Run](settings.out / "runs.jsonl")
-    bases = {
-        x: Run(_contestants.BASELINE, x, settings.size, settings.rows, settings.steps)
-        for x in plan.OPTIMIZERS
-    }
+    bases = {x: Run(BASELINE, x, settings.size, settings.rows, settings.steps) for x in plan.OPTIMIZERS}
     if settings.text:
         bind_to_text(settings.out, settings.text)
         track = Track(settings.text.absolute(), settings.peer_python, settings.compiled)
         for optimizer in settings.optimizers:
             _race(settings, track, Study(study.journal, track.train), timings, bases[optimizer])
-    found = {
-        optimizer: _field(study, base, tuple(_contestants.CONTESTANTS)) for optimizer, base in bases.items()
-    }
-    if not (fields := {x: field for x, field in found.items() if _contestants.BASELINE in field}):
-        raise ValueError(f"{settings.out} lacks runs of {_contestants.BASELINE}. Give --text to train them.")
+    found = {optimizer: _field(study, base, tuple(CONTESTANTS)) for optimizer, base in bases.items()}
+    if not (fields := {x: field for x, field in found.items() if BASELINE in field}):
+        raise ValueError(f"{settings.out} lacks runs of {BASELINE}. Give --text to train them.")
     fields = {x: field for x, field in fields.items() if timings.has_any(x)} or fields
     for optimizer, field in fields.items():
         if lacking := "; ".join(x for x in settings.contestants if x not in field):
             print(
                 f"With {optimizer}, these lack runs and are left out: {lacking}. Give --text to train them."
             )
-    for name, table in (
-        ("race", report.table(fields, study, timings)),
-        ("ratios", report.ratios(fields, timings)),
-    ):
-        write_table(settings.out, name, list(table))
+    write_table(settings.out, "race", list(report.table(fields, study, timings)))
+    write_table(settings.out, "on_h100s", list(report.on_h100s(fields, timings)))
     if timings.path.exists():
         report.picture(fields, study, timings).savefig(settings.out / "race.png", dpi=110)
-        headline = report.headline_picture(next(iter(fields.values())), study, timings)
-        headline.savefig(settings.out / "headline.png", dpi=110)
 
 
 def _over_speeds(settings: Settings) -> None:
@@ -153,7 +139,7 @@ def _over_speeds(settings: Settings) -> None:
             settings.text.absolute(), settings.peer_python, settings.compiled, curves.ROUND_TRIP_SECS
         )
         study = Study(study.journal, track.train)
-    base = Run(_contestants.BASELINE, "adamw", settings.size, settings.rows, settings.steps)
+    base = Run(BASELINE, "adamw", settings.size, settings.rows, settings.steps)
     try:
         field = curves.field_of(study, base, settings.contestants)
     except Missing:

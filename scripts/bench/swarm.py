@@ -1,155 +1,155 @@
-"""Measures the swarm: under faults, with a slow link, with late proposals, its overhead, and beside torchft's DiLoCo.
+"""Measures a swarm under faults, with a slow link, and with late proposals.
 
-    python scripts/bench/swarm.py --out docs/results/swarm
-    python scripts/bench/swarm.py --out docs/results/swarm --cases beside --peer-python .venv-torchft/bin/python
-    python scripts/bench/swarm.py --out runs/swarm --cases faults --rounds 30 --stop-secs 10 --seeds 1
+    python scripts/bench/swarm.py --out runs/swarm
+    python scripts/bench/swarm.py --out runs/swarm --cases slow_link lateness
 
-Every member is a process behind a link of a known speed (scape_gasloc/launch, for Linux with iproute2), and trains
-straggler.py's Llama of 0.1 M parameters. Bytes are those that the interfaces count. The cases:
+Every member is a process behind a link of a known speed, which needs Linux with iproute2. The cases are:
 
-    faults      of four members one is killed and one is stopped for a while, and a fifth joins
-    slow_link   one of four links has a tenth of the speed: the time to the loss of straggler.py's DiLoCo
-    lateness    the loss with proposals that are mixed late, dropped, or waited for
-    overhead    bytes and time of an exchange of a larger message, against the closed form and the link's speed
-    beside      one member killed and one joining, in the swarm and in torchft; needs --peer-python
+    faults      of four members one is killed and one is stopped for a minute, and a fifth joins
+    slow_link   one of four links has a tenth of the speed, as in straggler.py
+    lateness    proposals are mixed late, or waited for
 
-Writes swarm.json, the tables as swarm.md and tables.json, and swarm.png. A run that swarm.json has with the same settings is
-kept, so an interrupted bench continues where it was.
+A command resumes where it was stopped.
 """
 
+import contextlib
 import dataclasses
-import importlib.metadata
-import json
-import os
+import itertools
+import math
 import pathlib
-import shlex
-import sys
-import tempfile
-from typing import Any
+import statistics
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Literal
 
-from rich.console import Console
+import numpy as np
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
 
-from _scape_common.memory.heap import keep_heap
 from scape_gasloc.commands import _cli
-from scape_gasloc.launch.workers import Workers, stopped_by_hand
-from scripts.bench._lib import common as bench
-from scripts.bench._lib import revisions
-from scripts.bench._lib.processes import ROOT, torchft_versions
-from scripts.bench._swarm import report
-from scripts.bench._swarm.plans import CASES, Plan
-from scripts.bench._swarm.plans import Settings as Runs
-from scripts.bench._swarm.run import HOSTS, carry_out
+from scape_gasloc.launch.workers import stopped_by_hand
+from scripts.bench._lib.study import Missing, Study, Table
+from scripts.bench._lib.tables import Row
+from scripts.bench._swarm.run import carry_out, idle_share
+from scripts.bench._swarm.task import Event, Plan
+
+# The member that is killed is the one through which the others have joined.
+FAULTS = Plan(events=(Event(15, "kill", 0), Event(30, "stop", 2, 60.0), Event(50, "join", 4)))
+SLOW_LINK = Plan(links=(30.0, 30.0, 30.0, 3.0), rounds=70, rows=4, step_ms=40.0)
+LATENESS = {
+    "one slow of four": Plan(links=SLOW_LINK.links, rounds=40, adapt=False),
+    "two slow": Plan(links=(3.0, 3.0), rounds=40, adapt=False),
+}
+_COMPILING_ROUNDS = 2  # the small programs of an exchange are compiled in the first ones
+_COLOURS = {
+    "local steps": "C0",
+    "exchange and waiting": "C3",
+    "steps given up for another's model": "C1",
+    "stopped": "0.8",
+}
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class Settings(Runs):
+def faults(study: Study[Plan]) -> Iterator[Row]:
+    """Yields what each fault does to the members that it does not strike, until the next one."""
+    run = study.result(FAULTS)
+    struck = {event["member"] for event in run["events"]}
+    bystanders = [rows[_COMPILING_ROUNDS:] for n, rows in enumerate(run["members"]) if n not in struck]
+    events = [{"kind": "nothing", "at": 0.0}, *run["events"], {"at": math.inf}]
+    usual_rate = None
+    for event, following in itertools.pairwise(events):
+        members = [[x for x in rows if event["at"] < x["end"] <= following["at"]] for rows in bystanders]
+        if rates := [
+            sum(x["steps"] for x in own) / sum(x["end"] - x["start"] for x in own) for own in members if own
+        ]:
+            usual_rate = usual_rate or statistics.fmean(rates)
+            yield {
+                "from (s)": f"{event['at']:.0f}",
+                "event": event["kind"],
+                "speed of the slowest other member": f"{min(rates) / usual_rate:.0%}",
+                "longest exchange (s)": f"{max(x['end'] - x['stepped'] for own in members for x in own):.2f}",
+            }
+
+
+def _undisturbed_loss(study: Study[Plan], plan: Plan, steps: int) -> float:
+    """Returns the loss after so many local steps of all members, if the plan has no faults and no slow link."""
+    curve = study.result(replace(plan, system="undisturbed", events=()))["curve"]
+    return float(np.interp(steps, [x["steps"] for x in curve], [x["loss"] for x in curve]))
+
+
+def faults_loss(study: Study[Plan]) -> Iterator[Row]:
+    last = study.result(FAULTS)["curve"][-1]
+    losses = [_undisturbed_loss(study, replace(FAULTS, seed=seed), last["steps"]) for seed in study.seeds]
+    yield {
+        "with faults": f"{last['loss']:.3f}",
+        "undisturbed at as many tokens": ", ".join(f"{x:.3f}" for x in losses),
+    }
+
+
+def slow_link(study: Study[Plan]) -> Iterator[Row]:
+    for payload in ("float32", "int8"):
+        *fast, slow = map(idle_share, study.result(replace(SLOW_LINK, payload=payload))["members"])
+        yield {"payload": payload, "idle, fast": f"{statistics.fmean(fast):.0%}", "idle, slow": f"{slow:.0%}"}
+
+
+def lateness(study: Study[Plan]) -> Iterator[Row]:
+    """Compares late mixing with the undisturbed run, whose loss a swarm that waits reproduces."""
+    for (name, plan), seed in itertools.product(LATENESS.items(), study.seeds):
+        late = replace(plan, seed=seed)
+        last, waiting = (study.result(x)["curve"][-1] for x in (late, replace(plan, waits=True)))
+        yield {
+            "links": name,
+            "seed": seed,
+            "share of the time with waiting": f"{last['at'] / waiting['at']:.2f}",
+            "loss gap": f"{last['loss'] - _undisturbed_loss(study, late, last['steps']):+.3f}",
+        }
+
+
+def timeline(run: Row) -> Figure:
+    """Draws a row for each member, and a line at each event."""
+    figure = Figure(figsize=(12, 2.2), layout="constrained")
+    axes, (steps, waiting, given_up, stopped) = figure.subplots(), _COLOURS.values()
+    for number, rows in enumerate(run["members"]):
+        place, colours = (number - 0.4, 0.8), [steps if row["kept"] else given_up for row in rows]
+        axes.broken_barh([(x["start"], x["stepped"] - x["start"]) for x in rows], place, facecolors=colours)
+        axes.broken_barh([(x["stepped"], x["end"] - x["stepped"]) for x in rows], place, facecolors=waiting)
+    for event in run["events"]:
+        if event["kind"] == "stop":
+            until = next(x["at"] for x in run["events"] if x["kind"] == "continue")
+            axes.broken_barh(
+                [(event["at"], until - event["at"])], (event["member"] - 0.4, 0.8), facecolors=stopped
+            )
+        axes.axvline(event["at"], color="black", linewidth=0.8)
+        axes.text(event["at"], 1.02, event["kind"], ha="center", transform=axes.get_xaxis_transform())
+    axes.set(yticks=range(len(run["members"])), ylabel="member", xlabel="seconds", xlim=0)
+    axes.invert_yaxis()
+    keys = [Patch(color=colour, label=label) for label, colour in _COLOURS.items()]
+    figure.legend(handles=keys, loc="outside upper right", ncols=len(keys), frameon=False)
+    return figure
+
+
+CASES: dict[str, list[Table]] = {
+    "faults": [faults, faults_loss],
+    "slow_link": [slow_link],
+    "lateness": [lateness],
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Settings:
     """Cases of the swarm."""
 
     out: pathlib.Path
-    """Folder for the results."""
-    cases: tuple[str, ...] = dataclasses.field(default=(), metadata={"choices": CASES})
-    """Cases to run; by default faults. With --only or a flag of another case, the default is all (beside only with
-    --peer-python). Other results in the folder are kept."""
-    peer_python: pathlib.Path | None = None
-    """Python of an environment that has the packages of scripts/bench/_race/torchft.txt."""
-    only: str = ""
-    """Of these cases, only the runs whose names contain this."""
-    again: bool = False
-    """Measure the chosen runs again, even if they are kept."""
+    """Folder for the runs, their tables and swarm.png."""
+    cases: tuple[Literal["faults", "slow_link", "lateness"], ...] = ("faults",)
+    """Cases to run."""
 
 
-def _default_cases(settings: Settings) -> list[str]:
-    flags = ("only", "peer_python", "peer_step_ms", "stretch", "speeds", "entries")
-    if all(getattr(settings, flag) == getattr(Settings, flag) for flag in flags):
-        return ["faults"]
-    return [name for name in CASES if name != "beside" or settings.peer_python]
-
-
-def check(settings: Settings) -> None:
-    """Raises ValueError for settings with which there is no run."""
-    if unknown := [name for name in settings.cases if name not in CASES]:
-        raise ValueError(f"cases must be among {', '.join(CASES)}, got {', '.join(unknown)}.")
-    for name in (field.name for field in dataclasses.fields(Runs)):
-        value = getattr(settings, name)
-        if min(value if isinstance(value, tuple) else [value], default=0) <= 0:
-            raise ValueError(f"--{name.replace('_', '-')} must be above 0, got {value}.")
-    if settings.rounds < 20:
-        raise ValueError(
-            f"--rounds must be at least 20, got {settings.rounds}: faults need rounds between them."
-        )
-
-
-def plans_of(settings: Settings) -> list[Plan]:
-    """Returns the chosen runs, each once."""
-    check(settings)
-    cases = settings.cases or _default_cases(settings)
-    plans = {plan.name: plan for name in cases for plan in CASES[name](settings)}
-    if not (chosen := [plan for name, plan in plans.items() if settings.only in name]):
-        raise ValueError(f"--only must be part of a run's name, got {settings.only!r}: {'; '.join(plans)}.")
-    return chosen
-
-
-def versions(plan: Plan, peer_python: pathlib.Path | None = None) -> dict[str, str]:
-    """Of the packages that a run depends on most."""
-    if plan.system != "torchft":
-        names = ["jax"] if plan.system == "undisturbed" else ["jax", "eclipse-zenoh"]
-        return {name: importlib.metadata.version(name) for name in names}
-    return torchft_versions(peer_python)
-
-
-def stored(path: pathlib.Path) -> dict[str, Any]:
-    """Reads swarm.json, and upgrades legacy plans, which have one bandwidth for all four links."""
-    result = json.loads(path.read_text()) if path.exists() else {"runs": {}}
-    for run in result["runs"].values():
-        if "mbit" in (plan := run["plan"]):
-            plan.update(links=[plan.pop("mbit")] * 4, options={}, stretch=1.0)
-    return result
-
-
-def _methods(plan: dict[str, Any]) -> set[str]:
-    payload = plan["options"].get("outer", {}).get("payload_dtype", "float32")
-    return set() if plan["system"] == "torchft" else revisions.of_rounds("gasloc", payload)
-
-
-def start_hosts(cache: str) -> Workers:
-    environment = {
-        "JAX_PLATFORMS": "cpu",
-        "JAX_COMPILATION_CACHE_DIR": os.environ.get("JAX_COMPILATION_CACHE_DIR", cache),
-        "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
-        "PYTHONPATH": str(ROOT),  # the peer's environment does not have this project
-    }
-    return Workers(
-        bench.shaped(HOSTS), [sys.executable, "-m", "scripts.bench._swarm.host"], environment=environment
-    )
-
-
-def main(settings: Settings) -> dict[str, Any]:
-    keep_heap()
-    path, console = settings.out / "swarm.json", Console()
-    result = stored(path)
-    wanted = [
-        (plan, versions(plan, settings.peer_python))
-        for plan in plans_of(settings)
-        if settings.again
-        or result["runs"].get(plan.name, {}).get("plan") != plan.stored()
-        or not revisions.is_reusable(result["runs"][plan.name], _methods(plan.stored()), path)
-    ]
-    command = f"python scripts/bench/swarm.py {shlex.join(sys.argv[1:])}"
-    if settings.peer_python:  # where it lies is a matter of this machine
-        command = command.replace(str(settings.peer_python), "PEER_PYTHON")
-    made_by = bench.provenance("bench/swarm") | {"cores": len(os.sched_getaffinity(0)), "command": command}
-    with tempfile.TemporaryDirectory() as cache, start_hosts(cache) as hosts:
-        for plan, packages in wanted:
-            with tempfile.TemporaryDirectory() as folder:
-                run = carry_out(hosts, plan, pathlib.Path(folder), settings.peer_python)
-            result = stored(path)  # another case may have run meanwhile, on another core
-            result["runs"][plan.name] = {"plan": plan.stored(), "versions": packages, **made_by, **run}
-            result["runs"][plan.name] |= revisions.stamp(_methods(plan.stored()))
-            bench.save(path, result)
-            console.print(report.line(result["runs"][plan.name]), soft_wrap=True)
-    bench.save(path.with_name("tables.json"), report.tables(result), indent=1)
-    bench.write_report(path, result, report, console)
-    return result
+def main(settings: Settings) -> None:
+    study = Study(settings.out / "runs.jsonl", carry_out)
+    study.fill([table for case in settings.cases for table in CASES[case]])
+    study.write({table.__name__: table for tables in CASES.values() for table in tables})
+    with contextlib.suppress(Missing):
+        timeline(Study[Plan](study.journal).result(FAULTS)).savefig(settings.out / "swarm.png", dpi=110)
 
 
 if __name__ == "__main__":

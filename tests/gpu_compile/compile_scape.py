@@ -20,8 +20,8 @@ import scape_jax
 from _scape_common.adapters.partition import EMPTY_REST
 from _scape_common.mesh.shard_map import shard_map_any_mesh as on_workers
 from scape_gasloc import models
-from scape_jax._core.layout import LeafLayout, leaf_layouts
 from scape_gasloc.models._presets import of_size
+from scape_jax._core.layout import LeafLayout, leaf_layouts
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.hlo import Operation, entry_operations, shape_bytes
 

@@ -1,4 +1,4 @@
-"""bench_comm on two real processes with links of a known speed, small; its twin without messages; its table."""
+"""comm.py on two real processes with links of a known speed, small, and its twin without messages."""
 
 import json
 
@@ -9,8 +9,7 @@ from jax.sharding import AxisType
 
 import scape_jax
 from scape_gasloc.simulate import METHODS
-from scripts.bench._links import comm_methods as methods
-from scripts.bench._links import comm_report as report
+from scripts.bench._comm.programs import without_messages
 from tests.helpers import long
 from tests.scripts.benches import need_links, run_bench
 
@@ -23,23 +22,20 @@ def test_two_process_bench_counts_the_predicted_bytes(tmp_path):
     """Every figure is there, and the interface counts the bytes that the closed form says, plus headers."""
     need_links()
     options = [*OPTIONS, "--cache", tmp_path / "cache", "--methods", *CHOSEN, "--speeds", "20"]
-    run_bench("comm", tmp_path, *options)
+    assert "| 20 | adams |" in run_bench("comm", tmp_path, *options)
     result = json.loads((tmp_path / "comm.json").read_text())
     assert [c["method"] for c in result["cells"]] == CHOSEN
     for cell in result["cells"]:
         # Few bytes, so the meeting before them weighs, and so does what is on its way when the counters are read.
-        assert -0.05 < report.counted(cell) < 0.2, cell
+        assert -0.05 < cell["excess_bytes_fraction"] < 0.2, cell
         assert cell["step_secs"] > 0.9 * cell["bytes_per_step"] * 8 / cell["bandwidth"]
         parts = cell["compute_secs"] + cell["update_secs"] + cell["exposed_secs"]
         assert parts == pytest.approx(cell["step_secs"]) and cell["compute_secs"] > 0
     dense, scape, gossip = result["cells"]
     assert scape["bytes_per_step"] < dense["bytes_per_step"] / 3 and gossip["steps"] == 2
-    assert (tmp_path / "comm.png").stat().st_size > 10_000 and "| 20 | adams |" in (
-        tmp_path / "comm.md"
-    ).read_text()
 
     before = (tmp_path / "comm.json").stat().st_mtime_ns
-    assert "cells of other settings" in run_bench("comm", tmp_path, *options, "--rows", "2", code=1)
+    assert "cells of other settings" in run_bench("comm", tmp_path, *options, "--rows", "2", code=2)
     assert (tmp_path / "comm.json").stat().st_mtime_ns == before
 
 
@@ -59,20 +55,10 @@ def test_twin_without_messages_has_all_the_rest():
 
     with_messages, without = lowered(), lowered()
     whole = with_messages()
-    with methods.without_messages(4):
+    with without_messages(4):
         alone = without()
     count = lambda text, word: text.count(f"stablehlo.{word}")  # noqa: E731
     for word in ("all_reduce", "all_gather"):
         assert count(alone, word) == 0 < count(whole, word)
     for word in ("dot_general", "sqrt", "while", "divide", "select", "gather"):
         assert count(alone, word) == count(whole, word), word
-
-
-def test_bytes_are_counted_without_headers():
-    """10 packets bring 660 bytes of them."""
-    cell = {"steps": 1, "repeats": 2, "bytes_per_step": 1000, "sent_bytes": [1660], "sent_packets": [10]}
-    assert report.counted(cell) == 0
-
-
-def test_table_shows_the_methods_that_the_simulator_knows():
-    assert report.METHODS == tuple(METHODS) and set(methods.LATE.values()) <= set(METHODS)

@@ -1,8 +1,8 @@
 """`make demo` runs what the stored study has tuned, and quotes its variation between seeds."""
 
-import dataclasses
 import re
 import subprocess
+from dataclasses import replace
 
 import pytest
 
@@ -20,18 +20,20 @@ def recipe():
 
 def test_each_run_has_its_tuned_settings_and_the_default_seed(recipe):
     found = re.findall(r"gasloc train (.*) --run.folder \S+/(\w+)", recipe)
-    runs, tuned = {name: flags for flags, name in found}, demo._tuned(STUDY)
+    runs, tuned = {name: flags for flags, name in found}, demo.tuned_runs(STUDY)
     assert list(runs) == list(tuned)
     for name, flags in runs.items():
-        shown, best = (pretrain.parse(x.split())[0] for x in (flags, tuned[name].tuned_flags()))
+        shown, best = (
+            pretrain.parse(x.split())[0] for x in (flags, replace(tuned[name], seed=0).arguments())
+        )
         assert shown.eval.batches == shown.eval.final_batches == best.eval.final_batches
         assert shown.link.bandwidth and not shown.optimizer.whiten
         unshown = {x: getattr(best, x) for x in ("eval", "log", "link", "checkpoint")}
-        assert dataclasses.replace(shown, **unshown) == best
+        assert replace(shown, **unshown) == best
 
 
 def test_all_runs_have_the_settings_of_the_dense_one():
-    dense, *others = (pretrain.parse(x.tuned_flags().split())[0] for x in demo._tuned(STUDY).values())
+    dense, *others = (pretrain.parse(x.arguments().split())[0] for x in demo.tuned_runs(STUDY).values())
     for run in others:
         assert (run.model, run.data, run.schedule, run.run) == (
             dense.model,
@@ -44,13 +46,8 @@ def test_all_runs_have_the_settings_of_the_dense_one():
 
 
 def test_the_quoted_gaps_are_the_range_over_the_seeds(recipe):
-    losses = {name: STUDY.over_seeds(run) for name, run in demo._tuned(STUDY).items()}
+    runs = demo.tuned_runs(STUDY)
     for name in ("compress", "scape", "gasloc"):
-        gaps = losses[name] - losses["dense"]
-        assert f"{name:9} {gaps.min():+.3f} to {gaps.max():+.3f}" in recipe
+        gaps = [float(STUDY.cell(runs[name], runs["dense"], [seed])) for seed in STUDY.seeds]
+        assert f"{name:9} {min(gaps):+.3f} to {max(gaps):+.3f}" in recipe
     assert max(map(len, re.findall(r'echo "(.*)"', recipe.partition("gasloc train")[2]))) <= 80
-
-
-def test_the_tables_follow_from_the_runs():
-    tables = {"demo": list(demo._table(STUDY)), "gasloc_lengths": list(demo._gasloc_lengths(STUDY))}
-    assert tables == update_docs.read("demo/tables.json")

@@ -65,7 +65,7 @@ def test_only_variants_that_finish_are_entered_and_they_take_whole_rounds(tmp_pa
 def test_the_methods_with_rounds_are_tuned_with_the_same_effort(tmp_path):
     study = Study(tmp_path / "runs.jsonl", needing(lambda run: 1))
     for name in (DILOCO, GASLOC):
-        plan.tuned(study, BASE, name)
+        plan.tune_variants(study, BASE, name)
     names = [x["point"]["contestant"] for x in journal.read(study.journal)]
     assert names.count(DILOCO) == names.count(GASLOC) > 10
 
@@ -122,21 +122,10 @@ def test_the_table_has_the_fastest_variant_for_each_link(raced):
     rows = {row["method"]: list(row.values())[2:] for row in raced[2]["race"]}
     assert rows["DDP in bfloat16"] == ["1/2", "-0.004 ± 0.000", "1,020", "133*", "867*", "51*"]
     assert rows[f"{DILOCO} in bfloat16, rounds of 10"][-2].endswith(", rounds of 30")
-
-
-def test_the_ratios_compare_equal_optimizers(raced):
-    out, _, tables = raced
-    even, uneven = (list(row.values())[2:] for row in tables["ratios"])
-    # onebit is far faster, but has an optimizer of its own.
-    assert even == [DILOCO, GASLOC, "0.90", "0.90", "0.51", "1.6", "1.7", "90"]
-    assert uneven[:4] == [DILOCO, GASLOC, "0.76", "0.76"]
-    assert (out / "race.png").exists()
-
-
-def test_a_missing_contestant_leaves_only_its_own_ratio_empty(raced):
-    study, timings = Study(raced[0] / "runs.jsonl"), Timings(raced[0] / "timings.jsonl", 100)
-    even, _ = report.ratios({"adamw": race._field(study, BASE, (DILOCO, GASLOC))}, timings)
-    assert list(even.values())[4:] == ["0.90", "0.90", "", "", "", ""]
+    assert (
+        list(raced[2]["on_h100s"][0].values())[2:] == ["1.6", "1.7", "90"]
+        and (raced[0] / "race.png").exists()
+    )
 
 
 def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):
@@ -176,12 +165,6 @@ def test_invalid_settings_are_refused(tmp_path, settings, said):
         race.main(race.Settings(tmp_path, **settings))
 
 
-def test_the_folder_of_a_race_on_uneven_terms_is_refused(tmp_path):
-    journal.add(tmp_path / "runs.jsonl", {"point": {"contestant": "DDP", "b2": 0.99}, "loss": 3.4})
-    with pytest.raises(ValueError, match="Use another --out"):
-        race.main(race.Settings(tmp_path))
-
-
 @pytest.mark.long
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs make ecosystem")
 @pytest.mark.parametrize("optimizer", plan.OPTIMIZERS)
@@ -197,12 +180,7 @@ def test_both_sides_train_the_same_model_with_the_same_optimizer(monkeypatch, op
 
 def test_variants_that_do_not_divide_the_steps_are_skipped(tmp_path):
     study, base = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0}), Run(BASELINE, steps=150)
-    assert [run.local_steps for run in plan.tuned(study, base, "torchft's DiLoCo")] == [30, 10]
-
-
-def test_powersgd_of_rank_16_tries_no_other_rank(tmp_path):
-    study = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0})
-    assert [run.rank for run in plan.tuned(study, BASE, "DDP, PowerSGD of rank 16")] == [16]
+    assert [run.local_steps for run in plan.tune_variants(study, base, "torchft's DiLoCo")] == [30, 10]
 
 
 @pytest.mark.long

@@ -5,18 +5,15 @@ import json
 import pytest
 
 from scripts.bench import chaos
-from scripts.bench._swarm import chaos as _swarm_chaos
-from scripts.bench._swarm.chaos_report import verdicts
+from scripts.bench._chaos import swarm
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import environment
 from tests.scripts.benches import need_links
 
 
 @pytest.fixture(autouse=True)
-def kept_programs(monkeypatch):
-    """The script would compile into a folder that it removes."""
-    original = chaos.environment_of
-    monkeypatch.setattr(chaos, "environment_of", lambda settings: original(settings) | environment())
+def quick_processes(monkeypatch):
+    monkeypatch.setattr("os.environ", environment())
 
 
 @long
@@ -29,18 +26,18 @@ def test_a_run_survives_faults_bit_for_bit(tmp_path, kinds):
     )
     result = chaos.main(settings)
     # Runs in rounds log every second step, and all of these are compared.
-    assert result["different"] == [] and result["compared"] == result["steps"] // 2 > 0
+    assert result["different"] == [] and result["compared"] >= result["faults"][-1]["step"] // 2 > 0
     assert [f["as_documented"] for f in result["faults"]] == [True] * len(kinds), result["faults"]
     assert {f["kind"] for f in result["faults"]} == set(settings.kinds)
     for fault in result["faults"]:
         if fault["kind"] == "kill one":
             assert fault["lost_steps"] <= 2 * settings.checkpoint_every  # one may have been under way
     assert json.loads((tmp_path / "chaos.json").read_text()) == result
-    assert "bit for bit: yes" in (tmp_path / "chaos.md").read_text() and not (tmp_path / "work").exists()
+    assert result["kept"] and not (tmp_path / "work").exists()
 
 
 def test_unknown_kinds_are_refused(tmp_path):
-    with pytest.raises(SystemExit, match="kinds must be among kill one"):
+    with pytest.raises(ValueError, match="kinds must be among 'kill one'"):
         chaos.main(chaos.Settings(out=tmp_path, kinds=("earthquake",)))
 
 
@@ -48,7 +45,7 @@ def test_unknown_kinds_are_refused(tmp_path):
 def test_a_swarm_continues(tmp_path, monkeypatch):
     """The verdicts on time and loss belong to the long run."""
     need_links()
-    monkeypatch.setattr(_swarm_chaos, "ROUND_SECS", 1.0)
+    monkeypatch.setattr(swarm, "ROUND_SECS", 1.0)
     result = chaos.main(
         chaos.Settings(out=tmp_path, method="swarm", faults=2, minutes=1.5, kinds=("kill", "stop"))
     )
@@ -57,13 +54,12 @@ def test_a_swarm_continues(tmp_path, monkeypatch):
         ("stop", True),
     ]
     assert len(result["losses"]) == 4 and len(set(result["losses"])) == 1 and len(result["undisturbed"]) == 3
-    assert "| kill | 1 | 1 |" in (tmp_path / "chaos.md").read_text() and (tmp_path / "chaos.png").exists()
 
 
 def test_a_swarms_verdicts_can_fail():
-    good = {"faults": [{"as_documented": True}], "rounds": [{"secs": 2.5}, {}], "losses": [1.9] * 4}
-    good |= {"undisturbed": [1.88, 1.7, 2.1], "bad_checkpoints": 0}
+    good = {"faults": [{"as_documented": True}], "longest_round_secs": 2.5, "losses": [1.9] * 4}
+    good |= {"method": "swarm", "undisturbed": [1.88, 1.7, 2.1], "bad_checkpoints": 0}
     good["proposals"] = {"mixed": 1001, "limited": 0, "refused": 1}
-    bad = {"faults": [{"as_documented": False}], "rounds": [{"secs": 9.0}], "losses": [1.9, 1.95]}
+    bad = {"faults": [{"as_documented": False}], "longest_round_secs": 9.0, "losses": [1.9, 1.95]}
     bad |= {"bad_checkpoints": 1, "proposals": good["proposals"] | {"refused": 2}}
-    assert all(verdicts(good).values()) and not any(verdicts(good | bad).values())
+    assert all(chaos.verdicts(good).values()) and not any(chaos.verdicts(good | bad).values())

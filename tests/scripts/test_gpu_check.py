@@ -91,7 +91,7 @@ def test_without_a_gpu_it_says_what_it_needs(tmp_path):
 @long
 def test_needs_little_else_installed():
     """Imports in a process where what the other scripts need is not to be found."""
-    code = f"import sys\nfor name in {ABSENT}: sys.modules[name] = None\nfrom scripts import gpu_check"
+    code = f"import sys\nfor name in {ABSENT}: sys.modules[name] = None\nfrom scripts.gpu import check"
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=environment(), check=True, timeout=60)
 
 

@@ -1,4 +1,4 @@
-"""scripts/gpu_hour.py: which runs it makes, its table, and that it goes on where it was."""
+"""scripts/gpu/hour.py: which runs it makes, its table, and that it goes on where it was."""
 
 import json
 import math

@@ -5,9 +5,11 @@ import re
 
 import pytest
 
-from scripts.bench import compress, update_docs
-from scripts.bench._lib import english, journal, revisions, trajectories
-from scripts.bench._lib.study import Missing, Study, write_table
+from scripts.bench import update_docs
+from scripts.bench._lib import journal, revisions, trajectories
+from scripts.bench._lib.english_run import Run
+from scripts.bench._lib.study import Missing, Study, key_of
+from scripts.bench._lib.tables import write_table
 from scripts.bench._race.task import Run as RaceRun
 from scripts.bench._race.timings import Timings
 from tests.helpers import long
@@ -18,38 +20,38 @@ STORED = json.loads(revisions.TRAJECTORIES.read_text())
 LONG = re.compile(
     "topk|demo|sparseloco|lion|noloco|diloco|gasloc|dadam|gossip|spice|all-reduce in int[821]|plain"
 )
-DENSE, COMPRESSED = compress.Run(), compress.Run(exchange="compress", bits=2)
+DENSE, COMPRESSED = Run(), Run(exchange="compress")
 
 
 @pytest.mark.parametrize(
     "method", [pytest.param(x, marks=[long] if LONG.search(x) else []) for x in trajectories.METHODS]
 )
 def test_a_method_follows_the_trajectory_of_its_revision(method):
-    assert trajectories.updated(STORED.get(method), trajectories.METHODS[method]()) == STORED.get(method), (
-        "If the rule is meant to change, run python -m scripts.bench._lib.trajectories."
-    )
+    assert trajectories.updated_entry(STORED.get(method), trajectories.METHODS[method]()) == STORED.get(
+        method
+    ), "If the rule is meant to change, run python -m scripts.bench._lib.trajectories."
 
 
 @long
 @pytest.mark.parametrize("method", trajectories.VARIANTS)
 def test_so_do_its_variants(method):
-    assert trajectories.updated(STORED[method], trajectories.trajectory(method)) == STORED[method]
+    assert trajectories.updated_entry(STORED[method], trajectories.trajectory(method)) == STORED[method]
 
 
 def test_the_trajectories_tell_all_methods_apart():
     entries = {name: x for name, x in STORED.items() if name != "uneven steps"}
     for name, entry in entries.items():
         raised = {
-            other: trajectories.updated(entry, x["trajectory"])["revision"] for other, x in entries.items()
+            other: trajectories.updated_entry(entry, x["trajectory"])["revision"]
+            for other, x in entries.items()
         }
         assert raised == dict.fromkeys(entries, entry["revision"] + 1) | {name: entry["revision"]}
 
 
-@pytest.mark.parametrize("stamp", [{}, {"revisions": {"adamw": 1, "compress": 1}}])
-def test_a_study_trains_an_outdated_run_again_and_keeps_the_others(tmp_path, capsys, stamp):
+def test_a_study_trains_an_outdated_run_again_and_keeps_the_others(tmp_path, capsys):
     path = tmp_path / "runs.jsonl"
-    journal.add(path, {"point": vars(DENSE), "loss": 1.0})
-    journal.add(path, {"point": vars(COMPRESSED), "loss": 2.0} | stamp)
+    journal.add(path, {"point": vars(DENSE), "loss": 1.0} | revisions.stamp(["adamw"]))
+    journal.add(path, {"point": vars(COMPRESSED), "loss": 2.0, "revisions": {"adamw": 1, "compress": 1}})
     with pytest.raises(Missing):
         Study(path).result(COMPRESSED)
     for study in (Study(path, lambda run: {"loss": 3.0}), Study(path)):
@@ -64,10 +66,10 @@ def test_timings_and_unfinished_runs_end_with_their_revision(tmp_path, monkeypat
     timings, runs = Timings(tmp_path / "timings.jsonl", 100), [RaceRun("DDP"), RaceRun("DDP, compress")]
     for run in runs:
         timings.add(run, "link", {"clock": [[30, 1.0]]})
-    keys = [english.key_of(run) for run in runs]
+    keys = [key_of(run) for run in runs]
     monkeypatch.setitem(revisions.CURRENT, "compress", 99)
     assert [len(timings.clocks(run, "link")) for run in runs] == [1, 0]
-    assert [english.key_of(run) in keys for run in runs] == [True, False]
+    assert [key_of(run) in keys for run in runs] == [True, False]
 
 
 @pytest.mark.parametrize(
@@ -88,7 +90,7 @@ def test_the_check_of_the_docs_rejects_outdated_results(monkeypatch, capsys):
     monkeypatch.setitem(revisions.CURRENT, "gasloc", 99)
     assert update_docs.main(["--check"]) == 1
     said = capsys.readouterr().err
-    assert "gasloc_paper/runs.jsonl" in said and "swarm/swarm.json" in said and "compress/" not in said
+    assert "gasloc_paper/runs.jsonl" in said and "swarm/runs.jsonl" in said and "compress/" not in said
 
 
 def test_the_check_of_the_docs_rejects_runs_without_revisions(tmp_path, monkeypatch, capsys):
@@ -107,10 +109,3 @@ def test_a_table_is_outdated_until_it_is_rewritten_even_if_its_runs_are_deleted(
     write_table(tmp_path, "sizes", [])
     assert not list(update_docs._stale_results(tmp_path))
     assert json.loads((tmp_path / "tables.json").read_text()) == {}
-
-
-def test_a_file_that_will_lose_its_outdated_runs_is_copied_once(tmp_path):
-    (path := tmp_path / "straggler.json").write_text('{"runs": [{}]}')
-    assert revisions.is_reusable({}, [], path) and list(tmp_path.iterdir()) == [path]
-    assert not any(revisions.is_reusable({}, ["uneven steps"], path) for _ in range(2))
-    assert [x.read_text() for x in tmp_path.glob("*-outdated-*.json")] == [path.read_text()]

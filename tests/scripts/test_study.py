@@ -1,15 +1,42 @@
-"""The journal and the tuning of the papers' tables in small, and that these tables follow from the committed runs."""
+"""The journal and the tuning of the studies, and that the stored tables follow from the stored runs."""
 
 import dataclasses
 import json
 import math
+import shutil
 
 import pytest
 
-from scripts.bench import _gossip_run, gasloc_paper, lion, scape_paper
-from scripts.bench._lib.study import Study
+from scripts.bench import (
+    compress,
+    demo,
+    finetune,
+    gasloc_paper,
+    nodes,
+    scape_paper,
+    straggler,
+    swarm,
+    whitening,
+)
+from scripts.bench._lib.english import bind_to_text
+from scripts.bench._lib.study import Study, key_of, lock
+from scripts.bench._papers import rule_runs
+from scripts.bench._whitening import tables as whitening_tables
 from scripts.bench.update_docs import RESULTS
-from tests.helpers import long
+
+TABLES = {
+    "compress/runs": compress.TABLES,
+    "demo/runs": demo.TABLES,
+    "finetune/runs": {"methods": finetune.table},
+    "gasloc_paper/runs": gasloc_paper.TABLES,
+    "gasloc_paper/uneven": {"uneven": gasloc_paper.uneven},
+    "nodes/runs": {"bytes": nodes.table},
+    "scape_paper/long": {"long_runs": scape_paper.long_runs},
+    "scape_paper/rule": {f"rule_{name}": table for name, table in rule_runs.TABLES.items()},
+    "straggler/runs": {"straggler": lambda study: straggler.table(study, [0.1])},
+    "swarm/runs": {"faults": swarm.faults, "faults_loss": swarm.faults_loss},
+    "whitening/runs": whitening_tables.TABLES,
+}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -18,6 +45,9 @@ class Point:
     y: int = 0
     seed: int = 0
 
+    def methods(self):
+        return set()
+
 
 def bowl(point):
     return {
@@ -25,49 +55,57 @@ def bowl(point):
     }
 
 
-def never(point):
-    raise AssertionError(f"{point} is not in the journal")
-
-
 def test_tuning_leaves_a_diverged_start_and_stops_at_the_end_of_a_ladder(tmp_path):
-    for train in (bowl, never):
+    for train in (bowl, pytest.fail):
         study = Study(tmp_path / "runs.jsonl", train)
-        assert study.tuned(Point(x=5), {"x": range(6), "y": range(4)}) == Point(2, 3)
-        assert study.gap(Point(3), Point(2)) == "+2.000 ± 0.577"
+        assert study.tune(Point(x=5), {"x": range(6), "y": range(4)}) == Point(2, 3)
+        assert study.cell(Point(3), Point(2)) == "+2.000 ± 0.577"
 
 
 def test_a_line_that_was_cut_short_costs_its_run_only(tmp_path):
     journal = tmp_path / "runs.jsonl"
-    losses = list(Study(journal, bowl).over_seeds(Point(1)))
+    cell = Study(journal, bowl).cell(Point(1))
     journal.write_text(journal.read_text()[:-5])
-    for train in (bowl, never):
-        assert list(Study(journal, train).over_seeds(Point(1))) == losses
+    for train in (bowl, pytest.fail):
+        assert Study(journal, train).cell(Point(1)) == cell
     assert len(journal.read_text().splitlines()) == 4
 
 
-@pytest.mark.parametrize("bench", [pytest.param(gasloc_paper, marks=long), scape_paper])
-def test_the_tables_follow_from_the_committed_runs(bench):
-    folder = RESULTS / bench.__name__.rpartition(".")[2]
-    study = Study(folder / "runs.jsonl", never, bench.Settings.seeds)
-    made = {name: list(table(study, bench.Run())) for name, table in bench.TABLES.items()}
-    stored = json.loads((folder / "tables.json").read_text())
-    assert made == {name: stored[name] for name in bench.TABLES}
+def test_a_run_that_another_process_has_begun_is_left_out_at_first(tmp_path):
+    study = Study(tmp_path / "runs.jsonl", bowl, waits=False)
+    with lock(tmp_path / "unfinished" / f"{key_of(Point(1))}.lock"):
+        assert study.cell(Point(1)) == "83.500 ± 0.500"
+    assert study.cell(Point(1)) == "83.000 ± 0.577"
 
 
-@long
-def test_every_tuned_number_reaches_the_compiled_round():
-    base = _gossip_run.Run(graph="random_pairs", workers=4, steps=20, local_steps=5)
-    changes = ({}, {"rate": 0.008}, {"b2": 0.99}, {"outer_rate": 0.6}, {"momentum": 0.2}, {"seed": 1}, {})
-    *losses, again = (_gossip_run.train(dataclasses.replace(base, **change))["loss"] for change in changes)
-    assert len(set(losses)) == 6 and again == losses[0] and max(losses) < 0.9 * math.log(257)
+@pytest.mark.parametrize("name", TABLES)
+def test_the_stored_tables_follow_from_the_stored_runs(name, tmp_path):
+    journal = RESULTS / f"{name}.jsonl"
+    Study(shutil.copy(journal, tmp_path / journal.name)).write(TABLES[name])
+    stored = json.loads(journal.with_name("tables.json").read_text())
+    assert json.loads((tmp_path / "tables.json").read_text()) == {x: stored[x] for x in TABLES[name]}
 
 
-@long
-def test_scape_paper_trains():
-    result = scape_paper.train(scape_paper.Run("scape_d0.1", epochs=1))
-    assert result["loss"] < result["curve"][0] < math.log(64)
+@pytest.mark.parametrize(
+    ("bench", "given", "said"),
+    [
+        (whitening, {"methods": ("adam",)}, "methods must be among 'AdamW', "),
+        (whitening, {"text": RESULTS}, r"has no manifest\.json"),
+        (compress, {"sizes": (2.0,)}, "sizes must be among"),
+        (finetune, {"methods": ("x",)}, "methods must be among"),
+        (straggler, {"shares": (0.0,)}, "shares must be in"),
+        *((bench, {}, "has no runs yet") for bench in (whitening, compress, finetune, scape_paper)),
+    ],
+)
+def test_wrong_settings_are_refused_before_anything_runs(tmp_path, bench, given, said):
+    with pytest.raises(ValueError, match=said):
+        bench.main(bench.Settings(tmp_path, **given))
+    assert not any(tmp_path.iterdir())
 
 
-@long
-def test_lion_trains():
-    assert lion.train(lion.Run(steps=10))["loss"] < math.log(257)
+def test_a_folder_keeps_to_its_text(tmp_path):
+    (tmp_path / "manifest.json").write_text(json.dumps({"parts": {"train": {"tokens": 5}}}))
+    for _ in range(2):
+        bind_to_text(tmp_path / "out", tmp_path)
+    with pytest.raises(ValueError, match="has runs on another text"):
+        bind_to_text(RESULTS / "whitening", tmp_path)

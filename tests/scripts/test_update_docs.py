@@ -15,7 +15,7 @@ def test_the_pages_show_the_committed_results():
 
 def test_every_table_stands_once():
     shown = re.findall(r"<!-- end (\w+) -->", TEXT)
-    assert len(shown) == len(set(shown)) > 0
+    assert sorted(shown) == sorted(update_docs.TABLES)
 
 
 def test_every_stored_plot_is_shown():
@@ -24,16 +24,9 @@ def test_every_stored_plot_is_shown():
 
 def test_an_unknown_table_is_an_error():
     with pytest.raises(ValueError, match="there is no table comm"):
-        update_docs.filled("<!-- table comm -->\n<!-- end comm -->")
+        update_docs.fill_tables("<!-- table comm -->\n<!-- end comm -->")
 
 
 def test_an_old_table_is_found_and_replaced():
     old = TEXT.replace("| before training |  | 3", "| before training |  | 4")
-    assert old != TEXT and update_docs.filled(old) == TEXT
-
-
-def test_summaries_outside_the_pages_can_be_made():
-    assert all(list(rows()) for rows in (update_docs.methods, update_docs.gossip, update_docs.shared_memory))
-    empty = {name for name, rows in update_docs.TABLES.items() if not list(rows())}
-    assert empty <= {"compress_limits", "nodes_advice"}
-    assert update_docs.picture().axes
+    assert old != TEXT and update_docs.fill_tables(old) == TEXT

@@ -1,1 +1,1 @@
-"""What the benches share: the training loop, the journal of runs, result files, processes and hosts."""
+"""What the benches share: the harness of the trainer, the journal of runs, result files, processes and hosts."""

@@ -52,10 +52,10 @@ class Host:
         (home / "hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {home.name}\n")  # as Debian writes it
         own = {"HOME": str(home), "XDG_CACHE_HOME": str(home / ".cache"), "TMPDIR": str(home / "tmp")}
         entered = [*self.outside, *_UNSHARE, "sh", "-ec", _ENTER, home.name, *self.inside, *command]
-        return logged(entered, self.shared or home, {**environment, **own, **self.variables}, log)
+        return start_logged(entered, self.shared or home, {**environment, **own, **self.variables}, log)
 
 
-def logged(
+def start_logged(
     command: Sequence[str], folder: pathlib.Path, environment: Mapping[str, str], log: pathlib.Path
 ) -> subprocess.Popen:
     """Starts a process in a folder, without input and with all its output in `log`."""

@@ -1,4 +1,4 @@
-"""Several processes that train together, started and disturbed by chaos.py, standstill.py and hosts.py."""
+"""Several processes that train together, for the benches and tests that disturb them."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 
 from scape_gasloc._files import Place
-from scape_gasloc.launch._cluster import _free_port
+from scape_gasloc.launch._cluster import Cluster, _free_port
 from scape_gasloc.report import metrics
-from scripts.bench._lib.hosts import Host, logged
+from scripts.bench._lib.hosts import Host, start_logged
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 POLL_SECS = 0.05
+HOST_PROCESS = (sys.executable, "-m", "scripts.bench._lib.host_process")
 # For a peer's process, what `keep_heap` does for ours.
 HEAP_KEPT = {
     "MALLOC_MMAP_MAX_": "0",
@@ -25,19 +26,20 @@ HEAP_KEPT = {
 }
 
 
-def torchft_versions(python: pathlib.Path | None) -> dict[str, str]:
-    """Returns the versions of torch and torchft in --peer-python; raises ValueError if it lacks one."""
-    # The import fails with some versions of torchft's dependencies.
-    code = (
-        "import torchft; from importlib.metadata import version; print(version('torch'), version('torchft'))"
-    )
-    done = subprocess.run([python, "-c", code], capture_output=True, text=True) if python else None
-    if done is None or done.returncode:
-        raise ValueError(
-            f"--peer-python must have torch and torchft, got {python}. Install scripts/bench/_race/torchft.txt into an "
-            "environment of its own."
-        )
-    return dict(zip(("torch", "torchft"), done.stdout.split(), strict=True))
+def cache_variables(cache: pathlib.Path) -> dict[str, str]:
+    """Returns the variables of processes on the CPU that compile each program once, in `cache` unless one is set."""
+    folder = os.environ.get("JAX_COMPILATION_CACHE_DIR", str(cache.absolute()))
+    caching = {"JAX_COMPILATION_CACHE_DIR": folder, "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0"}
+    return {"JAX_PLATFORMS": "cpu"} | caching
+
+
+def run_on_cluster(cluster: Cluster, command: Sequence[str], environment: Mapping[str, str]) -> list[str]:
+    """Runs a command on all workers to its end, and returns their lines of output."""
+    lines: list[str] = []
+    cluster.start(command, environment=environment, on_line=lambda _, line: lines.append(line))
+    if cluster.wait():
+        raise RuntimeError("\n".join([cluster.failure, *lines[-40:]]))
+    return lines
 
 
 class Group:
@@ -78,7 +80,9 @@ class Group:
                 "JAX_PROCESS_ID": str(index),
             }
             own = {**environment, **group}
-            process = hosts[index].start(command, own, path) if hosts else logged(command, folder, own, path)
+            process = (
+                hosts[index].start(command, own, path) if hosts else start_logged(command, folder, own, path)
+            )
             self.processes.append(process)
 
     def told(self, index: int) -> str:
@@ -111,6 +115,12 @@ class Group:
             except subprocess.TimeoutExpired:
                 codes.append(None)
         return codes
+
+    def finish(self, secs: float) -> None:
+        """Waits up to `secs` for all processes, and raises RuntimeError unless they succeed."""
+        if set(codes := self.codes(secs)) != {0}:
+            output = "\n".join(self.told(index)[-2000:] for index in range(len(codes)))
+            raise RuntimeError(f"the run ended with the exit codes {codes}:\n{output}")
 
     def __enter__(self) -> Group:
         return self

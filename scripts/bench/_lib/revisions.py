@@ -4,7 +4,6 @@ A method's revision is stored with a short trajectory, and rises when that chang
 """
 
 import functools
-import hashlib
 import itertools
 import json
 import pathlib
@@ -25,43 +24,21 @@ def stamp(methods: Iterable[str]) -> dict[str, Any]:
     return {"commit": COMMIT, "revisions": {name: CURRENT[name] for name in sorted(methods)}}
 
 
-def outdated(row: Mapping[str, Any], methods: Iterable[str] = ()) -> list[str]:
-    """Returns the methods whose rule differs from the row's. A row without revisions has the first of its `methods`."""
-    stored = row.get("revisions", dict.fromkeys(methods, 1))
-    return [name for name, revision in stored.items() if revision != CURRENT.get(name)]
+def outdated_methods(row: Mapping[str, Any]) -> list[str]:
+    """Returns the methods whose rule has changed since a row was stored."""
+    return [name for name, revision in row["revisions"].items() if revision != CURRENT.get(name)]
 
 
-def of_first_release(methods: Iterable[str]) -> dict[str, Any]:
-    """Returns the revisions to assume in the formats of commit c301b51, some of whose rules precede revision 1."""
-    earlier = ("onebit", "local_dadam", "all-reduce")
-    return {"revisions": {name: 0 if name.startswith(earlier) else 1 for name in methods}}
-
-
-def is_reusable(row: Mapping[str, Any], methods: Iterable[str], source: pathlib.Path) -> bool:
-    """Returns whether a row is up to date, and says once for each file and method if it is not.
-
-    Unlike a journal, a JSON file is rewritten without its outdated rows, so a copy of it is kept.
-    """
-    for name in (changed := outdated(row, methods)):
+def is_current(row: Mapping[str, Any], source: pathlib.Path) -> bool:
+    """Returns whether a row is up to date, and says once for each file and method if it is not."""
+    for name in (changed := outdated_methods(row)):
         _report(source, name)
-    if changed and source.suffix == ".json" and source.is_file():
-        _keep_copy(source)
     return not changed
-
-
-def _keep_copy(source: pathlib.Path) -> None:
-    content = source.read_bytes()
-    copy = source.with_stem(f"{source.stem}-outdated-{hashlib.sha256(content).hexdigest()[:8]}")
-    if not copy.exists():
-        copy.write_bytes(content)
-        print(f"The earlier results are kept in {copy}.")
 
 
 @functools.cache
 def _report(source: pathlib.Path, method: str) -> None:
-    print(
-        f"Ignoring the runs of {method} in {source} that do not record its present revision, {CURRENT.get(method)}."
-    )
+    print(f"Ignoring the runs of {method} in {source} that are not of its revision {CURRENT.get(method)}.")
 
 
 def of_rounds(outer: str, payload: str = "float32") -> set[str]:
@@ -78,11 +55,12 @@ def of_flags(flags: str) -> set[str]:
     methods |= {name for name in ("whiten", "overlap") if given.get(f"--optimizer.{name}") == "True"}
     if given.get("--optimizer.rule") == "compensated":
         methods.add("compensated")
-    if given.get("--optimizer.bits", "0") != "0":
+    if given.get("--optimizer.bits", "0") != "0" and "--bench.rival" not in given:
         methods.add("compress")
-    if outer := given.get("--outer.name"):
+    if (outer := given.get("--outer.name", "none")) != "none":
         payload = given.get("--outer.payload_dtype", "float32")
         is_plain = (payload, given.get("--outer.random_signs")) == ("int4", "False")
+        outer = "spice" if float(given.get("--outer.payload_density", 1)) < 1 else outer
         methods |= of_rounds(outer, PLAIN_INT4 if is_plain else payload)
     if "," in given.get("--outer.local_steps", "") or given.get("--outer.adapt") == "True":
         methods.add("uneven steps")

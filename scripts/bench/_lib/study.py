@@ -1,89 +1,108 @@
-"""Many short runs in a journal: tuning along ladders of values, and figures over seeds."""
+"""Runs that are carried out when a table first asks for them, and are tuned along ladders of values."""
 
+import contextlib
 import dataclasses
+import fcntl
 import functools
+import hashlib
+import json
 import math
 import pathlib
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
-import numpy as np
+from scripts.bench._lib import journal, revisions
+from scripts.bench._lib.tables import Row, with_error, write_table
 
-from scape_gasloc import _json
-from scripts.bench._lib import journal as _journal
-from scripts.bench._lib import revisions
-from scripts.bench._lib.common import save
-
-Row = dict[str, Any]
-# A frozen dataclass, which says all about a run. Its `_methods()` names those of revisions.py that the run uses.
+# A frozen dataclass, which says all about a run. Its `methods()` names those of revisions.py that the run uses.
 Point = TypeVar("Point", bound=Any)
+Table = Callable[[Any], Iterable[Row]]  # of a study
 
 
 class Missing(Exception):
-    """A run is not in the journal, and the study is not to train it."""
+    """A run is not in the journal, and this process is not to carry it out."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Study(Generic[Point]):
-    """Runs that are trained when they are first asked for. Several processes may fill one journal.
+    """The runs of a journal, which several processes may fill at once.
 
     Attributes:
-      journal: a file with a line of JSON for each run.
-      train: from a point to its results, which include "loss". Without it, a run that the journal lacks raises Missing.
-      seeds: those of `over_seeds`, for points with a field `seed`. The first one tunes the tables of `write`.
+      train: from a point to its results. Without it, a run that the journal lacks raises Missing.
+      seeds: those over which a loss is averaged.
+      waits: whether to wait for a run that another process has begun, rather than raise Missing.
     """
 
     journal: pathlib.Path
-    train: Callable[[Point], dict[str, Any]] | None = None
+    train: Callable[[Point], Row] | None = None
     seeds: Sequence[int] = (0, 1, 2)
+    waits: bool = True
 
-    def result(self, point: Point) -> dict[str, Any]:
-        """The results of a run, from the journal if it has them for the present revisions of its methods."""
-        if (run := finished(self.journal, type(point)).get(point)) is not None:
+    def result(self, point: Point) -> Row:
+        """Returns the results of a run, from the journal if it has them for the present revisions of its methods."""
+        if run := self._look_up(point):
             return run
         if self.train is None:
             raise Missing
-        began, stamp = time.perf_counter(), revisions.stamp(methods_of(point))
-        run = _journal.add(self.journal, {"point": dataclasses.asdict(point), **self.train(point), **stamp})
-        print(
-            *dataclasses.astuple(point),
-            f"-> {run['loss']:.4f}, {time.perf_counter() - began:.0f} s",
-            flush=True,
-        )
-        return run
+        with lock(self.journal.with_name("unfinished") / f"{key_of(point)}.lock", self.waits):
+            if run := self._look_up(point):  # another process has just finished it
+                return run
+            print(f"{point} ...", flush=True)
+            run = {
+                "point": dataclasses.asdict(point),
+                **self.train(point),
+                **revisions.stamp(point.methods()),
+            }
+            return journal.add(self.journal, run)
 
-    def over_seeds(self, point: Point, figure: str = "loss") -> np.ndarray:
-        """Returns a metric of the point's run for each seed."""
-        return np.array([self.result(dataclasses.replace(point, seed=seed))[figure] for seed in self.seeds])
+    def _look_up(self, point: Point) -> Row | None:
+        size = self.journal.stat().st_size if self.journal.exists() else 0
+        return _runs_by_point(self.journal, size).get(_canonical(dataclasses.asdict(point)))
 
-    def gap(self, point: Point, other: Point, figure: str = "loss") -> str:
-        """Formats how far a point ends above another with the same seed."""
-        gaps = self.over_seeds(point, figure) - self.over_seeds(other, figure)
-        return "" if point == other else with_error(gaps, "+")
+    def loss(self, point: Point) -> float:
+        """Returns a run's loss, which is infinite if it diverged."""
+        return loss if math.isfinite(loss := self.result(point)["loss"]) else math.inf
 
-    def tuned(self, point: Point, ladders: Mapping[str, Sequence[float]]) -> Point:
+    def cell(self, point: Point, base: Point | None = None, seeds: Sequence[int] = ()) -> str:
+        """Formats a run's loss, or how far it ends above `base` with the same seed. Missing seeds are left out."""
+        values = []
+        for seed in seeds or self.seeds:
+            with contextlib.suppress(Missing):
+                baseline = self.loss(dataclasses.replace(base, seed=seed)) if base else 0.0
+                values.append(self.loss(dataclasses.replace(point, seed=seed)) - baseline)
+        return with_error(values, "+" if base else "") if values else ""
+
+    def tune(self, point: Point, ladders: Mapping[str, Sequence[float]]) -> Point:
         """Moves one setting after the other along its ladder, until neither neighbour has a lower loss."""
         for name, ladder in ladders.items():
-            points = [dataclasses.replace(point, **{name: value}) for value in ladder]
-            point = climbed(point, points, lambda point: rank(self.result(point)))
+            point = climb(point, [dataclasses.replace(point, **{name: x}) for x in ladder], self.loss)
         return point
 
-    def write(
-        self, tables: Mapping[str, Callable[..., Iterable[Row]]], names: Sequence[str], base: Point
-    ) -> None:
-        """Prints these tables, each a function of (study, base), and keeps their rows in tables.json."""
-        if unknown := sorted(set(names) - set(tables)):
-            raise ValueError(f"tables must be among {', '.join(tables)}, got {', '.join(unknown)}.")
-        if not self.seeds:
-            raise ValueError("no seeds were given. Give at least one.")
-        base = dataclasses.replace(base, seed=self.seeds[0])
-        for name in names:
-            write_table(self.journal.parent, name, list(tables[name](self, base)))
+    def fill(self, tables: Sequence[Table]) -> None:
+        """Carries out the runs that these tables need, first those that no other process has begun."""
+        for waits in (False, True):
+            for table in tables:
+                _rows(table, dataclasses.replace(self, waits=waits))
+
+    def write(self, tables: Mapping[str, Table]) -> None:
+        """Prints and stores the tables as far as the journal has their runs."""
+        if not self.journal.exists():
+            raise ValueError(f"{self.journal.parent} has no runs yet. Give --text to train them.")
+        for name, table in tables.items():
+            write_table(self.journal.parent, name, _rows(table, dataclasses.replace(self, train=None)))
 
 
-def climbed(start: Point, ladder: Sequence[Point], loss: Callable[[Point], float]) -> Point:
-    """The first rung from `start` whose neighbours have no lower loss."""
+def _rows(table: Table, study: Study[Any]) -> list[Row]:
+    """Returns a table's rows up to the first that lacks a run."""
+    rows = []
+    with contextlib.suppress(Missing):
+        for row in table(study):
+            rows.append(row)
+    return rows
+
+
+def climb(start: Point, ladder: Sequence[Point], loss: Callable[[Point], float]) -> Point:
+    """Returns the first rung from `start` whose neighbours have no lower loss."""
     at = ladder.index(start)
     for direction in (1, -1):
         while 0 <= at + direction < len(ladder) and loss(ladder[at]) > loss(ladder[at + direction]):
@@ -91,57 +110,31 @@ def climbed(start: Point, ladder: Sequence[Point], loss: Callable[[Point], float
     return ladder[at]
 
 
-def rank(result: Row) -> float:
-    """A run's loss, with a run that diverged behind all others."""
-    return result["loss"] if math.isfinite(result["loss"]) else math.inf
+def key_of(point: Any) -> str:
+    """Names a run's files. The name changes with a method's revision, so that no run resumes under another rule."""
+    identity = [dataclasses.asdict(point), revisions.stamp(point.methods())["revisions"]]
+    return hashlib.sha256(_canonical(identity).encode()).hexdigest()[:16]
 
 
-def write_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
-    """Prints a table, and keeps its rows beside the others in tables.json. An empty one removes its earlier rows."""
-    save_table(folder, name, rows)
-    if rows:
-        print(f"\n{name}\n\n{markdown(rows)}", flush=True)
+@contextlib.contextmanager
+def lock(path: pathlib.Path, waits: bool = True) -> Iterator[None]:
+    """Holds a lock that the system releases when the process ends. Raises Missing if it is taken and not `waits`."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("a") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
+        except BlockingIOError:
+            raise Missing from None
+        yield
+        path.unlink(missing_ok=True)  # whoever takes it now finds the work done
 
 
-def save_table(folder: pathlib.Path, name: str, rows: list[Row]) -> None:
-    """Stores a table with the revisions of the folder's runs, so that it cannot outlive them unnoticed."""
-    runs = [
-        run for path in folder.glob("*.jsonl") for run in _journal.read(path) if not revisions.outdated(run)
-    ]
-    used = {method: revision for run in runs for method, revision in run.get("revisions", {}).items()}
-    for file, entry in (
-        ("tables.json", rows),
-        ("table_revisions.json", {"revisions": dict(sorted(used.items()))}),
-    ):
-        stored = _json.loads(path.read_text()) if (path := folder / file).exists() else {}
-        save(path, {key: x for key, x in (stored | {name: entry}).items() if rows or key != name}, indent=1)
+def _canonical(value: Any) -> str:
+    """Returns JSON in which 1 equals 1.0, and the order of keys does not count."""
+    return json.dumps(json.loads(json.dumps(value), parse_int=float), sort_keys=True)
 
 
-def methods_of(point: Any) -> set[str]:
-    return point._methods() if hasattr(point, "_methods") else set()
-
-
-def finished(journal: pathlib.Path, kind: Callable[..., Point]) -> dict[Point, dict[str, Any]]:
-    """The results of all runs in a journal that are up to date."""
-    return dict(_by_point(kind, journal, _journal.text_of(journal)))
-
-
-@functools.lru_cache(maxsize=4)  # a table asks for thousands of results, while other processes may add some
-def _by_point(kind: Any, journal: pathlib.Path, text: str) -> dict[Any, dict[str, Any]]:
-    runs: dict[Any, dict[str, Any]] = {}
-    for run in _journal.parsed(text):
-        if revisions.is_reusable(run, methods_of(point := kind(**run["point"])), journal):
-            runs.setdefault(point, run)
-    return runs
-
-
-def with_error(values: np.ndarray, sign: str = "") -> str:
-    """The mean over seeds and its standard error."""
-    error = f" ± {values.std(ddof=1) / math.sqrt(len(values)):.3f}" if len(values) > 1 else ""
-    return f"{values.mean():{sign}.3f}{error}"
-
-
-def markdown(rows: Sequence[Mapping[str, Any]]) -> str:
-    """A table whose columns are the keys of its rows."""
-    lines = [f"| {' | '.join(map(str, cells))} |" for cells in (rows[0], *(row.values() for row in rows))]
-    return "\n".join([lines[0], "|---" * len(rows[0]) + "|", *lines[1:]])
+# A table asks for thousands of results. A journal only grows, so its size tells when another process has added one.
+@functools.lru_cache(maxsize=4)
+def _runs_by_point(path: pathlib.Path, size: int) -> dict[str, Row]:
+    return {_canonical(x["point"]): x for x in reversed(journal.read(path)) if revisions.is_current(x, path)}

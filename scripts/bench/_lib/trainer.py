@@ -1,53 +1,80 @@
-"""Runs `scripts/pretrain.py` for studies that test the trainer's own configurations."""
+"""The harness of all loss studies: a run is a string of the trainer's flags."""
 
+import abc
 import dataclasses
+import functools
+import math
 import pathlib
+import shutil
 import subprocess
 import sys
-import tempfile
 from collections.abc import Sequence
 from typing import Any
 
 from scape_gasloc import _json
-from scripts.bench._lib import english, revisions
-from scripts.bench._lib.processes import ROOT
+from scape_gasloc.report import SUMMARY_FILE, metrics
+from scripts.bench._lib import revisions
+from scripts.bench._lib.english import bind_to_text
+from scripts.bench._lib.study import Study, key_of
+from scripts.bench._lib.tables import Row
 
-PRETRAIN = (sys.executable, "-u", str(ROOT / "scripts" / "pretrain.py"))
+_TRAINER = (sys.executable, "-m", "scripts.bench._lib.extended_trainer")
+_DEFAULTS = "--eval.every 0 --checkpoint.keep 1 --log.tensorboard False"  # a run's own flags override these
+
+
+class TrainerRun(abc.ABC):
+    """A point of a study. Its flags name its methods explicitly, since the trainer's defaults may change."""
+
+    @abc.abstractmethod
+    def arguments(self) -> str:
+        """Returns the flags of `scape-gasloc train`, and those of extended_trainer.py."""
+
+    def methods(self) -> set[str]:
+        return revisions.of_flags(self.arguments())
 
 
 @dataclasses.dataclass(frozen=True)
-class Command:
-    """A run by its flags, which name its methods explicitly, and the settings that a study tunes."""
+class Command(TrainerRun):
+    """A run by its fixed flags, and the settings that a study varies."""
 
     flags: str
     rate: float
     b1: float = 0.9
     seed: int = 0
 
-    def tuned_flags(self) -> str:
-        return f"{self.flags} --schedule.learning_rate {self.rate:g} --optimizer.b1 {self.b1:g}"
-
-    def _methods(self) -> set[str]:
-        return revisions.of_flags(self.flags)
+    def arguments(self) -> str:
+        varied = f"--schedule.learning_rate {self.rate:g} --optimizer.b1 {self.b1:g} --run.seed {self.seed}"
+        return f"{self.flags} {varied}"
 
 
-def shrunk(size: float, rows: int) -> str:
-    """Returns the flags that give a paper's configuration a model of `english.SHAPES` and a batch of short sequences."""
-    model = english.model_of(size)
-    shape = ("vocab_size", "n_layers", "width", "n_heads", "ff_width", "dtype")
-    return (
-        " ".join(f"--model.{name} {getattr(model, name)}" for name in shape)
-        + f" --model.n_kv_heads {model.n_heads} --model.remat none"
-        + f" --data.length {english.LENGTH} --data.global_batch {rows} --data.accumulate 1"
-    )
+def open_study(
+    journal: pathlib.Path, text: pathlib.Path | None, seeds: Sequence[int] = (0, 1, 2)
+) -> Study[Any]:
+    """Returns a study that trains on a prepared text, or that only reads its journal if there is none."""
+    if text is None:
+        return Study(journal, None, seeds)
+    bind_to_text(journal.parent, text)
+    return Study(journal, functools.partial(train, journal.parent, str(text)), seeds)
 
 
-def train(run: Command, arguments: Sequence[str] = ()) -> dict[str, Any]:
-    """Returns the final validation loss, and the bytes that a worker has sent."""
-    flags = f"{run.tuned_flags()} --run.seed {run.seed} --eval.every 0 --checkpoint.every 0 --log.tensorboard False"
-    with tempfile.TemporaryDirectory() as name:
-        folder = pathlib.Path(name) / "run"
-        command = [*PRETRAIN, *flags.split(), *arguments, "--run.folder", str(folder)]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-        summary = _json.loads((folder / "summary.json").read_text())
-    return {"loss": summary["validation_loss"], "bytes": summary["bytes_sent_total"]}
+def train(out: pathlib.Path, source: str, run: TrainerRun) -> Row:
+    """Returns the final validation loss, its earlier values as (step, loss), and the bytes that a worker has sent."""
+    folder = out / "unfinished" / key_of(run)
+    summary = run_trainer(run, folder, "--data.source", source)
+    curve = list(zip(*metrics.series(metrics.read(folder), "validation_loss"), strict=True))[:-1]
+    shutil.rmtree(folder)
+    if summary is None:
+        return {"loss": math.nan}
+    sent = {"bytes": summary["bytes_sent_total"], "last_step_bytes": summary["bytes_per_step"]}
+    return {"loss": summary["validation_loss"], **sent} | ({"curve": curve} if curve else {})
+
+
+def run_trainer(run: TrainerRun, folder: pathlib.Path, *more: str) -> Row | None:
+    """Starts or resumes a run in `folder`. Returns its summary, or None if it diverged, which is a result of tuning."""
+    command = [*_TRAINER, *_DEFAULTS.split(), *run.arguments().split(), *more, "--run.folder", str(folder)]
+    code = subprocess.run(command, stdout=subprocess.DEVNULL).returncode
+    if (folder / SUMMARY_FILE).exists():
+        return _json.loads((folder / SUMMARY_FILE).read_text())
+    if code == 1 and any(record.get("skipped") for record in metrics.read(folder)):
+        return None
+    raise ChildProcessError(f"the trainer ended with exit code {code} in {folder}, for the reason above.")

@@ -132,7 +132,7 @@ def distance(found: list[list[float]], stored: list[list[float]]) -> float:
     return float(np.max(differences / np.sqrt(np.mean(np.square(stored), axis=1))))
 
 
-def updated(stored: dict[str, Any] | None, found: list[list[float]]) -> dict[str, Any]:
+def updated_entry(stored: dict[str, Any] | None, found: list[list[float]]) -> dict[str, Any]:
     """Returns a method's entry, which has the next revision if the trajectory has changed."""
     if stored and distance(found[: len(known := stored["trajectory"])], known[: len(found)]) <= _TOLERANCE:
         return stored | {"trajectory": known + found[len(known) :]}  # a new variant changes no rule
@@ -142,7 +142,7 @@ def updated(stored: dict[str, Any] | None, found: list[list[float]]) -> dict[str
 def main() -> None:
     stored, lines = json.loads(TRAJECTORIES.read_text()), []
     for name in METHODS:
-        if (entry := updated(stored.get(name), trajectory(name))) != stored.get(name):
+        if (entry := updated_entry(stored.get(name), trajectory(name))) != stored.get(name):
             print(f"{name} has a new trajectory, and revision {entry['revision']}.")
         lines.append(f"{json.dumps(name)}: {json.dumps(entry)}")
     TRAJECTORIES.write_text("{\n" + ",\n".join(lines) + "\n}\n")

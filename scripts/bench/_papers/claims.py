@@ -3,8 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from scripts.bench._lib.study import Row
-from scripts.bench._links.straggler_report import to_base
+from scripts.bench._lib.tables import Row
 
 Read = Callable[[str], Any]  # a file of docs/results -> its JSON
 _TINY = "33,000 parameters"
@@ -54,7 +53,7 @@ def scape(read: Read) -> Iterator[Row]:
 def gasloc(read: Read) -> Iterator[Row]:
     tables = read("gasloc_paper/tables.json")
     by_workers = [_by_method(tables["rounds"], workers=x) for x in (8, 16, 32)]
-    one, two, diloco = "GASLoC, 1 peer", "GASLoC, 2 peers", "DiLoCo = GASLoC, complete"
+    one, two, diloco = "GASLoC, 1 peer", "GASLoC, 2 peers", "DiLoCo"
 
     def gaps(method: str, other: str, groups: list[dict[str, Row]] = by_workers) -> Iterator[str]:
         for key in ("paper: loss", "loss"):
@@ -72,31 +71,13 @@ def gasloc(read: Read) -> Iterator[Row]:
         ("With one local step, DAdam ends above it.", gaps("DAdam, 2 peers", two, one_step), "no"),
     ):
         yield _claim(claim, *figures, _TINY, verdict, "3")
-    runs = read("straggler/straggler.json")["runs"]
-    even, fewer = (to_base(_by_method(runs, share=0.1)[f"gasloc_1peer{x}"], runs)[1] for x in ("", "_adapt"))
+    rows = _by_method(read("straggler/tables.json")["straggler"], share=0.1)
+    even, fewer = (rows[f"gasloc_1peer{x}"]["of DiLoCo's time"] for x in ("", "_adapt"))
     yield _claim(
         "With a straggler, it is faster than DiLoCo.",
         "curves only",
-        f"{even:.2f} of DiLoCo's time, or {fewer:.2f} with adaptive steps, which shorten all workers' rounds",
+        f"{even} of DiLoCo's time, or {fewer} with adaptive steps, which shorten all workers' rounds",
         "0.1 M parameters, 4 processes",
         "yes",
         "4",
     )
-
-
-def gasloc_rows(read: Read) -> Iterator[Row]:
-    """Yields the paper's Table 1b: DiLoCo's loss and the others' minus it, each with the published figure."""
-    rows: dict[str, Row] = {}
-    for row in read("gasloc_paper/tables.json")["rounds"]:
-        key, name = "to DiLoCo" if row["to DiLoCo"] else "loss", row["method"].partition(" =")[0]
-        rows.setdefault(name, {"method": name})[f"{row['workers']} workers"] = (
-            f"{row[key]} ({row[f'paper: {key}']})"
-        )
-    yield rows.pop("DiLoCo")
-    yield from rows.values()
-
-
-def local_dadam(read: Read) -> Iterator[Row]:
-    for row in read("gasloc_paper/tables.json")["pull"]:
-        inner, outer = row["rates"].partition(",")[0].split("; ")
-        yield {"inner learning rate": inner, "outer learning rate": outer, "loss gap": row["to DiLoCo"]}

@@ -11,9 +11,9 @@ import numpy as np
 from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc.launch._cluster import Cluster
-from scape_gasloc.launch.interface import LINK
-from scripts.bench._lib.common import shaped
-from scripts.bench._lib.processes import ROOT
+from scripts.bench._lib.common import make_links
+from scripts.bench._lib.interface import LINK
+from scripts.bench._lib.processes import ROOT, run_on_cluster
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import MARK, Task
 
@@ -29,17 +29,12 @@ CASES = {
 
 def measure(task: Task, turns: int) -> dict[str, Any]:
     """Returns the first rank's figures. Each rank has one thread, and whole steps run over links of 25 Mbit/s."""
-    lines: list[str] = []
-    cluster = shaped(2, bandwidth=25e6) if task.form == "step" else Cluster(task.processes, loopback=True)
+    cluster = make_links(2, bandwidth=25e6) if task.form == "step" else Cluster(task.processes, loopback=True)
     with cluster, tempfile.TemporaryDirectory() as folder:
         task = dataclasses.replace(task, weights=f"{folder}/weights.npz")
         np.savez(task.weights, **dict(named_leaves(models.init_params(model_of(task)))))
         arguments, link = (json.dumps(dataclasses.asdict(task)), str(turns)), LINK if cluster.shaped else "lo"
-        cluster.start(
-            [sys.executable, "-m", "scripts.bench._peers.torch_hooks", *arguments],
-            environment={"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": link, "OMP_NUM_THREADS": "1"},
-            on_line=lambda _, line: lines.append(line),
-        )
-        if cluster.wait():
-            raise SystemExit("\n".join([cluster.failure, *lines[-30:]]))
+        command = [sys.executable, "-m", "scripts.bench._peers.torch_hooks", *arguments]
+        environment = {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": link, "OMP_NUM_THREADS": "1"}
+        lines = run_on_cluster(cluster, command, environment)
     return json.loads(next(line for line in lines if MARK in line).split(MARK)[1])

@@ -13,7 +13,6 @@ from scape_gasloc import models
 from scape_gasloc.config import ModelConfig
 from scape_gasloc.config._model_section import section_for
 from scape_gasloc.evaluate.trained import hf_here
-from scape_jax._core.chain import chain_with_metadata
 from scripts.bench._peers.task import B1, B2, LEARNING_RATE, WEIGHT_DECAY, Task, serve
 
 
@@ -40,7 +39,7 @@ def linear_loss(params: Any, batch: Any) -> jax.Array:
 
 
 def make_step(task: Task) -> Callable[[], float]:
-    """`task.form` is an optimizer with its density, or "psum" for the bare all-reduce of as many numbers."""
+    """`task.form` is adamw, "heap returned" for the same without `keep_heap`, onebit or "whitened onebit"."""
     if task.form != "heap returned":
         scape_jax.keep_heap()
     if task.processes > 1:
@@ -55,25 +54,12 @@ def make_step(task: Task) -> Callable[[], float]:
     mesh = Mesh(np.array(jax.devices()), ("data",))
     whole, split = (NamedSharding(mesh, spec) for spec in (PartitionSpec(), PartitionSpec("data")))
     model, params = _model_and_params(task, whole)
-    if task.form == "psum":
-        own = jax.make_array_from_process_local_data(split, np.zeros(models.num_params(model), np.float32))
-        psum = jax.jit(
-            jax.shard_map(
-                lambda x: jax.lax.psum(x, "data"), mesh=mesh, in_specs=split.spec, out_specs=whole.spec
-            )
-        )
-        return lambda: float(np.asarray(psum(own).addressable_data(0))[0])
-
-    form = "adamw" if task.form in ("heap returned", "compress") else task.form
-    name, *density = form.removeprefix("whitened ").split(" d=")
-    options = {"weight_decay": WEIGHT_DECAY, "axis_name": None if task.form == "compress" else "data"} | (
-        {"b1": B1, "b2": B2} if name == "adamw" else {}
-    )
-    tx = getattr(scape_jax, name)(LEARNING_RATE, *map(float, density), **options)
+    options: dict[str, Any] = {"weight_decay": WEIGHT_DECAY, "axis_name": "data"}
+    tx: Any = scape_jax.adamw(LEARNING_RATE, b1=B1, b2=B2, **options)
+    if task.form.endswith("onebit"):
+        tx = scape_jax.onebit(LEARNING_RATE, **options)
     if task.form.startswith("whitened"):
         tx = optax.chain(scape_jax.whiten(), tx)
-    if task.form == "compress":
-        tx = chain_with_metadata(scape_jax.compress(), tx)  # as the trainer has it
     train_step = scape_jax.make_train_step(
         linear_loss if task.is_linear else models.loss_fn(model), tx, mesh, axis_name="data"
     )

@@ -7,7 +7,6 @@ import pathlib
 import sys
 import time
 from collections.abc import Callable
-from typing import NamedTuple
 
 import numpy as np
 
@@ -43,23 +42,16 @@ class Task:
         return np.resize(text, (self.processes, self.batch, self.length + 1))[self.rank].astype(np.int32)
 
 
-class Timed(NamedTuple):
-    """What a step returns in place of its loss if only a part of it counts."""
-
-    secs: float
-    loss: float
-
-
-def serve(make_step: Callable[[Task], Callable[[], float | Timed]]) -> None:
+def serve(make_step: Callable[[Task], Callable[[], float]]) -> None:
     """For each number on standard input takes as many steps, and prints their median and mean time and the last loss."""
     step = make_step(Task(**json.loads(sys.argv[1])))
 
-    def timed() -> Timed:
-        began, result = time.perf_counter(), step()
-        return result if isinstance(result, Timed) else Timed(time.perf_counter() - began, result)
+    def time_step() -> tuple[float, float]:
+        began, loss = time.perf_counter(), step()
+        return time.perf_counter() - began, loss
 
     for line in sys.stdin:
-        secs, losses = zip(*(timed() for _ in range(int(line))), strict=True)
+        secs, losses = zip(*(time_step() for _ in range(int(line))), strict=True)
         figures = {"median": np.median(secs), "mean": np.mean(secs), "loss": losses[-1]}
         print(MARK + json.dumps(figures | {"peak_bytes": _peak_bytes()}), flush=True)
 

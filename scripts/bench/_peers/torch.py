@@ -13,7 +13,7 @@ nn = torch.nn
 functional = nn.functional
 
 
-def _holding(module: Any, weight: np.ndarray, bias: np.ndarray) -> torch.nn.Module:
+def _with_weights(module: Any, weight: np.ndarray, bias: np.ndarray) -> torch.nn.Module:
     module.load_state_dict({"weight": torch.tensor(weight), "bias": torch.tensor(bias)})
     return module
 
@@ -22,12 +22,12 @@ def _linear(weights: dict[str, np.ndarray], *names: str) -> torch.nn.Module:
     kernel, bias = (
         np.concatenate([weights[f"{n}/{part}"] for n in names], -1) for part in ("kernel", "bias")
     )
-    return _holding(nn.Linear(*kernel.shape), kernel.T, bias)
+    return _with_weights(nn.Linear(*kernel.shape), kernel.T, bias)
 
 
 def _norm(weights: dict[str, np.ndarray], name: str) -> torch.nn.Module:
     scale = weights[f"{name}/scale"]
-    return _holding(nn.LayerNorm(len(scale)), scale, weights[f"{name}/bias"])
+    return _with_weights(nn.LayerNorm(len(scale)), scale, weights[f"{name}/bias"])
 
 
 class Layer(torch.nn.Module):

@@ -41,7 +41,7 @@ class Task(NamedTuple):
 
 
 @functools.cache
-def _imported(folder: pathlib.Path, name: str = "train") -> Any:
+def _import_script(folder: pathlib.Path, name: str = "train") -> Any:
     """A script as it is, with stand-ins for what loads its data and writes its logs."""
     stand_ins = {name: mock.MagicMock() for name in _UNUSED.split()}
     sys.modules.update(stand_ins)
@@ -54,7 +54,7 @@ def _imported(folder: pathlib.Path, name: str = "train") -> Any:
 
 def _of_flax(sources: pathlib.Path, name: str) -> tuple[Any, Any]:
     folder = sources / FLAX / "examples" / name
-    return _imported(folder), runpy.run_path(str(folder / "configs" / "default.py"))["get_config"]()
+    return _import_script(folder), runpy.run_path(str(folder / "configs" / "default.py"))["get_config"]()
 
 
 def _under_jit(tx: Any, init: Callable[[int], Any], loss: Callable[..., Any], batch_axis: int = 0) -> Task:
@@ -157,7 +157,7 @@ def flax_lm1b(sources: pathlib.Path, front: Any, steps: int) -> Task:
 
 
 def haiku_transformer(sources: pathlib.Path, front: Any, steps: int) -> Task:
-    script = _imported(sources / HAIKU, "examples.transformer.train")
+    script = _import_script(sources / HAIKU, "examples.transformer.train")
     script.NUM_LAYERS, script.NUM_HEADS, script.MODEL_SIZE = 2, 2, 64
 
     def loss(params: Any, _: None, key: Any, x: jax.Array, y: jax.Array) -> Any:
@@ -171,7 +171,7 @@ def haiku_transformer(sources: pathlib.Path, front: Any, steps: int) -> Task:
 
 
 def haiku_rnn(sources: pathlib.Path, front: Any, steps: int) -> Task:
-    script = _imported(sources / HAIKU, "examples.rnn.train")
+    script = _import_script(sources / HAIKU, "examples.rnn.train")
     script.flags.FLAGS.mark_as_parsed()
     script.flags.FLAGS.hidden_size = 64
     model = script.hk.without_apply_rng(script.hk.transform(script.sequence_loss))

@@ -83,14 +83,13 @@ CONTESTANTS = {
     ),
     "SCAPE": Contestant(
         "whitened SCAPE",
-        f"{_STEPS} --optimizer.whiten True --optimizer.density 0.1 --optimizer.density_warmup_fraction {DENSITY_WARMUP}",
+        f"{_STEPS} --optimizer.whiten True --optimizer.rule paper --optimizer.density 0.1 "
+        f"--optimizer.density_warmup_fraction {DENSITY_WARMUP}",
         ("rate",),
         {"optimizer": "scape", "rate": 0.0113, "embedding_factor": 8.0, "b1": 0.9},
     ),
 }
 DEFAULT_CONTESTANTS = tuple(CONTESTANTS)
-_RANK_16 = "DDP, PowerSGD of rank 16"  # without the search over ranks
-CONTESTANTS[_RANK_16] = PEERS[_RANK_16] = PEERS["DDP, PowerSGD"]._replace(variants=({"rank": 16},))
 OVERLAP, DOUBLED = "compress, overlap", "compress, twice the batch"
 CONTESTANTS[OVERLAP] = Contestant(
     "`compress` with overlap", f"{CONTESTANTS[COMPRESS].form} --optimizer.overlap True"

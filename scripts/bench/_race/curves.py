@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from matplotlib.figure import Figure
 
-from scripts.bench._lib.study import Missing, Row, Study
+from scripts.bench._lib.study import Missing, Study
+from scripts.bench._lib.tables import Row
 from scripts.bench._race import plan
 from scripts.bench._race.contestants import BASELINE, BFLOAT16, COMPRESS, CONTESTANTS, DOUBLED, OVERLAP, PEERS
 from scripts.bench._race.plan import EVEN
@@ -41,7 +42,7 @@ def field_of(study: Study[Run], base: Run, names: Sequence[str]) -> Field:
     for name in (x for x in (*rules, _GASLOC) if x in names or _CHOSEN_WITH.get(x) in names):
         try:
             if name == _GASLOC:  # between two workers it differs from our DiLoCo only in its codec
-                tuned = plan.tuned(study, base, "DiLoCo", rules | dense)
+                tuned = plan.tune_variants(study, base, "DiLoCo", rules | dense)
                 variants = tuple(
                     {x: getattr(run, x) for x in (*_INNER, *_OUTER, "local_steps")} for run in tuned
                 )

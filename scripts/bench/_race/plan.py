@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from scripts.bench._lib.english import on_grid
-from scripts.bench._lib.study import Study, rank
+from scripts.bench._lib.study import Study
 from scripts.bench._race.contestants import BASELINE, CONTESTANTS, DOUBLED, Contestant
 from scripts.bench._race.task import Run
 
@@ -18,7 +18,6 @@ OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 # Name -> the share of the speed that each worker's link has. Links with a limit have a round trip of 20 ms.
 EVEN, UNEVEN, FREE = "even links", "one slow link", "no limit"
 LINKS: dict[str, tuple[float, ...]] = {EVEN: (1, 1, 1, 1), UNEVEN: (1, 1, 1, 0.1), FREE: ()}
-SEEDS = (0, 1, 2)
 LONGEST = 4  # times the baseline's steps; whoever needs more does not finish
 _SLOPE = 0.35  # about what the loss falls by when the logarithm of the steps grows by 1
 _CLOSE = _SLOPE / 20
@@ -34,18 +33,18 @@ LADDERS: dict[str, Sequence[float]] = {
 Rules = Mapping[str, Contestant]
 
 
-def tuned(study: Study[Run], base: Run, name: str, rules: Rules = CONTESTANTS) -> list[Run]:
+def tune_variants(study: Study[Run], base: Run, name: str, rules: Rules = CONTESTANTS) -> list[Run]:
     """The best run of each of the contestant's variants, with the optimizer and the steps of `base`."""
     contestant = rules[name]
     ladders, (first, *others) = contestant.ladders, contestant.variants
     # A variant needs whole rounds, and two lines of the log to be timed.
     others = [x for x in others if base.steps % (unit := Run("", **x).log_every) == 0 and base.steps > unit]
-    start = base if name == BASELINE else tuned(study, base, BASELINE, rules)[0]
+    start = base if name == BASELINE else tune_variants(study, base, BASELINE, rules)[0]
     if name == DOUBLED:
         start = replace(start, rows=2 * base.rows, steps=of_length(base, base.steps / 2).steps)
     start = replace(start, contestant=name, **contestant.start, **first)
-    best = study.tuned(start, {x: LADDERS[x] for x in ladders})
-    return [best, *(study.tuned(replace(best, **x), {y: LADDERS[y] for y in ladders[:1]}) for x in others)]
+    best = study.tune(start, {x: LADDERS[x] for x in ladders})
+    return [best, *(study.tune(replace(best, **x), {y: LADDERS[y] for y in ladders[:1]}) for x in others)]
 
 
 def of_length(run: Run, steps: float) -> Run:
@@ -65,7 +64,7 @@ def shortest(study: Study[Run], first: Run, goal: float) -> Run | None:
     most, unit = LONGEST * first.steps, first.log_every
 
     def excess(run: Run) -> float:
-        return rank(study.result(run)) - goal
+        return study.loss(run) - goal
 
     run, short, long = first, None, None  # the longest that misses the loss, and the shortest that reaches it
     while True:
@@ -91,5 +90,7 @@ class Entry(NamedTuple):
 
 def entries(study: Study[Run], base: Run, name: str, rules: Rules = CONTESTANTS) -> list[Entry]:
     """The contestant's variants that finish."""
-    goal = study.result(tuned(study, base, BASELINE, rules)[0])["loss"]
-    return [Entry(x, run) for x in tuned(study, base, name, rules) if (run := shortest(study, x, goal))]
+    goal = study.result(tune_variants(study, base, BASELINE, rules)[0])["loss"]
+    return [
+        Entry(x, run) for x in tune_variants(study, base, name, rules) if (run := shortest(study, x, goal))
+    ]

@@ -16,13 +16,13 @@ import numpy as np
 from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc.config import ModelConfig, ScheduleConfig
-from scape_gasloc.data import eval_batches, make_loader
+from scape_gasloc.data._loader import eval_batches, make_loader
 from scape_gasloc.data.token_file import open_tokens
-from scape_gasloc.launch.interface import LINK
 from scape_gasloc.report import metrics
 from scape_gasloc.train.schedules import make_schedule
 from scripts.bench._lib import english
-from scripts.bench._lib.common import shaped
+from scripts.bench._lib.common import make_links
+from scripts.bench._lib.interface import LINK
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._race.contestants import CONTESTANTS, DENSITY_WARMUP, OVERLAP
 from scripts.bench._race.task import LENGTH, Run, threads
@@ -70,7 +70,10 @@ class Track:
         is_torch = CONTESTANTS[run.contestant].is_torch
         # Where no clock runs, our workers are devices of one process, which compiles the same program only once.
         hosts = 1 if evaluates and not is_torch else run.workers
-        with tempfile.TemporaryDirectory() as name, shaped(hosts, links=links, latency=latency) as cluster:
+        with (
+            tempfile.TemporaryDirectory() as name,
+            make_links(hosts, links=links, latency=latency) as cluster,
+        ):
             folder = pathlib.Path(name)
             command, environment = (self._peer if is_torch else self._ours)(run, folder, evaluates)
             if len(cores := sorted(os.sched_getaffinity(0))) >= hosts > 1:
@@ -97,7 +100,7 @@ class Track:
         # What the peers do not report is off, since it would compile while the clock runs.
         settings: dict[str, dict[str, Any]] = {
             "run": {"folder": folder, "steps": run.steps, "seed": run.seed, "compare_every": 0},
-            "model": self._shape(run),
+            "model": _shape(run),
             "data": {"source": self.text, "global_batch": run.workers * run.rows, "length": LENGTH},
             "schedule": _schedule(run),
             "optimizer": {
@@ -117,14 +120,11 @@ class Track:
             else {"PJRT_NPROC": str(threads(run.workers) + (run.contestant == OVERLAP))}
         )
         environment = {"JAX_PLATFORMS": "cpu"} | devices
-        return [
-            *train,
-            *flags,
-            *CONTESTANTS[run.contestant].form.format(workers=run.workers).split(),
-        ], environment
+        form = CONTESTANTS[run.contestant].form.format(workers=run.workers)
+        return [*train, *flags, *form.split()], environment
 
     def _peer(self, run: Run, folder: pathlib.Path, evaluates: bool) -> tuple[list[str], dict[str, str]]:
-        model, rows = ModelConfig(**self._shape(run)).build(), run.workers * run.rows
+        model, rows = ModelConfig(**_shape(run)).build(), run.workers * run.rows
         train, held_out = (
             open_tokens(self.text / f"{x}.tokens", verify=False) for x in ("train", "validation")
         )
@@ -145,13 +145,9 @@ class Track:
         command = [str(self.peer_python), "-m", "scripts.bench._race.torch_worker", str(folder)]
         return command, HEAP_KEPT | {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": LINK}
 
-    def _shape(self, run: Run) -> dict[str, Any]:
-        model = english.model_of(run.size, open_tokens(self.text / "train.tokens", verify=False).vocab_size)
-        names = "vocab_size", "max_length", "n_layers", "width", "n_heads", "ff_width"
-        return {name: getattr(model, name) for name in names} | {
-            "n_kv_heads": model.n_heads,
-            "tie_embeddings": False,
-        }
+
+def _shape(run: Run) -> dict[str, Any]:
+    return english.shape_of(run.size) | {"max_length": LENGTH, "tie_embeddings": False}
 
 
 def _schedule(run: Run) -> dict[str, Any]:

@@ -49,7 +49,7 @@ class Run:
     seed: int = 0
     workers: int = WORKERS
 
-    def _methods(self) -> set[str]:
+    def methods(self) -> set[str]:
         from scripts.bench._race.contestants import CONTESTANTS  # which needs JAX
 
         return CONTESTANTS[self.contestant].methods(self.optimizer)

@@ -41,13 +41,13 @@ class Timings:
 
     def add(self, run: Run, link: str, timed: dict[str, Any]) -> None:
         row = {"run": dataclasses.asdict(run), "mbit": self.mbit, "link": link}
-        journal.add(self.path, row | timed | revisions.stamp(run._methods()))
+        journal.add(self.path, row | timed | revisions.stamp(run.methods()))
 
     def clocks(self, run: Run, link: str) -> list[Any]:
         """Those of the runs that ended, or if there are none, of those that were cut short."""
         key = run, self.mbit, link
         rows = [x for x in journal.read(self.path) if (Run(**x["run"]), x["mbit"], x["link"]) == key]
-        clocks = [x["clock"] for x in rows if revisions.is_reusable(x, run._methods(), self.path)]
+        clocks = [x["clock"] for x in rows if revisions.is_current(x, self.path)]
         return [clock for clock in clocks if clock[-1][0] == run.steps] or clocks
 
     def secs(self, run: Run, link: str) -> list[float]:

@@ -21,8 +21,8 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 from examples.torch_hook import CompressState, compress_hook
-from scripts.bench._lib.torch_llama import Llama
 from scripts.bench._race.task import MUON_MOMENTUM, Run, threads
+from scripts.bench._race.torch_llama import Llama
 
 _LIGHTHOUSE_PORT = 29510
 _TIMEOUT = datetime.timedelta(minutes=10)  # The first worker evaluates while the others wait.
@@ -136,7 +136,7 @@ def main(folder: pathlib.Path) -> None:
     torch.set_num_threads(threads(run.workers))
     dist.init_process_group("gloo", f"tcp://{address}", _TIMEOUT, run.workers, rank)
     model, text = (
-        Llama(dict(np.load(folder / "weights.npz")), task["model"], split=True),
+        Llama(dict(np.load(folder / "weights.npz")), task["model"]),
         np.load(folder / "text.npz"),
     )
     batches, rates = torch.tensor(text["train"]).long().chunk(run.workers, 1)[rank], text["rates"].tolist()

@@ -1,1 +1,1 @@
-"""Parts of swarm.py, and of chaos.py for a swarm."""
+"""The parts of swarm.py and straggler.py: members that train in rounds behind links of a known speed."""

@@ -1,88 +1,100 @@
-"""A member of swarm.py that trains in the swarm, and records when it computed and how many proposals it mixed."""
+"""A member that trains in a swarm or in a group of processes, and records when it computed and when it waited."""
 
+import os
 import time
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
 
 import gasloc_jax
 from _scape_common.memory.heap import keep_heap
 from scape_gasloc import models
-from scripts.bench._swarm.task import B2, WARM_UP_STEPS, WEIGHT_DECAY, Member, Task
+from scape_gasloc.config._outer_section import OuterConfig
+from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
+from scape_gasloc.distributed import join
+from scape_gasloc.distributed._host_collectives import gathered
+from scape_gasloc.launch._network_namespaces import address
+from scape_gasloc.train._adaptive_steps import ADAPT_EVERY, Pace
+from scripts.bench._swarm import model
+from scripts.bench._swarm.task import Member
 
-PORT = 7447
-
-
-def local_step(task: Task, config: models.LlamaConfig) -> gasloc_jax.LocalStep:
-    """straggler.py's step of AdamW."""
-    warm_up = optax.linear_schedule(0.0, task.learning_rate, WARM_UP_STEPS)
-    adamw = optax.adamw(warm_up, b2=B2, weight_decay=WEIGHT_DECAY)
-    return gasloc_jax.make_local_step(
-        models.loss_fn(config), optax.chain(optax.clip_by_global_norm(1.0), adamw)
-    )
+_PORT = 7447
 
 
-def language_model(member: Member) -> tuple[gasloc_jax.LocalStep, Any]:
-    config = models.LlamaConfig(**member.options["model"])
-    params = jax.tree.structure(models.abstract_params(config)).unflatten(member.weights().values())
-    return local_step(member.task, config), params
-
-
-def message(entries: int) -> tuple[gasloc_jax.LocalStep, Any]:
-    """No model: a vector whose entries all move, each by another amount."""
-    step = gasloc_jax.make_local_step(
-        lambda params, batch: jnp.sum(params["w"] ** 2) * jnp.mean(batch["tokens"]), optax.sgd(1e-5)
-    )
-    return step, {"w": np.random.default_rng(0).standard_normal(entries, np.float32)}
-
-
-def make_swarm(member: Member) -> gasloc_jax.Swarm:
+def _make_swarm(member: Member) -> gasloc_jax.Swarm:
+    plan, number = member.plan, member.number
+    synchronous: dict[str, Any] = {"wait_secs": 600.0} if plan.waits else {}
     return gasloc_jax.Swarm(
-        join=[] if member.join is None else [f"tcp/{member.join}:{PORT}"],
-        listen=f"tcp/{member.address}:{PORT}",
-        password=member.options["password"],
-        name=f"member-{member.number}",
-        slot=member.number,
-        wait_for=member.wait_for,
-        round_secs=member.task.round_secs,
-        note=lambda text: print(f"{time.monotonic():.2f} {text}", flush=True),
-        **member.options.get("swarm", {}),
+        join=[] if member.joins_through == number else [f"tcp/{address(member.joins_through)}:{_PORT}"],
+        listen=f"tcp/{address(number)}:{_PORT}",
+        password=os.environ[PASSWORD_VARIABLE],
+        name=f"member-{number}",
+        slot=number,
+        wait_for=len(plan.links) if number < len(plan.links) else 1,
+        round_secs=plan.round_secs,
+        adapt=plan.adapt,
+        **synchronous,
     )
 
 
-def main(member: Member) -> None:
-    keep_heap()
-    task, entries = member.task, member.options.get("entries")
-    step, params = message(entries) if entries else language_model(member)
-    outer = gasloc_jax.gasloc(None, gasloc_jax.random_pairs(task.seed), **member.options.get("outer", {}))
-    with make_swarm(member) as swarm:
-        run_round = gasloc_jax.make_round(step, outer, swarm)
+def train_in_swarm(member: Member) -> None:
+    plan, params = member.plan, models.init_params(model.MODEL, member.plan.seed)
+    text = model.text(plan, member.number)
+    with _make_swarm(member) as swarm:
+        run_round, ordinary = model.make_round(plan, swarm), gasloc_jax.Round
         # The halves of an ordinary round compile the large programs before the member joins.
-        state, ordinary = gasloc_jax.Round.init(run_round, params), gasloc_jax.Round
-        state, _ = ordinary.local(run_round, state, {"tokens": member.batches(0)[None]}, task.local_steps)
+        state, _ = ordinary.local(
+            run_round, ordinary.init(run_round, params), {"tokens": text[:1]}, plan.local_steps
+        )
         jax.block_until_ready(ordinary.exchange(run_round, state))
-        state, wire_bytes = ordinary.init(run_round, params), run_round.wire_bytes(params)
+        state = ordinary.init(run_round, params)
         member.wait_for_start()
         state = run_round.join(state)
-        while (number := swarm.round) < task.rounds:
+        while (number := swarm.round) < plan.rounds:
             start = time.monotonic()
-            state, metrics = run_round.local(
-                state, {"tokens": member.batches(number)[None]}, task.local_steps
-            )
+            state, metrics = run_round.local(state, {"tokens": text[number][None]}, plan.local_steps)
             stepped = time.monotonic()
             state = jax.block_until_ready(run_round.catch_up(run_round.exchange(state)))
             row = {"round": swarm.round, "start": start, "stepped": stepped, "end": time.monotonic()}
             row |= {"steps": int(np.asarray(metrics["local_steps"])[0]), "kept": swarm.round == number + 1}
-            row |= {name: len(getattr(swarm.last, name)) for name in ("on_time", "late", "missed")}
-            row["seen"] = len(swarm.members())
-            if entries:
-                row |= {"wait_secs": swarm.last.wait_secs, "wire_bytes": wire_bytes}
-            member.record(row, [] if entries else jax.device_get(jax.tree.leaves(state.params)))
+            member.record(
+                row | {x: len(getattr(swarm.last, x)) for x in ("on_time", "late", "missed")}, state.params
+            )
         member.wait_for_end()
 
 
+def train_in_group(member: Member) -> None:
+    join()
+    plan, own, text = member.plan, member.number, model.text(member.plan, member.number)
+    run_round = model.make_round(plan, gasloc_jax.make_mesh(plan.members))
+    settings = OuterConfig(name="gasloc", local_steps=plan.local_steps, adapt=plan.adapt)
+    pace = Pace(settings, run_round.outer.pool(plan.members), slice(own, own + 1))
+
+    def take_round(state: Any, number: int, steps: list[int]) -> tuple[Any, dict[str, float]]:
+        start = time.monotonic()
+        tokens = jax.make_array_from_process_local_data(run_round.batch_sharding, text[number][None])
+        state, _ = jax.block_until_ready(run_round.local(state, {"tokens": tokens}, steps))
+        time.sleep(max(0.0, start + steps[own] * plan.step_ms * 1e-3 - time.monotonic()))
+        stepped = time.monotonic()
+        state = jax.block_until_ready(run_round.exchange(state))
+        return state, {"start": start, "stepped": stepped, "end": time.monotonic()}
+
+    # Compile everything, and connect all pairs: the exchange of times for the choice of steps, then the rounds.
+    gathered(np.zeros((1, ADAPT_EVERY, 2), np.float32))
+    state = run_round.init(params := models.init_params(model.MODEL, plan.seed))
+    for _ in range(8):
+        state, _ = take_round(state, 0, [1] * plan.members)
+    state = run_round.init(params)
+    member.wait_for_start()
+    for number in range(plan.rounds):
+        state, times = take_round(state, number, steps := pace.steps_of_next_round())
+        pace.add(number, steps, times["stepped"] - times["start"], times["end"] - times["stepped"])
+        member.record({"round": number + 1, "steps": steps[own], **times}, state.params)
+    member.wait_for_end()
+
+
 if __name__ == "__main__":
-    main(Member.of_process())
+    keep_heap()
+    this_member = Member.of_process()
+    (train_in_swarm if this_member.plan.system == "swarm" else train_in_group)(this_member)

@@ -1,75 +1,52 @@
-"""Carries out one run of swarm.py: starts its members behind their links, disturbs them, and collects what they recorded."""
+"""Carries out a plan: starts its members behind their links, disturbs them, and collects what they recorded."""
 
-import dataclasses
 import pathlib
 import secrets
 import signal
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 
 import numpy as np
 
-from scape_gasloc.launch._network_namespaces import address
+from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
+from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch.workers import Workers
-from scripts.bench._lib.processes import POLL_SECS
-from scripts.bench._links.straggler_worker import model as config
+from scripts.bench._lib.common import make_links
+from scripts.bench._lib.processes import HOST_PROCESS, POLL_SECS, cache_variables
+from scripts.bench._lib.tables import Row
 from scripts.bench._swarm import model
-from scripts.bench._swarm.plans import Event, Plan
-from scripts.bench._swarm.task import Member, Row
+from scripts.bench._swarm.task import Event, Member, Plan
 
-HOSTS = 6
-LIGHTHOUSE = HOSTS - 1  # torchft's server has a machine of its own, which never fails
-LIGHTHOUSE_PORT = 29510
-STANDSTILL_SECS = 300.0
+_STANDSTILL_SECS = 300.0
 
 
-class Run:
-    """The processes of a plan; a context manager, which kills them."""
+class _Run:
+    """The processes of a plan, and the events that have happened to them."""
 
-    def __init__(self, hosts: Workers, plan: Plan, folder: pathlib.Path, python: pathlib.Path | None):
+    def __init__(self, hosts: Workers, plan: Plan, folder: pathlib.Path):
         self.hosts, self.plan, self.folder = hosts, plan, folder
-        self.is_peer = plan.system == "torchft"
-        self.python = str(python) if self.is_peer else sys.executable
-        self.first, self.password = len(plan.links), secrets.token_urlsafe()
+        undisturbed = min(set(range(plan.members)) - {event.member for event in plan.events})
         self.members = [
-            self._member(n) for n in range(self.first + sum(e.kind == "join" for e in plan.events))
+            Member(plan, folder, n, 0 if n < len(plan.links) else undisturbed) for n in range(plan.members)
         ]
         self.running: set[int] = set()
-        self.happened: list[Row] = []
-
-    def _member(self, number: int) -> Member:
-        is_first = number < self.first
-        disturbed = {event.member for event in self.plan.events if event.kind in ("kill", "stop")}
-        through = 0 if is_first else min(set(range(self.first)) - disturbed)
-        join = None if number == through else address(through)
-        return Member(
-            task=self.plan.task,
-            folder=self.folder,
-            number=number,
-            address=address(number),
-            join=f"{address(LIGHTHOUSE)}:{LIGHTHOUSE_PORT}" if self.is_peer else join,
-            wait_for=self.first if is_first else 1,
-            options=self.plan.options | {"model": dataclasses.asdict(config()), "password": self.password},
-        )
+        self.events: list[Row] = []
 
     def start(self) -> None:
         """Loads all members, also one that joins later, so that no import takes the cores while the others train."""
-        self.hosts.cluster.set_bandwidth(self.plan.links[0] * 1e6)
-        for number, mbit in enumerate(self.plan.links):
-            self.hosts.cluster.set_bandwidth(mbit * 1e6, number)
-        np.savez(self.folder / "weights.npz", **model.weights(self.plan.task.seed))
-        if self.is_peer:
-            flags = [f"--{name}={value}" for name, value in self.plan.options["lighthouse"].items()]
-            program = str(pathlib.Path(self.python).with_name("torchft_lighthouse"))
-            bind = f"--bind={address(LIGHTHOUSE)}:{LIGHTHOUSE_PORT}"
-            self._start(LIGHTHOUSE, [program, bind, "--min_replicas=1", *flags])
-        module = "scripts.bench._swarm.torchft_member" if self.is_peer else "scripts.bench._swarm.member"
+        joins_group = self.plan.system != "swarm"
         for member in self.members:
-            np.save(member.file("tokens.npy"), model.text(self.plan.task, member.number))
-            self._start(member.number, [self.python, "-m", module, member.argument()])
-            self._wait(member.file("ready").exists)  # the next one finds its programs in the cache
-        for member in self.members[: self.first]:
+            command = [sys.executable, "-m", "scripts.bench._swarm.member", member.argument()]
+            self.hosts.ask(
+                host=member.number, start=command, output=str(member.file("txt")), joins_group=joins_group
+            )
+            self.running.add(member.number)
+            if not joins_group:
+                self._wait(member.file("ready").exists)  # the next one finds its programs in the cache
+        self._wait(lambda: all(member.file("ready").exists() for member in self.members))
+        for member in self.members[: len(self.plan.links)]:
             member.file("go").touch()
 
     def disturb(self) -> None:
@@ -80,130 +57,107 @@ class Run:
             now = time.monotonic()
             for number in [number for number, until in stopped.items() if until <= now]:
                 del stopped[number]
-                self._signal(number, signal.SIGCONT, "continue")
-            if waiting and self._is_due(event := waiting[0], now):
-                self._strike(waiting.pop(0))
+                self._strike("continue", number)
+            if waiting and self._is_due(waiting[0], now):
+                event = waiting.pop(0)
+                self._strike(event.kind, event.member)
                 if event.kind == "stop":
-                    stopped[event.member] = now + event.value
-            started = [m for m in self.members if m.number in self.running and m.file("go").exists()]
-            return not waiting and all(member.file("done").exists() for member in started)
+                    stopped[event.member] = now + event.secs
+            return not waiting and all(self.members[number].file("done").exists() for number in self.running)
 
         self._wait(is_over)
 
     def _is_due(self, event: Event, now: float) -> bool:
-        ends = [row["end"] for m in self.members for row in m.rows() if row["round"] >= event.round]
-        return bool(ends) and now >= min(ends) + self.plan.task.round_secs / 2
+        ends = [row["end"] for member in self.members for row in member.rows() if row["round"] >= event.round]
+        return bool(ends) and now >= min(ends) + self.plan.round_secs / 2
 
-    def _strike(self, event: Event) -> None:
-        if event.kind == "kill":
-            self._signal(event.member, signal.SIGKILL, "kill")
-            self.running.remove(event.member)
-        elif event.kind == "stop":
-            self._signal(event.member, signal.SIGSTOP, "stop")
-        elif event.kind == "join":
-            self.members[event.member].file("go").touch()
-            self.happened.append({"kind": "join", "member": event.member, "at": time.monotonic()})
-        else:
-            self.hosts.cluster.set_bandwidth(event.value * 1e6)
-            self.happened.append({"kind": "links", "mbit": event.value, "at": time.monotonic()})
-
-    def _signal(self, host: int, number: int, kind: str) -> None:
-        self.happened.append({"kind": kind, "member": host, "at": time.monotonic()})
-        self.hosts.ask(host=host, signal=int(number))
-
-    def _start(self, host: int, command: list[str]) -> None:
-        self.hosts.ask(host=host, start=command, output=str(self.folder / f"{host}.txt"))
-        self.running.add(host)
+    def _strike(self, kind: str, number: int) -> None:
+        self.events.append({"kind": kind, "member": number, "at": time.monotonic()})
+        if kind == "join":
+            self.members[number].file("go").touch()
+            return
+        signals = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP, "continue": signal.SIGCONT}
+        self.hosts.ask(host=number, signal=int(signals[kind]))
+        if kind == "kill":
+            self.running.remove(number)
 
     def _wait(self, condition: Callable[[], bool]) -> None:
-        """Raises RuntimeError if a process ends by itself, TimeoutError if no member writes for long."""
+        """Raises RuntimeError if a process ends by itself, and TimeoutError if no member writes for long."""
         began, checked = time.time(), 0.0
         while not condition():
             time.sleep(POLL_SECS)
             if time.time() < checked + 2.0:
                 continue
             checked = time.time()
-            for host, answer in enumerate(self.hosts.ask()):
-                if host in self.running and answer["code"] is not None:
-                    told = (self.folder / f"{host}.txt").read_text(errors="replace")[-3000:]
-                    raise RuntimeError(f"{self.plan.name}: host {host} ended with {answer['code']}:\n{told}")
-            if checked - max(began, self.folder.stat().st_mtime) > STANDSTILL_SECS:
-                raise TimeoutError(f"{self.plan.name}: no member ended a round in {STANDSTILL_SECS:g} s.")
-
-    def sent_bytes(self) -> np.ndarray:
-        return np.array([answer["bytes"] for answer in self.hosts.ask()])
-
-    def __enter__(self) -> "Run":
-        return self
-
-    def __exit__(self, kind: type | None, *unused: object) -> None:
-        if kind is None:  # otherwise the cluster is closed, and ends them
-            for host in self.running:
-                self.hosts.ask(host=host, signal=int(signal.SIGKILL))
+            for member, answer in zip(self.members, self.hosts.ask(), strict=True):
+                if member.number in self.running and answer["code"] is not None:
+                    output = member.file("txt").read_text(errors="replace")[-3000:]
+                    raise RuntimeError(f"member {member.number} ended with {answer['code']}:\n{output}")
+            if checked - max(began, self.folder.stat().st_mtime) > _STANDSTILL_SECS:
+                raise TimeoutError(f"no member ended a round in {_STANDSTILL_SECS:g} s.")
 
 
-def curve(run: Run, rows: list[list[Row]]) -> list[Row]:
-    """The loss of the mean model when the last member has ended a round, as in straggler.py.
+def _loss_curve(run: _Run, rows: list[list[Row]]) -> list[Row]:
+    """Returns the loss of the mean model whenever the last member has ended one of every few rounds.
 
     The mean is over the latest parameters of all that train. A member that was stopped counts again after a whole round, and
     one that joins after its first.
     """
 
     def counts(number: int, row: Row, at: float) -> bool:
-        return row["end"] <= at and not any(
-            event.get("member") == number
-            and event["at"] <= at
-            and (event["kind"] == "kill" or row["start"] < event["at"])
-            for event in run.happened
-            if event["kind"] != "join"
-        )
+        faults = [x for x in run.events if x["member"] == number and x["kind"] != "join" and x["at"] <= at]
+        return row["end"] <= at and not any(x["kind"] == "kill" or row["start"] < x["at"] for x in faults)
 
-    points, rounds = [], run.plan.task.rounds
-    for done in sorted({*range(run.plan.every, rounds, run.plan.every), rounds}):
+    points, plan = [], run.plan
+    for done in sorted({*range(plan.every, plan.rounds, plan.every), plan.rounds}):
         ends = [
-            r["end"]
+            x["end"]
             for n, own in enumerate(rows)
-            for r in own
-            if r["round"] == done and counts(n, r, r["end"])
+            for x in own
+            if x["round"] == done and counts(n, x, x["end"])
         ]
         if not ends:
             continue
         at = max(ends)
-        latest = [[row["round"] for row in own if counts(n, row, at)][-1:] for n, own in enumerate(rows)]
-        vectors = [member.params(last[0]) for member, last in zip(run.members, latest, strict=True) if last]
-        mean = np.mean(vectors, 0)
-        points.append(
-            {
-                "round": done,
-                "at": at,
-                "steps": sum(row["steps"] for own in rows for row in own if row["end"] <= at),
-                "loss": model.loss(mean),
-                "distance": float(np.linalg.norm(vectors - mean) / np.sqrt(len(vectors))),
-            }
+        latest = [[row["round"] for row in own if counts(n, row, at)] for n, own in enumerate(rows)]
+        mean = np.mean(
+            [member.params(own[-1]) for member, own in zip(run.members, latest, strict=True) if own], 0
         )
+        steps = sum(row["steps"] for own in rows for row in own if row["end"] <= at)
+        points.append({"round": done, "at": at, "steps": steps, "loss": model.held_out_loss(mean)})
     return points
 
 
-def carry_out(hosts: Workers, plan: Plan, folder: pathlib.Path, python: pathlib.Path | None) -> Row:
-    """Returns each member's rounds, the events, the loss curve and each host's bytes. Times count from the first step."""
+def carry_out(plan: Plan) -> Row:
+    """Returns each member's rounds, the events and the loss curve. Times count from the first step."""
+    prepare_stdlib()
     if plan.system == "undisturbed":
-        return {"curve": model.undisturbed(plan.task, len(plan.links), plan.every)}
-    with Run(hosts, plan, folder, python) as run:
-        before = run.sent_bytes()
-        run.start()
-        run.disturb()
-        sent = run.sent_bytes() - before
-    rows = [member.rows() for member in run.members]
-    points = curve(run, rows) if plan.every else []
+        return {"curve": model.train_undisturbed(plan)}
+    cluster = make_links(plan.members, bandwidth=plan.links[0] * 1e6)
+    for number, mbit in enumerate(plan.links):
+        cluster.set_bandwidth(mbit * 1e6, number)
+    with tempfile.TemporaryDirectory() as name:
+        folder = pathlib.Path(name)
+        environment = cache_variables(folder / "compiled") | {PASSWORD_VARIABLE: secrets.token_urlsafe()}
+        with Workers(cluster, HOST_PROCESS, environment=environment) as hosts:
+            run = _Run(hosts, plan, folder)
+            run.start()
+            run.disturb()
+        rows = [member.rows() for member in run.members]
+        curve = _loss_curve(run, rows)
     start = min(own[0]["start"] for own in rows if own)
 
-    def timed(items: list[Row]) -> list[Row]:
+    def from_start(items: list[Row]) -> list[Row]:
         times = ("start", "stepped", "end", "at")
         return [item | {key: round(item[key] - start, 4) for key in times if key in item} for item in items]
 
     return {
-        "members": [timed(own) for own in rows],
-        "events": timed(run.happened),
-        "curve": timed(points),
-        "sent_bytes": sent.tolist(),
+        "members": [from_start(own) for own in rows],
+        "events": from_start(run.events),
+        "curve": from_start(curve),
     }
+
+
+def idle_share(rows: list[Row]) -> float:
+    """Returns the share of a member's time without local steps."""
+    return 1 - sum(row["stepped"] - row["start"] for row in rows) / rows[-1]["end"]

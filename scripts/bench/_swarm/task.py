@@ -1,8 +1,8 @@
-"""What the members of swarm.py share with the bench: their task, and the files by which they talk. No JAX, no torch.
+"""A run's plan, and the files by which its members talk to the bench.
 
-A run has a folder. Member N makes `N.ready` when it has loaded, and begins when the bench has made `N.go`. It adds a line to
-`N.jsonl` for each round, with times on the clock that all processes of a machine share, and saves its parameters beside it:
-the model is evaluated after the run, not during it. At the end it makes `N.done`, and stays for those that are behind.
+Member N makes `N.ready` when it has loaded, and begins when the bench has made `N.go`. It adds a line to `N.jsonl` for each
+round, with times on the clock that all processes of a machine share, and saves its parameters beside it: the model is
+evaluated after the run, not during it. At the end it makes `N.done`, and stays for those that are behind.
 """
 
 import dataclasses
@@ -11,43 +11,67 @@ import pathlib
 import signal
 import sys
 import time
-from collections.abc import Sequence
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
+import jax
 import numpy as np
 
-B2, WEIGHT_DECAY, WARM_UP_STEPS = 0.95, 0.1, 100  # of the inner AdamW, as in straggler.py
-POLL_SECS = 0.02
-Row = dict[str, Any]
+from scripts.bench._lib import journal, revisions
+from scripts.bench._lib.processes import POLL_SECS
+from scripts.bench._lib.tables import Row
+
+
+class Event(NamedTuple):
+    """Happens in the middle of the local steps that follow a round."""
+
+    round: int
+    kind: Literal["kill", "stop", "join"]
+    member: int
+    secs: float = 0.0  # of a stop
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Task:
-    """What the members of a run train, and how fast."""
+class Plan:
+    """A run of GASLoC as a swarm, of gasloc or diloco as one group of processes, or undisturbed in this process."""
 
-    rounds: int
-    local_steps: int  # H; with adapted steps the maximum
-    rows: int  # sequences of 128 bytes in a member's step
-    step_ms: float  # a faster member sleeps, so that all compute equally fast, as separate machines would
-    learning_rate: float  # of the inner AdamW, constant after the warm-up
-    seed: int  # of the parameters, the data and the random pairs
+    system: Literal["swarm", "gasloc", "diloco", "undisturbed"] = "swarm"
+    links: tuple[float, ...] = (
+        30.0,
+    ) * 4  # Mbit/s of each member at the start; one that joins has the first speed
+    rounds: int = 100
+    local_steps: int = 30  # with adaptive steps, the most
+    rows: int = 1  # sequences in a member's step
+    step_ms: float = (
+        50.0  # a faster member sleeps, so that all compute equally fast, as separate machines would
+    )
+    payload: str = "float32"
+    adapt: bool = True
+    waits: bool = False  # whether a swarm's member waits for late proposals
+    events: tuple[Event, ...] = ()
+    every: int = 5  # rounds between two evaluations
+    seed: int = 0
 
     @property
     def round_secs(self) -> float:
         return self.local_steps * self.step_ms * 1e-3
 
+    @property
+    def members(self) -> int:
+        return len(self.links) + sum(kind == "join" for _, kind, *_ in self.events)
 
-@dataclasses.dataclass(frozen=True, kw_only=True)
+    def methods(self) -> set[str]:
+        methods = revisions.of_rounds("diloco" if self.system == "diloco" else "gasloc", self.payload)
+        return methods | {"uneven steps"} if self.adapt and self.system == "gasloc" else methods
+
+
+@dataclasses.dataclass(frozen=True)
 class Member:
     """One process of a run, and its side of the run's folder."""
 
-    task: Task
+    plan: Plan
     folder: pathlib.Path
     number: int
-    address: str
-    join: str | None  # the address of a member, or of torchft's lighthouse
-    wait_for: int  # members of the first round; 1 for one that joins later
-    options: dict[str, Any]
+    joins_through: int  # a member's number, or its own if it founds the swarm
 
     def argument(self) -> str:
         return json.dumps(dataclasses.asdict(self), default=str)
@@ -55,7 +79,7 @@ class Member:
     @classmethod
     def of_process(cls) -> "Member":
         given = json.loads(sys.argv[1])
-        return cls(**given | {"task": Task(**given["task"]), "folder": pathlib.Path(given["folder"])})
+        return cls(**given | {"plan": Plan(**given["plan"]), "folder": pathlib.Path(given["folder"])})
 
     def file(self, ending: str) -> pathlib.Path:
         return self.folder / f"{self.number}.{ending}"
@@ -69,27 +93,15 @@ class Member:
         self.file("done").touch()
         signal.pause()
 
-    def weights(self) -> dict[str, np.ndarray]:
-        """The initial parameters by their paths, in the order of the leaves."""
-        return dict(np.load(self.folder / "weights.npz"))
-
-    def batches(self, round: int) -> np.ndarray:
-        """The text of a round, int32 (H, rows, length + 1)."""
-        text = np.load(self.file("tokens.npy"), mmap_mode="r")
-        return text[round % len(text)].astype(np.int32)
-
-    def record(self, row: Row, leaves: Sequence[np.ndarray] = ()) -> None:
+    def record(self, row: Row, params: Any) -> None:
         """Adds a round: `round` (those done after it), `steps`, and the times `start`, `stepped` and `end`."""
-        if leaves:
-            np.save(self.file(f"{row['round']}.npy"), np.concatenate([np.ravel(x) for x in leaves]))
-        with self.file("jsonl").open("a") as file:
-            file.write(json.dumps(row) + "\n")
+        leaves = [np.ravel(x.addressable_data(0)) for x in jax.tree.leaves(params)]
+        np.save(self.file(f"{row['round']}.npy"), np.concatenate(leaves))
+        journal.add(self.file("jsonl"), row)
 
     def rows(self) -> list[Row]:
-        path = self.file("jsonl")
-        lines = path.read_text().split("\n") if path.exists() else [""]
-        return [json.loads(line) for line in lines[:-1]]  # the last one is empty, or not yet whole
+        return journal.read(self.file("jsonl"))
 
     def params(self, round: int) -> np.ndarray:
-        """All parameters after a round, as one vector."""
+        """Returns all parameters after a round, as one vector."""
         return np.load(self.file(f"{round}.npy"))

@@ -1,4 +1,4 @@
-"""The best rounds for a budget of bytes: the same search for GASLoC, for DiLoCo, and for gossip in the low bits."""
+"""The best rounds for a budget of bytes: the same search for GASLoC and for DiLoCo."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -6,21 +6,20 @@ from dataclasses import replace
 from typing import Any
 
 from scripts.bench._lib.english import on_grid
+from scripts.bench._lib.english_run import Run
 from scripts.bench._lib.revisions import PLAIN_INT4
-from scripts.bench._lib.study import Study, climbed, rank
-from scripts.bench._whitening.point import PAYLOAD_BITS, PEERS, Run, in_whole_rounds
+from scripts.bench._lib.study import Study, climb
 
 BUDGETS = (25, 100)  # times fewer bytes than float32 gradients in every step
-LOW_BITS = "GASLoC in low bits"
 INT4 = "GASLoC in `int4`"
-_GOSSIP_BITS = PAYLOAD_BITS | {"int4": 4.22}  # with the samples and the small leaves
+_PEERS = {"random_pairs": 1, "exponential": 1, "random_ring": 2}
+# Bits per parameter, with the scales of blocks. Gossip's int4 also has its samples and small leaves.
+_BITS = {"bfloat16": 16.0, "int8": 8.125, "int4": 4.22, PLAIN_INT4: 4.125, "int2": 2.125, "int1": 1.125}
 # Method -> the (graph, payload) that it tries. The budget then gives the length of a round.
 FORMS = {
-    "GASLoC": [*((graph, "int8") for graph in PEERS), ("random_pairs", "bfloat16")],
+    "GASLoC": [*((graph, "int8") for graph in _PEERS), ("random_pairs", "bfloat16")],
     # Without random signs, int4 ends lower at this size.
     "DiLoCo": [("complete", payload) for payload in ("int2", "int1", PLAIN_INT4, "int8")],
-    # With two bits, rounding parts the workers more than mixing joins them.
-    LOW_BITS: [*((graph, "low4") for graph in PEERS), ("random_ring", "low3")],
     INT4: [("exponential", "int4")],
 }
 INNER = ("whitened adamw", "muon", "adamw")
@@ -61,7 +60,7 @@ class Choice:
     def run(self) -> Run:
         (graph, payload), gain = self.form, self.outer_rate / (1 - self.outer_momentum)
         optimizer, dense = self.inner.split()[-1], 2 * (Run.workers - 1) / Run.workers
-        bits = PAYLOAD_BITS[payload] * dense if graph == "complete" else _GOSSIP_BITS[payload] * PEERS[graph]
+        bits = _BITS[payload] * (dense if graph == "complete" else _PEERS[graph])
         local_steps = max(1, round(self.budget * bits / (32 * dense)))
         run = Run(
             optimizer,
@@ -80,46 +79,44 @@ class Choice:
             outer_rate=self.outer_rate,
             outer_momentum=self.outer_momentum,
         )
-        return in_whole_rounds(run, run.steps)
+        return run.in_whole_rounds(run.steps)
 
 
-def best(study: Study[Run], method: str, budget: int) -> Choice:
+def best_rounds(study: Study[Run], method: str, budget: int) -> Choice:
     """Finds the form of the exchange, the inner optimizer and the numbers in turn, and then checks the form and a delay.
 
-    A tighter budget starts from the result of the wider one, and the low bits start from that of GASLoC in int8. So does
-    int4, with a shorter search.
+    A tighter budget starts from the result of the wider one, and int4 from that of GASLoC in int8, with a shorter search.
     """
 
     def loss(choice: Choice) -> float:
-        return rank(study.result(choice.run()))
+        return study.loss(choice.run())
 
-    def tuned(choice: Choice, *names: str) -> Choice:
+    def tune(choice: Choice, *names: str) -> Choice:
         for name in names:
-            choice = climbed(choice, [replace(choice, **{name: x}) for x in _LADDERS[name]], loss)
+            choice = climb(choice, [replace(choice, **{name: x}) for x in _LADDERS[name]], loss)
         return choice
 
     def best_form(choice: Choice) -> Choice:
         return min((replace(choice, form=form) for form in FORMS[method]), key=loss)
 
     if method == INT4:
-        choice = replace(best(study, "GASLoC", budget), form=FORMS[method][0])
+        choice = replace(best_rounds(study, "GASLoC", budget), form=FORMS[method][0])
         choice = min(choice, replace(choice, inner="muon", rate=0.0226, momentum=0.9), key=loss)
-        choice = tuned(choice, "outer_momentum", "rate")
-        return choice if budget == BUDGETS[0] else tuned(choice, "momentum", "outer_rate")
-    if method != LOW_BITS and budget == BUDGETS[0]:
+        choice = tune(choice, "outer_momentum", "rate")
+        return choice if budget == BUDGETS[0] else tune(choice, "momentum", "outer_rate")
+    if budget == BUDGETS[0]:
         choice = best_form(Choice(budget, FORMS[method][0]))
-        choice = min((tuned(replace(choice, inner=x), "rate", "momentum") for x in INNER), key=loss)
+        choice = min((tune(replace(choice, inner=x), "rate", "momentum") for x in INNER), key=loss)
         # In gossip the outer step also overshoots the peer, so only a lower outer rate bears more momentum.
-        choice = best_form(tuned(choice, *_LADDERS, "outer_momentum", "outer_rate"))
+        choice = best_form(tune(choice, *_LADDERS, "outer_momentum", "outer_rate"))
     else:
-        start = best(study, "GASLoC", budget) if method == LOW_BITS else best(study, method, BUDGETS[0])
-        choice = best_form(replace(start, budget=budget))
+        choice = best_form(replace(best_rounds(study, method, BUDGETS[0]), budget=budget))
         # Plain AdamW is far behind by then.
-        choice = min((tuned(replace(choice, inner=x), "rate") for x in INNER[:2]), key=loss)
-        choice = tuned(choice, "outer_momentum", "momentum")
-    choice = tuned(choice, "rate")
+        choice = min((tune(replace(choice, inner=x), "rate") for x in INNER[:2]), key=loss)
+        choice = tune(choice, "outer_momentum", "momentum")
+    choice = tune(choice, "rate")
     if budget == BUDGETS[0]:
         # In short rounds Muon has a second optimum without an outer step, to which no single setting leads.
         plain = Choice(budget, choice.form, "muon", rate=0.032, momentum=0.95, outer_momentum=0.0)
-        choice = min(choice, tuned(plain, "rate"), key=loss)
+        choice = min(choice, tune(plain, "rate"), key=loss)
     return min(choice, replace(choice, is_delayed=True), key=loss)

@@ -12,7 +12,7 @@ from scape_gasloc.simulate import gpu_compiler
 from scape_gasloc.simulate.compiled_memory import _compile_step
 from scape_jax._compress.subspace import REFRESH_EVERY
 from scape_jax._whiten.transformation import EVERY
-from scripts.bench._lib.study import Row
+from scripts.bench._lib.tables import Row
 
 WAYS: dict[str, tuple[str, dict[str, object]]] = {
     "AdamW": ("llama500m", {"optimizer.name": "adamw"}),
@@ -27,14 +27,10 @@ WAYS: dict[str, tuple[str, dict[str, object]]] = {
 }
 
 
-def measured(way: str) -> dict[str, float]:
-    """Compiles in a process that has the compiler."""
-    (found,) = gpu_compiler.run(__name__, way)
-    return found
-
-
 def rows() -> Iterator[Row]:
-    found = {way: measured(way) for way in WAYS}
+    found = {
+        way: gpu_compiler.run(__name__, way)[0] for way in WAYS
+    }  # `main`, in a process with the compiler
     for way, x in found.items():
         yield {
             "optimizer": way,

@@ -1,192 +1,116 @@
-"""The study as tasks that train what they need, and as tables of the runs that there are."""
+"""The tables of the study. With a study that trains, making a table trains its runs."""
 
 import contextlib
-import functools
-import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from dataclasses import replace
-from typing import Any, NamedTuple
 
-import numpy as np
-
-from scripts.bench._lib.study import Missing, Row, Study, with_error
+from scape_gasloc.config._tuned_defaults import MOMENTA, momentum_for, rate_for
+from scripts.bench._lib.english import on_grid
+from scripts.bench._lib.english_run import SHORT, Run
+from scripts.bench._lib.study import Missing, Study, climb
+from scripts.bench._lib.tables import Row, byte_share
 from scripts.bench._whitening import plan
-from scripts.bench._whitening.outer import outer_step
-from scripts.bench._whitening.plan import DENSE, METHODS, MUON, NAMES, SEEDS, WHITENED
-from scripts.bench._whitening.point import TUNED_SIZE, Run
+from scripts.bench._whitening.plan import DENSE, MUON, NAMES, SEEDS, SMALL, WHITENED
+
+# (local steps, steps) of the runs that judge the outer step.
+_LENGTHS = ((1, 300), (4, 300), (10, 300), (30, 300), (4, SHORT), (10, SHORT), (30, SHORT), (30, 3000))
+_LIBRARY_MOMENTUM = 0.9
 
 
-class Task(NamedTuple):
-    """Runs that follow from each other, and so belong to one process.
-
-    Attributes:
-      part, method, size: what --parts, --methods and --sizes choose by.
-      losses: trains the runs, or finds them, and returns the loss of each seed.
-    """
-
-    name: str
-    part: str
-    method: str
-    size: float
-    losses: Callable[[Study[Run]], np.ndarray]
-
-
-def _of_seeds(study: Study[Run], run: Run, seeds: Sequence[int]) -> np.ndarray:
-    """The first seed must be there. Of the others, those count that follow it without a gap."""
-    losses = [study.result(replace(run, seed=seeds[0]))["loss"]]
-    with contextlib.suppress(Missing):
-        for seed in seeds[1:]:
-            losses.append(study.result(replace(run, seed=seed))["loss"])
-    return np.array(losses)
-
-
-def _main(name: str, size: float, study: Study[Run]) -> np.ndarray:
-    return _of_seeds(study, plan.lengthened(plan.tuned(study, name, size)), SEEDS[size])
-
-
-def _short(
-    name: str, change: Callable[[Run], Run], study: Study[Run], seeds: Sequence[int] = (0,)
-) -> np.ndarray:
-    return _of_seeds(study, change(plan.tuned(study, name, TUNED_SIZE)), seeds)
-
-
-def _form(form: str) -> Callable[[Study[Run]], np.ndarray]:
-    return functools.partial(_short, WHITENED, lambda run: replace(run, **plan.FORMS[form]), seeds=(0, 1))
-
-
-def _payload(case: str, payload: str) -> Callable[[Study[Run]], np.ndarray]:
-    run, seeds = plan.GOSSIP_CASES[case]
-    return functools.partial(_of_seeds, run=replace(run, payload=payload), seeds=seeds)
-
-
-def tasks() -> Iterator[Task]:
-    """In the order in which they are wanted: the smallest size, then its limits, then the larger sizes."""
-    for name in NAMES:
-        yield Task(
-            f"tuning {name}", "tuning", name, TUNED_SIZE, functools.partial(_short, name, lambda run: run)
-        )
-    for size in SEEDS:
-        for name in NAMES:
-            yield Task(f"{name} at {size:g} M", "table", name, size, functools.partial(_main, name, size))
-        if size == TUNED_SIZE:
-            yield from (Task(form, "forms", WHITENED, size, _form(form)) for form in plan.FORMS)
-            for limit, change in plan.LIMITS.items():
-                for name in (MUON, "onebit", WHITENED):
-                    yield Task(
-                        f"{name}, {limit}", "limits", name, size, functools.partial(_short, name, change)
-                    )
-            for case, payload in itertools.product(plan.GOSSIP_CASES, ("int4", "float32")):
-                yield Task(f"{payload}, {case}", "payload", plan.IN_INT4, size, _payload(case, payload))
-            for way, change in plan.LATE.items():
-                yield Task(
-                    f"late, {way}", "late", WHITENED, size, functools.partial(_short, WHITENED, change)
-                )
-
-
-def _cell(study: Study[Run], losses: Any, base: Any = None) -> str:
-    """The loss, or how far it lies above another with the same seeds; nothing if a run is missing."""
-    try:
-        found = losses(study)
-        if base is None:
-            return with_error(found)
-        other = base(study)
-    except Missing:
-        return ""
-    seeds = min(len(found), len(other))
-    return with_error(found[:seeds] - other[:seeds], "+")
-
-
-def _tuned(study: Study[Run]) -> Iterator[tuple[str, dict[float, Run]]]:
-    """Each method that is tuned, with its runs of the sizes at which it is."""
-    for name in METHODS:
-        runs = {}
+def tuning(study: Study[Run], names: Collection[str] = NAMES) -> Iterator[Row]:
+    for name in names:
         with contextlib.suppress(Missing):
-            for size in SEEDS:
-                study.result(run := plan.lengthened(plan.tuned(study, name, size)))
-                runs[size] = run
-        if runs:
-            yield name, runs
+            yield {"method": name, "run": plan.short_run(study, name)}
 
 
-def _share(sent: int, dense: int) -> str:
-    return "1" if sent == dense else f"1/{dense / sent:.0f}"
-
-
-def methods(study: Study[Run]) -> Iterator[Row]:
-    """Dense AdamW's loss, and each method's minus that. Bytes are those of the largest size that all rows have."""
-    found = dict(_tuned(study))
-    if DENSE not in found:
-        return
-    largest = min(max(runs) for runs in found.values())
-    for name, runs in found.items():
-        dense, own = (study.result(of[largest]) for of in (found[DENSE], runs))
-        shares = [_share(own[key], dense["bytes"]) for key in ("bytes", "mean_bytes")]
-        row = dict(zip(("method", "bytes", "with the density warm-up"), (name, *shares), strict=True))
-        for size in found[DENSE]:
-            base = None if name == DENSE else functools.partial(_main, DENSE, size)
-            row[f"{size:g} M"] = _cell(study, functools.partial(_main, name, size), base)
-        yield row
-
-
-def settings(study: Study[Run]) -> Iterator[Row]:
-    for name, runs in _tuned(study):
-        first = runs[TUNED_SIZE]
-        others = (f"{x} {getattr(first, x):g}" for x in METHODS[name].ladders if x != "rate")
-        rates = ", ".join(f"{run.rate:g}" for run in runs.values())
-        yield {"method": name, "learning rate, by size": rates, "other settings": ", ".join(others)}
-
-
-def rounds(study: Study[Run]) -> Iterator[Row]:
-    """The best rounds for each budget, and their loss minus AdamW's in the runs that tune and in the longer ones."""
-    for name in (plan.RETUNED, MUON, *plan.FOR_A_BUDGET):
+def _full_runs(study: Study[Run], name: str, sizes: Collection[float]) -> Row:
+    """Returns for each size dense AdamW's loss, or another method's minus that."""
+    cells = dict.fromkeys((f"{size:g} M" for size in sizes), "")
+    for size in sizes:
         with contextlib.suppress(Missing):
-            run, dense = (plan.tuned(study, x, TUNED_SIZE) for x in (name, DENSE))
+            dense = None if name == DENSE else plan.full_run(study, DENSE, size)
+            cells[f"{size:g} M"] = study.cell(plan.full_run(study, name, size), dense, SEEDS[size])
+    return cells
+
+
+def methods(
+    study: Study[Run], names: Collection[str] = NAMES, sizes: Collection[float] = SEEDS
+) -> Iterator[Row]:
+    for name in (x for x in plan.METHODS if x in names):
+        with contextlib.suppress(Missing):
+            dense, own = (study.result(plan.full_run(study, x, SMALL)) for x in (DENSE, name))
+            yield {
+                "method": name,
+                "bytes": byte_share(own["last_step_bytes"], dense["last_step_bytes"]),
+                "with the density warm-up": byte_share(own["bytes"], dense["bytes"]),
+            } | _full_runs(study, name, sizes)
+
+
+def rounds(
+    study: Study[Run], names: Collection[str] = NAMES, sizes: Collection[float] = SEEDS
+) -> Iterator[Row]:
+    """Yields the best rounds for each budget, and their loss minus AdamW's in the short runs and in the full ones."""
+    for name in (x for x in (plan.RETUNED, MUON, *plan.FOR_A_BUDGET) if x in names):
+        with contextlib.suppress(Missing):
+            run, dense = (plan.short_run(study, x) for x in (name, DENSE))
             dtype, comma, codec = run.payload.partition(",")
             form = f"{run.graph}, `{dtype}`{comma}{codec}, H = {run.local_steps}"
             form += f", delay {run.delay}" * bool(run.delay)
-            short = (functools.partial(_short, x, lambda run: run) for x in (name, DENSE))
             yield {
                 "method": name.partition(" for ")[0],
-                "bytes": _share(study.result(run)["bytes"], study.result(dense)["bytes"]),
+                "bytes": byte_share(*(study.result(x)["bytes"] / x.steps for x in (run, dense))),
                 "rounds": form * bool(run.outer),
                 "inner": f"{'whitened ' * run.whiten}{run.optimizer}, {run.rate:g}, {run.momentum or run.b1:g}",
                 "outer": f"{run.outer_rate:g}, {run.outer_momentum:g}" * bool(run.outer),
-                "short run": _cell(study, *short),
-            } | {
-                f"{size:g} M": _cell(study, *(functools.partial(_main, x, size) for x in (name, DENSE)))
-                for size in list(SEEDS)[:2]
-            }
+                "short run": study.cell(run, dense, seeds=[0]),
+            } | _full_runs(study, name, [size for size in sizes if size <= plan.MIDDLE])
 
 
 def limits(study: Study[Run]) -> Iterator[Row]:
-    for limit, change in plan.LIMITS.items():
-        muon, *others = (functools.partial(_short, name, change) for name in (MUON, "onebit", WHITENED))
-        cells = [_cell(study, muon), *(_cell(study, other, muon) for other in others)]
-        if all(cells):
-            yield dict(zip(("setting", "Muon's loss", "onebit", WHITENED), (limit, *cells), strict=True))
-
-
-def forms(study: Study[Run]) -> Iterator[Row]:
-    ours, *others = plan.FORMS
-    for form in others:
-        if gap := _cell(study, _form(form), _form(ours)):
-            yield {"whitening with": form, "loss minus that of the library's form": gap}
-
-
-def late(study: Study[Run]) -> Iterator[Row]:
-    on_time = functools.partial(_short, WHITENED, lambda run: run)
-    for way, change in plan.LATE.items():
-        if gap := _cell(study, functools.partial(_short, WHITENED, change), on_time):
-            yield {"updates one step late, with": way, "loss minus that of updates on time": gap}
+    for setting, change in plan.LIMITS.items():
+        muon, plain, whitened = (change(plan.short_run(study, x)) for x in (MUON, "onebit", WHITENED))
+        gaps = {"onebit": study.cell(plain, muon, [0]), WHITENED: study.cell(whitened, muon, [0])}
+        if all(gaps.values()):
+            yield {"setting": setting, "Muon's loss": study.cell(muon, seeds=[0])} | gaps
 
 
 def payload(study: Study[Run]) -> Iterator[Row]:
-    for case in plan.GOSSIP_CASES:
-        exact = _payload(case, "float32")
-        if gap := _cell(study, _payload(case, "int4"), exact):
-            yield {"setting": case, "loss in float32": _cell(study, exact), "`int4` minus float32": gap}
+    for setting, (run, seeds) in plan.PAYLOAD_CASES.items():
+        exact = replace(run, payload="float32")
+        if gap := study.cell(replace(run, payload="int4"), exact, seeds):
+            yield {
+                "setting": setting,
+                "loss in float32": study.cell(exact, None, seeds),
+                "`int4` minus float32": gap,
+            }
 
 
-TABLES = {
-    table.__name__: table for table in (methods, settings, rounds, limits, outer_step, forms, late, payload)
-}
+def outer_step(study: Study[Run]) -> Iterator[Row]:
+    """Yields what the trainer's outer step costs, at dense AdamW's best rates and at a third of them."""
+    names = "best momentum", "loss with the pick", "loss with the library's default"
+    for local_steps, steps in _LENGTHS:
+        picked = momentum_for(local_steps, steps)
+        row = {"local steps": local_steps, "rounds": steps // local_steps, "picked momentum": f"{picked:g}"}
+        with contextlib.suppress(Missing):
+            full, third = (_judge_momentum(study, local_steps, steps, share) for share in (1, 1 / 3))
+            yield row | {name: f"{a} / {b}" for name, a, b in zip(names, full, third, strict=True)}
+
+
+def _judge_momentum(study: Study[Run], local_steps: int, steps: int, rate_share: float) -> list[str]:
+    """Returns the best outer momentum, and how far the trainer's and the library's end above it."""
+    factor = (SHORT / steps) ** (1 / 3)
+    start = Run(size=0.1, steps=steps, rate=on_grid(0.0113 * factor), embedding_rate=round(0.064 * factor, 3))
+    dense = study.tune(start, {"rate": plan.LADDERS["rate"]})
+    rate, embedding_rate = (float(f"{rate_share * x:.2g}") for x in (dense.rate, dense.embedding_rate))
+    run = replace(dense, outer="gasloc", graph="random_pairs", payload="int8", local_steps=local_steps)
+    run = replace(run, rate=rate, embedding_rate=embedding_rate)
+
+    def loss(momentum: float) -> float:
+        return study.loss(replace(run, outer_rate=rate_for(momentum), outer_momentum=momentum))
+
+    picked = momentum_for(local_steps, steps)
+    best = climb(picked, MOMENTA, loss)
+    return [f"{best:g}", *(f"{loss(x) - loss(best):+.2f}" for x in (picked, _LIBRARY_MOMENTUM))]
+
+
+TABLES = {table.__name__: table for table in (methods, rounds, limits, outer_step, payload)}

@@ -31,10 +31,7 @@ def rows_of(config="llama500m", bandwidth="400gbit", **changes):
 
 
 def test_a_plan_prints_every_method_and_one_to_take(capsys):
-    assert (
-        plan.main("--config llama1p8b --workers 64 --bandwidth 25gbit --densities 0.1 0.03".split())
-        == 0
-    )
+    assert plan.main("--config llama1p8b --workers 64 --bandwidth 25gbit --densities 0.1 0.03".split()) == 0
     shown = lines(capsys)
     first = [line.split()[0] for line in shown if line.strip()]
     for name in (

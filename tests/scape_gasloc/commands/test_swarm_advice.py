@@ -10,7 +10,7 @@ import pytest
 from scape_gasloc.commands import pretrain
 from scape_gasloc.commands._swarm_advice import swarm_commands
 from scape_gasloc.distributed._group import Flags, describe
-from scripts.bench._lib.hosts import logged
+from scripts.bench._lib.hosts import start_logged
 from scripts.bench._lib.processes import Group
 from tests.helpers import long
 from tests.scape_gasloc.chat_models import save_chats, save_model
@@ -65,7 +65,9 @@ def test_the_printed_commands_train_one_model(tmp_path):
         members = []
         for command, log in zip(commands, group.files, strict=True):
             members.append(
-                stack.enter_context(logged(["sh", "-c", f"exec env {command}"], tmp_path, variables, log))
+                stack.enter_context(
+                    start_logged(["sh", "-c", f"exec env {command}"], tmp_path, variables, log)
+                )
             )
             stack.callback(members[-1].kill)
             # On loopback, whoever comes first listens.

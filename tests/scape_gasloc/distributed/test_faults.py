@@ -11,7 +11,8 @@ import pytest
 
 from scape_gasloc.checkpoint import finished
 from scape_gasloc.config import update
-from scripts.bench.chaos import Group, last_step, sealed
+from scripts.bench._chaos.group import sealed_steps
+from scripts.bench._lib.processes import Group, last_step
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import command, environment, options, tiny, write_corpus
 
@@ -115,7 +116,7 @@ def test_a_full_disk_ends_all_and_leaves_the_checkpoints_whole(corpus, start, fu
     """Of either process; a limit on the size of its files stands for the disk."""
     # Equal arrays are process 0's to write; in rounds each process has its own.
     run = start(*options(update(tiny(corpus), (STEPS, ROUNDS)[full])))
-    run.wait(lambda: len(sealed(run.folder)) > 0)
+    run.wait(lambda: len(sealed_steps(run.folder)) > 0)
     resource.prlimit(run.processes[full].pid, resource.RLIMIT_FSIZE, (FILE_BYTES, FILE_BYTES))
     codes = run.codes(60)
     told = run.told(full)
@@ -123,7 +124,7 @@ def test_a_full_disk_ends_all_and_leaves_the_checkpoints_whole(corpus, start, fu
     last = told.splitlines()[-1]
     assert last.startswith("error: the run's folder") and "cannot be written" in last
     assert f"error: process {full}" in run.told(1 - full)
-    saved = sealed(run.folder)[-1]
+    saved = sealed_steps(run.folder)[-1]
     again = start("--resume", "run", "--run.steps", str(saved + 2))
     assert again.codes(SECS) == [0, 0], again.told(0) + again.told(1)
     assert f"resuming from step {saved}" in again.told(0)
@@ -141,7 +142,7 @@ def test_full_disk_during_logging_exits_with_74(corpus, start):
 @long
 def test_a_folder_that_vanishes_is_one_clear_error(corpus, start):
     run = start(*options(update(tiny(corpus), STEPS)))
-    run.wait(lambda: len(sealed(run.folder)) > 0)
+    run.wait(lambda: len(sealed_steps(run.folder)) > 0)
     run.folder.rename(run.folder.with_name("elsewhere"))
     assert run.codes(60) == [74, 74], run.told(0) + run.told(1)
     assert "cannot be written: " in run.told(0) and "Traceback" not in run.told(0) + run.told(1)

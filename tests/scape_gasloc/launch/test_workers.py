@@ -50,5 +50,3 @@ def test_a_worker_that_never_gets_ready_leaves_nothing_running():
         Workers(cluster, [sys.executable, "-c", "import sys; sys.exit(3)"])
     with pytest.raises((RuntimeError, ValueError, OSError)):
         cluster.start([sys.executable, "-c", "pass"])  # it was closed
-
-

@@ -197,8 +197,6 @@ def test_the_examples_print_what_they_say():
     assert found.failed == 0 and found.attempted >= 10
 
 
-
-
 rates = st.floats(1e3, 1e12)
 
 

@@ -1,4 +1,4 @@
-"""Runs a case of test_homes.py in namespaces of its own: python -m tests.scape_gasloc.train.homes_process CASE FOLDER FLAG...
+"""Runs a case of test_homes.py in namespaces of its own. Its arguments are CASE, FOLDER and flags of the trainer.
 
 Each member leaves its run in FOLDER/NAME, and its output in FOLDER/NAME.txt.
 """
@@ -32,7 +32,11 @@ class Friends:
         return start_logged(command, pathlib.Path.cwd(), self.environment, self.folder / f"{name}.txt")
 
     def train(self, rounds, **own_flags):
-        common = [*member_flags(rounds * LOCAL_STEPS, 0), f"--log.every={LOCAL_STEPS}", "--checkpoint.every=0"]
+        common = [
+            *member_flags(rounds * LOCAL_STEPS, 0),
+            f"--log.every={LOCAL_STEPS}",
+            "--checkpoint.every=0",
+        ]
         common += ["--swarm.round_secs=2", f"--swarm.wait_for={len(own_flags)}", "--swarm.join_secs=120"]
         for name, flags in own_flags.items():
             identity = f"--run.folder={self.folder / name}", f"--swarm.name={name}"
@@ -53,7 +57,9 @@ def split(folder):
     friends.train(40, ada=[LISTEN], bob=[friends.join], cyd=[friends.join])
     friends.wait_until(lambda: last_step(folder / "cyd") >= 5 * LOCAL_STEPS)
     friends.homes.cut_off = {"cyd"}
-    friends.wait_until(lambda: "cyd is gone" in friends.output("ada") and "ada is gone" in friends.output("cyd"))
+    friends.wait_until(
+        lambda: "cyd is gone" in friends.output("ada") and "ada is gone" in friends.output("cyd")
+    )
     time.sleep(15)
     friends.homes.cut_off = set()
     return friends

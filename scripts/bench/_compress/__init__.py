@@ -1,1 +1,0 @@
-"""The study of `compress`: its runs, and its rivals."""

@@ -1,1 +1,0 @@
-"""Parts of comm.py and straggler.py, which measure over shaped links."""

@@ -1,1 +1,0 @@
-"""Holds the measurements of scale.py."""

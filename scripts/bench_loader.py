@@ -1,5 +1,0 @@
-"""Legacy: runs scripts/bench/loader.py under its earlier name."""
-
-from scripts import earlier_name
-
-earlier_name(__name__, "scripts.bench.loader")
