@@ -44,19 +44,16 @@ def rotated(rows: jax.Array) -> jax.Array:
     return sums.reshape(rows.shape) / math.sqrt(size)
 
 
-def to_bits(x: jax.Array, bits: int = 1, with_first: bool = True) -> tuple[jax.Array, jax.Array]:
+def to_bits(x: jax.Array, bits: int = 1) -> tuple[jax.Array, jax.Array]:
     """Quantizes float32 rows (R, k), and returns the message and the dequantized values.
 
-    The message, uint32 (R, bits k/32 + 1), holds a plane for each bit, then mean |x| of each row.
-
-    with_first: send the first entry as a number if it holds nearly all of a row. False treats it as the others, and sends
-      the mean in float32.
+    The message, uint32 (R, bits k/32 + 1), holds a plane for each bit, then mean |x| and the first entry of each row in
+    bfloat16. That entry is sent as it is if it holds nearly all of the row.
     """
     scale = jnp.mean(jnp.abs(x), axis=1, keepdims=True)
-    if with_first:
-        first, others = x[:, :1], jnp.abs(x[:, 1:])
-        is_all = jnp.square(first) > NEARLY_ALL * jnp.sum(jnp.square(x), axis=1, keepdims=True)
-        scale = _round_to_bfloat16(jnp.where(is_all, jnp.mean(others, axis=1, keepdims=True), scale))
+    first, others = x[:, :1], jnp.abs(x[:, 1:])
+    is_all = jnp.square(first) > NEARLY_ALL * jnp.sum(jnp.square(x), axis=1, keepdims=True)
+    scale = _round_to_bfloat16(jnp.where(is_all, jnp.mean(others, axis=1, keepdims=True), scale))
     if bits == 1:
         planes, dequantized = [pack(x >= 0)], jnp.where(x >= 0, scale, -scale)
     else:
@@ -64,12 +61,9 @@ def to_bits(x: jax.Array, bits: int = 1, with_first: bool = True) -> tuple[jax.A
         code = jnp.clip(jnp.floor(x / step) + 2 ** (bits - 1), 0, 2**bits - 1)
         planes = [pack((code.astype(jnp.uint32) >> i & 1) != 0) for i in range(bits)]
         dequantized = _dequantize(code, scale, bits)
-    last = lax.bitcast_convert_type(scale, jnp.uint32)
-    if with_first:
-        first = _round_to_bfloat16(jnp.where(is_all, first, dequantized[:, :1]))
-        last |= lax.bitcast_convert_type(first, jnp.uint32) >> 16
-        dequantized = jnp.concatenate([first, dequantized[:, 1:]], axis=1)
-    return jnp.concatenate([*planes, last], axis=1), dequantized
+    first = _round_to_bfloat16(jnp.where(is_all, first, dequantized[:, :1]))
+    last = lax.bitcast_convert_type(scale, jnp.uint32) | lax.bitcast_convert_type(first, jnp.uint32) >> 16
+    return jnp.concatenate([*planes, last], axis=1), jnp.concatenate([first, dequantized[:, 1:]], axis=1)
 
 
 def _round_to_bfloat16(x: jax.Array) -> jax.Array:
@@ -77,15 +71,15 @@ def _round_to_bfloat16(x: jax.Array) -> jax.Array:
     return lax.reduce_precision(x, exponent_bits=8, mantissa_bits=7)
 
 
-def from_bits(message: jax.Array, bits: int = 1, with_first: bool = True) -> jax.Array:
+def from_bits(message: jax.Array, bits: int = 1) -> jax.Array:
     """Decodes a message: uint32 (..., R, bits k/32 + 1) -> float32 (..., R, k)."""
     last = message[..., -1:]
     first = lax.bitcast_convert_type(last << 16, jnp.float32)
-    scale = lax.bitcast_convert_type(last & np.uint32(0xFFFF0000) if with_first else last, jnp.float32)
+    scale = lax.bitcast_convert_type(last & np.uint32(0xFFFF0000), jnp.float32)
     planes = jnp.split(message[..., :-1], bits, axis=-1)
     code = sum(unpack(x, 32 * x.shape[-1]).astype(jnp.float32) * 2**i for i, x in enumerate(planes))
     found = _dequantize(code, scale, bits)
-    return jnp.concatenate([first, found[..., 1:]], axis=-1) if with_first else found
+    return jnp.concatenate([first, found[..., 1:]], axis=-1)
 
 
 def _dequantize(code: jax.Array, scale: jax.Array, bits: int) -> jax.Array:

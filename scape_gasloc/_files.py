@@ -23,19 +23,8 @@ _URL = re.compile(
 )
 
 
-def expand(path: str) -> str:
-    """Returns `path` with a leading `~` replaced by the home folder; names that are no paths stay as they are.
-
-    A shell does this itself, but not in `--out=~/notes`, and nobody does it for a settings file. Where a file or folder of
-    exactly that name exists, it is the one that is meant: earlier versions wrote into a folder called `~`.
-    """
-    return path if os.path.lexists(path) else os.path.expanduser(path)
-
-
 def place(path: str | os.PathLike[str] | BucketPath) -> Place:
     """Parses a path: s3://BUCKET/NAME and gs://BUCKET/NAME give a `BucketPath`, anything else a local one.
-
-    Where a local folder of that name exists, it is the one that is meant: earlier versions wrote into one called `gs:`.
 
     Raises:
       ValueError: it is the address of another service, or names no bucket.
@@ -44,8 +33,8 @@ def place(path: str | os.PathLike[str] | BucketPath) -> Place:
         return path
     text = os.fspath(path)
     url = _URL.fullmatch(text)
-    if url is None or os.path.lexists(text):
-        return pathlib.Path(expand(text))
+    if url is None:
+        return pathlib.Path(os.path.expanduser(text))
     scheme, names = (url[1] or url[2]).lower(), [name for name in url[3].split("/") if name not in ("", ".")]
     if scheme not in SCHEMES:
         raise ValueError(

@@ -15,7 +15,7 @@ def dumps(value: Any, indent: int | None = None, ensure_ascii: bool = True) -> s
 
 
 def loads(text: str | bytes) -> Any:
-    """Reads results that `dumps` wrote, and those of earlier versions with a bare NaN."""
+    """Reads results that `dumps` wrote."""
     return _decode_nonfinite(json.loads(text))
 
 

@@ -1,11 +1,13 @@
 """Formats shell commands for messages, so that they also work without an activated environment."""
 
+import importlib
 import os
 import re
 import shlex
 import shutil
 import sys
 from pathlib import Path
+from typing import Any
 
 # File in scripts/ -> the command's name after `scape-gasloc`.
 NAMES = {
@@ -43,6 +45,17 @@ def quoted(path: object) -> str:
 def install(extra: str) -> str:
     """Returns the pip command that installs an extra."""
     return here(f'pip install -c constraints.txt -e ".[{extra}]"')
+
+
+def import_extra(module: str, extra: str, user: str) -> Any:
+    """Imports an optional package, or says how to install it. `user` is what needs it, in the plural."""
+    try:
+        importlib.import_module(module.partition(".")[0])
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise ImportError(
+            f"{user} need the package {module}, which is not installed: {install(extra)}"
+        ) from error
 
 
 def _python_command() -> str:

@@ -201,9 +201,9 @@ def onebit_step(
 
 
 def compress_step(
-    e: Array, z: Array, y: Array, c: Array, g: Array, signs: Array, *, bits: int = 2
-) -> tuple[Array, Array, Array, Array, Array]:
-    """Runs one exchange of `compress`, and returns the gradient M for the optimizer and the new (e, z, y, c).
+    e: Array, z: Array, y: Array, g: Array, *, bits: int = 2
+) -> tuple[Array, Array, Array, Array]:
+    """Runs one exchange of `compress`, and returns the gradient M for the optimizer and the new (e, z, y).
 
     With G^n the gradient of worker n, of m >= n rows and columns, and E^n its residual:
 
@@ -224,13 +224,12 @@ def compress_step(
     Args:
       e, g: (W, m, n), where W divides m and n. e is 0 at first.
       z, y: (n, r) and (m, s), small and random at first.
-      c, signs: arguments of version 0.2 that are now unused. c is returned as it is.
 
     Example:
       >>> import jax, jax.numpy as jnp
       >>> from scape_jax.plain import compress_step
       >>> g = jax.random.normal(jax.random.key(0), (4, 64, 32))
-      >>> m, e, *_ = compress_step(0 * g, jnp.eye(32, 2), jnp.eye(64, 2), jnp.ones(32), g, jnp.ones(32))
+      >>> m, e, *_ = compress_step(0 * g, jnp.eye(32, 2), jnp.eye(64, 2), g)
       >>> bool(jnp.allclose(m + e.mean(0), g.mean(0), atol=1e-5))
       True
     """
@@ -264,7 +263,7 @@ def compress_step(
         )
         e = local_r - sent + len(g) * (error_r + u @ error_b.mT)
         squares = jnp.sum(m**2)
-        return m, e, 0.8 * z + m.T @ a / squares, 0.8 * y + (m - a @ v.T) @ b / squares, c
+        return m, e, 0.8 * z + m.T @ a / squares, 0.8 * y + (m - a @ v.T) @ b / squares
 
 
 def _round_scale(scale: Array) -> Array:

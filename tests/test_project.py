@@ -300,9 +300,8 @@ def test_continuous_check_is_executable():
 
 def test_the_makefile_names_tests_there_are_and_every_folder_of_them():
     named = re.findall(r"(tests/[\w/]*\w(?:\.py)?)(?:::(\w+))?(?=\s)", text_of(ROOT / "Makefile"))
-    assert {f"tests/{path.relative_to(ROOT).parts[1]}" for path in ROOT.glob("tests/*/**/test_*.py")} <= dict(
-        named
-    ).keys()
+    folders = {path.relative_to(ROOT).parts[1] for path in ROOT.glob("tests/*/**/test_*.py")}
+    assert folders <= {path.split("/")[1] for path, _ in named}
     for path, function in named:
         assert f"def {function}(" in text_of(ROOT / path) if function else (ROOT / path).exists(), path
 

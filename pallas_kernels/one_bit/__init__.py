@@ -36,7 +36,6 @@ def encode(
     ok: Scalar,
     *,
     k: int,
-    with_first: bool = True,
 ) -> tuple[jax.Array, jax.Array]:
     """Adds the rotated gradient to the residual in place and quantizes it to signs, moving 12 bytes per entry."""
     rows, row = residual.shape
@@ -45,12 +44,8 @@ def encode(
             f"the residual has shape {residual.shape}, which does not fit a gradient of {g.size} entries. Give it as many "
             "rows as the flattened gradient fills."
         )
-    plain = functools.partial(reference.encode, k=k, with_first=with_first)
-    kernel = (
-        _make_in_place_kernel("encode", (rows * row,), rows, k)
-        if with_first and _is_supported(row, k)
-        else None
-    )
+    plain = functools.partial(reference.encode, k=k)
+    kernel = _make_in_place_kernel("encode", (rows * row,), rows, k) if _is_supported(row, k) else None
     return _run_kernel_or_reference(
         plain, kernel, *_as_float32(residual, g), *_cast_scalars(factor, decay, count, ok)
     )
@@ -63,17 +58,13 @@ def combine(
     momentum: Scalar,
     count: Scalar,
     ok: Scalar,
-    *,
-    with_first: bool = True,
 ) -> tuple[jax.Array, jax.Array]:
     """Averages the workers' messages into the momentum in place, and quantizes the resulting direction."""
     (rows, row), (_, received, words) = m.shape, messages.shape
     if received != rows:
         raise ValueError(f"the messages must have the {rows} rows of the momentum, got {messages.shape}.")
-    plain, k = functools.partial(reference.combine, with_first=with_first), 32 * (words - 1)
-    kernel = (
-        _make_in_place_kernel("combine", m.shape, rows, k) if with_first and _is_supported(row, k) else None
-    )
+    plain, k = reference.combine, 32 * (words - 1)
+    kernel = _make_in_place_kernel("combine", m.shape, rows, k) if _is_supported(row, k) else None
     return _run_kernel_or_reference(
         plain,
         kernel,
@@ -83,10 +74,10 @@ def combine(
     )
 
 
-def decode(message: jax.Array, count: Scalar, *, row: int, with_first: bool = True) -> jax.Array:
+def decode(message: jax.Array, count: Scalar, *, row: int) -> jax.Array:
     """Decodes a message to int8 update signs, rotating only the entries that were sent."""
-    (rows, words), plain = message.shape, functools.partial(reference.decode, row=row, with_first=with_first)
-    fits = with_first and _is_supported(row, 32 * words - 32)
+    (rows, words), plain = message.shape, functools.partial(reference.decode, row=row)
+    fits = _is_supported(row, 32 * words - 32)
     kernel = LIBRARY.kernel("decode", Like((rows, row), jnp.int8)) if fits else None
     return _run_kernel_or_reference(plain, kernel, message.astype(jnp.uint32), jnp.int32(count).reshape(()))
 

@@ -1,4 +1,4 @@
-"""Chooses the static tile sizes of `onebit`'s Pallas and Triton kernels."""
+"""Chooses the static tile sizes of `onebit`'s Triton kernels."""
 
 import math
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""Dispatches the passes of `onebit` to Pallas or Triton kernels, or to `reference`, which has the details.
+"""Dispatches the passes of `onebit` to Triton kernels, or to `reference`, which has the details.
 
 `implementation` and `interpret` are those of `_dispatch.run`. With `finite`, a gradient that is not finite counts as zero.
 """
@@ -15,7 +15,7 @@ from _scape_common.mesh.shared_map import is_batched, on_own_device
 from _scape_common.typing import Scalar
 from pallas_kernels import _dispatch, _pallas, _samples, _triton, touched
 from pallas_kernels._rows import MAX_KERNEL_BLOCK, MAX_KERNEL_SIZE
-from pallas_kernels.one_bit import pallas, reference
+from pallas_kernels.one_bit import reference
 from pallas_kernels.one_bit._tiles import MIN_ROW, SIGNS_A_WORD, tiles_of
 
 
@@ -72,7 +72,7 @@ def encode(
 
     def plain(residual, g, rates, step, k, finite):
         x = _zero_nonfinite(g.astype(jnp.float32), finite)
-        return reference.encode(residual, x, rates[0], rates[1], step[0], step[1] != 0, k=k, with_first=True)
+        return reference.encode(residual, x, rates[0], rates[1], step[0], step[1] != 0, k=k)
 
     arrays = [jnp.asarray(residual, jnp.float32), _as_kernel_dtype(g).reshape(-1)]
     arrays += [_pack_pair(factor, decay, jnp.float32), _step_scalars(count, ok, row // k)]
@@ -96,7 +96,7 @@ def combine(
         raise ValueError(f"the messages must have the {rows} rows of the momentum, got {messages.shape}.")
 
     def plain(m, messages, rates, step):
-        return reference.combine(m, messages, rates[0], rates[1], step[0], step[1] != 0, with_first=True)
+        return reference.combine(m, messages, rates[0], rates[1], step[0], step[1] != 0)
 
     arrays = [jnp.asarray(m, jnp.float32), jnp.asarray(messages, jnp.uint32)]
     arrays += [_pack_pair(decay, momentum, jnp.float32), _step_scalars(count, ok, row // k)]
@@ -110,7 +110,7 @@ def decode(message: jax.Array, count: Scalar, *, row: int, **choice: Any) -> jax
     rows, k = len(message), 32 * (message.shape[1] - 1)
 
     def plain(message, step, row):
-        return reference.decode(message, step[0], row=row, with_first=True)
+        return reference.decode(message, step[0], row=row)
 
     def by_kernel(kernel, *args):
         (words,) = kernel(*args)
@@ -150,11 +150,11 @@ def _dispatch_pass(
     choice: dict[str, Any],
     **static: Any,
 ) -> Any:
-    """Runs the Pallas or Triton kernel `name` through `by_kernel`, or else `plain`, which also gives the derivatives."""
+    """Runs the Triton kernel `name` through `by_kernel`, or else `plain`, which also gives the derivatives."""
     plain, batched = functools.partial(plain, **static), is_batched()
 
-    def wrap(kernel: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda *args, **options: by_kernel(functools.partial(kernel, **static | options), *args)
+    def kernel(*args: jax.Array, **options: Any) -> Any:
+        return by_kernel(functools.partial(_triton.lazy_kernel("one_bit", name), **static | options), *args)
 
     @jax.custom_jvp
     def dispatch(*args: jax.Array) -> Any:
@@ -162,10 +162,7 @@ def _dispatch_pass(
             f"{name}_bits",
             *args,
             reference=plain,
-            kernels={
-                "pallas": wrap(getattr(pallas, name)),
-                "triton": wrap(_triton.lazy_kernel("one_bit", name)),
-            },
+            kernels={"triton": kernel},
             sample=lambda *x: _samples.one_bit(name, *x, **static)._replace(is_batched=batched),
             unsupported=unsupported,
             plain_if_divided=True,

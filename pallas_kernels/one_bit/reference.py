@@ -1,8 +1,7 @@
 """Implements the passes of `onebit` in plain JAX. scape_jax/_onebit/optimizer.py has the equations.
 
 Arrays have R rows of B entries, of which k are sent in a step: block number `count` mod B/k. A message is that of
-`few_bits.to_bits`. Where `ok` is false the buffers stay as they are, and the message means nothing. `with_first=False` gives
-the messages of the first release.
+`few_bits.to_bits`. Where `ok` is false the buffers stay as they are, and the message means nothing.
 """
 
 import functools
@@ -13,7 +12,6 @@ import numpy as np
 from jax import lax
 
 from _scape_common.typing import Scalar
-from pallas_kernels.bits import pack, unpack
 from pallas_kernels.few_bits import from_bits, rotated, to_bits
 
 
@@ -26,14 +24,13 @@ def encode(
     ok: jax.Array,
     *,
     k: int,
-    with_first: bool,
 ) -> tuple[jax.Array, jax.Array]:
     """Updates the local residual to decay r + H (factor g) minus what is sent, and returns it with the message."""
     grown = decay * residual + rotated(
         jnp.pad(factor * g.reshape(-1), (0, residual.size - g.size)).reshape(residual.shape)
     )
     block = _get_current_block(grown, count, k)
-    message, sent = to_bits(block, with_first=with_first)
+    message, sent = to_bits(block)
     return jnp.where(ok, _set_current_block(grown, count, block - sent), residual), message
 
 
@@ -44,25 +41,19 @@ def combine(
     momentum: Scalar,
     count: jax.Array,
     ok: jax.Array,
-    *,
-    with_first: bool,
 ) -> tuple[jax.Array, jax.Array]:
     """Updates an owner's m to decay m + s for the messages' mean s, and returns it with the message of s + momentum m."""
     # Added in a fixed order: XLA may order a reduction differently in another program.
-    mean = functools.reduce(jnp.add, [from_bits(x, with_first=with_first) for x in messages]) / len(messages)
+    mean = functools.reduce(jnp.add, [from_bits(x) for x in messages]) / len(messages)
     block = decay * _get_current_block(m, count, mean.shape[1]) + mean
     direction = mean + momentum * block
-    message = to_bits(direction)[0] if with_first else pack(direction >= 0)
+    message = to_bits(direction)[0]
     return jnp.where(ok, _set_current_block(m, count, block), m), message
 
 
-def decode(message: jax.Array, count: jax.Array, *, row: int, with_first: bool) -> jax.Array:
+def decode(message: jax.Array, count: jax.Array, *, row: int) -> jax.Array:
     """Returns the int8 update sign(H q) for the signs q in the owners' message."""
-    q = (
-        _to_unit_scale(from_bits(message))
-        if with_first
-        else 2.0 * unpack(message, 32 * message.shape[1]) - 1.0
-    )
+    q = _to_unit_scale(from_bits(message))
     rows = _set_current_block(jnp.zeros((len(q), row), jnp.float32), count, q.astype(jnp.float32))
     return jnp.sign(rotated(rows)).astype(jnp.int8)
 

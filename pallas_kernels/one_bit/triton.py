@@ -1,4 +1,7 @@
-"""Implements the passes of `onebit` as Triton kernels, with the same buffers and traffic as `pallas.py`.
+"""Implements the passes of `onebit` as Triton kernels. `reference.py` says what they compute.
+
+A program holds one row as a matrix, which tensor cores rotate from both sides. `rates` is float32 (2,), and `step`
+int32 (2,): the number of the block of k entries that is sent, and whether the step is taken.
 
 jax-triton has no rule for `vmap`. So arrays have a first axis of workers here, whose programs follow on each other.
 """
@@ -98,7 +101,7 @@ def survey_bits(
 
 @_triton.with_worker_axis
 def survey(g: jax.Array, *, finite: bool, interpret: bool = False) -> list[jax.Array]:
-    """Computes per-tile squares and flags like `pallas.survey`, by the Triton kernel."""
+    """Returns each tile's sum of squares and nonzero flags for `g` of shape (matrices, rows, columns)."""
     (workers, _, rows, columns), tiles = g.shape, tiles_of(*g.shape[1:])
     return _triton.call(
         survey_bits,
@@ -157,7 +160,7 @@ def encode(
     finite: bool,
     interpret: bool = False,
 ) -> list[jax.Array]:
-    """Quantizes the residual like `pallas.encode`, by the Triton kernel."""
+    """Updates the residual in place, and returns it with the message. `rates` are the clip factor and the decay."""
     workers, rows, row = residual.shape
     height, width = sides(row)
     return _triton.call(
@@ -205,7 +208,7 @@ def combine_bits(
 def combine(
     m: jax.Array, messages: jax.Array, rates: jax.Array, step: jax.Array, *, interpret: bool = False
 ) -> list[jax.Array]:
-    """Averages the messages like `pallas.combine`, by the Triton kernel."""
+    """Updates the momentum in place, and returns it with the message. `rates` are its decay and its weight."""
     workers, senders, rows, words = messages.shape
     k = 32 * (words - 1)
     return _triton.call(
@@ -257,7 +260,11 @@ def decode_bits(
 
 @_triton.with_worker_axis
 def decode(message: jax.Array, step: jax.Array, *, row: int, interpret: bool = False) -> list[jax.Array]:
-    """Decodes a message like `pallas.decode`, by the Triton kernel."""
+    """Decodes a message to update signs, packed into int32 with two bits each, lowest first.
+
+    No sign depends on a rounding, so GPUs of any kind agree: the sums are whole numbers, up to 128 after the first product,
+    and their product with a scale has at most 22 bits.
+    """
     (workers, rows, words), (height, width) = message.shape, sides(row)
     return _triton.call(
         decode_bits,

@@ -37,6 +37,7 @@ from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._peer_errors import lost_peer
+from scape_gasloc.migrations import RUN_FORMAT
 from scape_gasloc.report import metrics
 
 CHECKPOINT_FOLDER, DAMAGED_FOLDER, _REWOUND_FOLDER = "checkpoints", "damaged", "rewound"
@@ -201,6 +202,7 @@ class Checkpoints:
             return  # the same state is already there: a signal right after a regular save
         arrays = {"params": by_path(params), "opt_state": by_path(opt_state)}
         meta = {
+            "format": RUN_FORMAT,
             "step": step,
             "config": dotted(config),
             "leaves": {item: shapes(leaves) for item, leaves in arrays.items()},

@@ -11,7 +11,7 @@ from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import quoted
 from scape_gasloc.checkpoint._leaves import by_path, changed, differences, like, parse_leaf, shapes
 from scape_gasloc.config import Config, dotted, update
-from scape_gasloc.config._stored_settings import RESUME_DEFAULTS, migrate
+from scape_gasloc.migrations import migrate_checkpoint
 
 _ITEMS = ("params", "opt_state")
 _RESUME = (
@@ -37,11 +37,6 @@ _SPIKE_EMA = "stats/usual_loss"
 _OF_COMPRESS = "0/usual_norm"  # the end of a path that only the state of `compress` has
 
 
-def completed(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Fills in the dotted settings that a legacy checkpoint lacks."""
-    return {**dotted(Config()), **RESUME_DEFAULTS, **stored, **migrate(stored)}
-
-
 class Saved:
     """Holds the JSON metadata of checkpoint `step` in RUN/checkpoints, and checks its compatibility with a run."""
 
@@ -51,8 +46,9 @@ class Saved:
                 f"the checkpoint in {folder / str(step)} lacks its step, config, leaves, data or totals in meta/ (nothing "
                 "was loaded). Name a checkpoint that this trainer wrote, or upgrade if a later version did."
             )
-        self.run, self.folder, self.step, self.meta = folder.parent, folder / str(step), step, meta
-        self.settings = completed(meta["config"])
+        self.run, self.folder, self.step = folder.parent, folder / str(step), step
+        self.meta, self._notes = migrate_checkpoint(meta, self.folder)
+        self.settings = dotted(Config()) | self.meta["config"]
         self._name = f"the checkpoint of step {step} in {folder}"
         # The leaves under this run's paths, and the stored path of each that the checkpoint has; see `switch_bits`.
         self.leaves = {item: dict(meta["leaves"][item]) for item in _ITEMS}
@@ -207,7 +203,7 @@ class Saved:
 
     def change_notes(self, config: Config) -> list[str]:
         """Says if bits or the payload were switched, or if the run has another number of processes."""
-        notes, now = [], jax.process_count()
+        notes, now = [*self._notes], jax.process_count()
         if self.restarts_optimizer(config):
             notes.append("the optimizer's moments and residuals restart; the step and the schedule go on")
             if self.config.optimizer.name == "adamw":

@@ -23,10 +23,11 @@ from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished
 from scape_gasloc.checkpoint._integrity import META
 from scape_gasloc.checkpoint._run_lock import LOCK_FILE
 from scape_gasloc.checkpoint._run_lock import held as held
-from scape_gasloc.config import Config, _stored_settings, to_dict, update
+from scape_gasloc.config import Config, to_dict, update
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
 from scape_gasloc.distributed._host_collectives import from_first, gather_text
+from scape_gasloc.migrations import SETTINGS_STAMP
 from scape_gasloc.report import CONFIG_FILE
 
 ROOT = Path("runs")
@@ -149,8 +150,7 @@ def load_config(folder: str | Place) -> Config:
         raise ValueError(
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
-    file = _stored_settings.read(folder / CONFIG_FILE)
-    config = update(Config(), {**_stored_settings.RESUME_DEFAULTS, **file.values, **file.migrated})
+    config = Config.load(folder / CONFIG_FILE)
     source = _locate_sources(folder, config.data.source)
     return update(config, {"run.folder": str(folder), "data.source": source})
 
@@ -207,7 +207,7 @@ def about(config: Config) -> dict[str, Any]:
     versions = {name: package_version(name) or "not installed" for name in _PACKAGES}
     return {
         "command": shlex.join([*Path(sys.argv[0]).name.split(), *sys.argv[1:]]),
-        **_stored_settings.VERSION,
+        **SETTINGS_STAMP,
         "commit": _git_commit(),
         "versions": {"Python": platform.python_version()} | versions,
         "machine": f"{platform.platform()}, {devices}",

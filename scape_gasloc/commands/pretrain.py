@@ -49,7 +49,7 @@ from scape_gasloc.commands import _exit_immediately, _finetuning, _new_host
 from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._flag_values import parse_flags
 from scape_gasloc.commands._swarm_advice import swarm_commands
-from scape_gasloc.config import _resolver, _stored_settings
+from scape_gasloc.config import _resolver
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._resolution import Resolution
 from scape_gasloc.config._unused_settings import unused_settings
@@ -65,6 +65,7 @@ from scape_gasloc.distributed._signals import StopSignals
 from scape_gasloc.distributed._watchdog import HangReporter, Watchdog
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
 from scape_gasloc.evaluate import trained
+from scape_gasloc.migrations import StoredSettings
 from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, preflight, prepare_for, train
@@ -84,7 +85,7 @@ class _Arguments(NamedTuple):
 
     config: str | None
     resume: str | None
-    file: _stored_settings.SettingsFile
+    file: StoredSettings
     flags: list[str]
 
 
@@ -242,9 +243,7 @@ def _read_arguments(arguments: list[str]) -> _Arguments:
     first.add_argument("--config-file")
     first.add_argument("--resume", nargs="?", const=_NEWEST)
     options, flags = first.parse_known_args(arguments)
-    file = (
-        _stored_settings.read(options.config_file) if options.config_file else _stored_settings.SettingsFile()
-    )
+    file = settings.read_settings(options.config_file) if options.config_file else StoredSettings()
     return _Arguments(options.config, options.resume, file, flags)
 
 
@@ -288,6 +287,7 @@ def _explain(
 
     effects = without(()).side_effects(without, now.typed)
     for line in (
+        *request.file.notes,
         *now.explain(),
         *(f"WARNING: {x}" for x in (*effects, *unused_settings(now.config, now.typed))),
     ):

@@ -30,8 +30,9 @@ from scape_gasloc.config._sections import (
     RunConfig,
     ScheduleConfig,
 )
-from scape_gasloc.config._stored_settings import VERSION, read
+from scape_gasloc.config._settings_file import read_settings
 from scape_gasloc.config._swarm_section import SwarmConfig
+from scape_gasloc.migrations import SETTINGS_STAMP
 from scape_jax._scape.options import COMPENSATED_WARMUP_STEPS
 
 AXIS_NAME = "data"  # inside an island
@@ -190,12 +191,13 @@ class Config(Settings):
         return self.data.global_batch * self.data.length
 
     def save(self, path: str | Path) -> None:
-        write_whole(Path(path), (json.dumps(to_dict(self) | {ABOUT: VERSION}, indent=2) + "\n").encode())
+        write_whole(
+            Path(path), (json.dumps(to_dict(self) | {ABOUT: SETTINGS_STAMP}, indent=2) + "\n").encode()
+        )
 
     @classmethod
     def load(cls, path: str | Place) -> Config:
-        file = read(path)
-        return update(cls(), {**file.values, **file.migrated})
+        return update(cls(), read_settings(path).current)
 
 
 def division_of(config: Config) -> models.Partitioning | None:

@@ -12,13 +12,14 @@ import difflib
 import functools
 import json
 import math
+import os
 import types
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Literal, TypeVar, Union
 
 from scape_gasloc import _json
-from scape_gasloc._files import ABOUT, expand
+from scape_gasloc._files import ABOUT
 
 T = TypeVar("T")
 
@@ -176,7 +177,11 @@ class Settings:
                     sound = require(False, str(error))
                 else:
                     if field.name in self.paths:
-                        value = expand(value) if isinstance(value, str) else tuple(map(expand, value))
+                        value = (
+                            os.path.expanduser(value)
+                            if isinstance(value, str)
+                            else tuple(map(os.path.expanduser, value))
+                        )
                     object.__setattr__(self, field.name, value)
             object.__setattr__(self, "sound", sound)
             if sound:

@@ -66,9 +66,6 @@ class OptimizerConfig(Settings):
     """SCAPE's update rule. paper is the published one. compensated is ours: it sends the same bytes in a step, and takes
     dense AdamS's settings. With replay, an entry that was not sent for a while takes all the AdamS steps that it missed at
     once; with replay_adam, the Adam steps."""
-    revision: Literal[1, 2] = 2
-    """Version of onebit's update rule. Runs begun by the first release resume with 1, which also moves parameters that have
-    no gradient."""
     staleness_power: float = 0.0
     """In SCAPE's second moment, divide the gradient of an entry that was last sent t steps ago by t to this power."""
     skip_nonfinite: bool = True
@@ -160,11 +157,6 @@ class OptimizerConfig(Settings):
             self._require_min(0, staleness_power="0 is usual.")
         if takes("linger"):
             self._require_min(0, linger="0 disables it.")
-        require(
-            not (takes("linger") and self.linger) or self.revision > 1,
-            "optimizer.linger needs optimizer.revision 2, since revision 1 updates all parameters in every step. Runs of "
-            "the first release have revision 1. Set the linger to 0, or start a new run with --optimizer.revision 2.",
-        )
         self._require_min(
             0,
             weight_decay="0 disables decay.",

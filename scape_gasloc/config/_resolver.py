@@ -16,8 +16,8 @@ from scape_gasloc.config._fields import dotted, gathered, update
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._outer_section import PUBLISHED_STEP
 from scape_gasloc.config._resolution import Resolution, as_flags, changes
-from scape_gasloc.config._stored_settings import SettingsFile
 from scape_gasloc.config.presets import _UNTUNED, preset
+from scape_gasloc.migrations import StoredSettings
 
 _DEFAULTS = dotted(Config())
 _SOURCE = "checkpoint.parameters_from"
@@ -28,7 +28,7 @@ class Request(NamedTuple):
     """Holds what the user asked for. `with_model` gives a config the architecture of a pretrained model."""
 
     start: str | Config  # a preset, or the settings of the run to resume
-    file: SettingsFile
+    file: StoredSettings
     flags: Mapping[str, Any]
     with_model: Callable[[Config, str, bool], Config]
 

@@ -75,7 +75,7 @@ def _is_sparse_onebit(config: Config) -> bool:
 
 
 def _onebit_defaults(config: Config) -> dict[str, Any]:
-    lingers = config.optimizer.revision > 1 and not _ties_head(config)  # a tied head updates every row
+    lingers = not _ties_head(config)  # a tied head updates every row
     return {
         "optimizer.b1": 0.975 if _is_sparse_onebit(config) else 0.95,
         "optimizer.linger": max(3, round(1 / config.optimizer.density) - 1) if lingers else 0,

@@ -128,9 +128,7 @@ class BatchLoader(Iterator[Batch]):
         self.unused_per_epoch = self.sequences % global_batch if len(text.files) == 1 else 0
         self._identity, self._order, self._sizes = identity, order, layout.sizes(short_rows=False)
         self._shares = text.shares
-        self._dropped: dict[
-            str, Cursor
-        ] = {}  # of the files that the run has read earlier, which may come back
+        self._dropped: dict[str, Cursor] = {}  # of files that the run read before, which may come back
 
         def read(batch: int) -> Batch:
             files, windows = self._order(batch)
@@ -174,11 +172,7 @@ class BatchLoader(Iterator[Batch]):
         """Returns the position after the last returned batch, whatever was read ahead, as plain JSON."""
         cursors = self._dropped | dict(zip(_file_keys(self._identity), self._order.cursors, strict=True))
         order = {"since": self._order.since, "files": {key: list(x) for key, x in cursors.items()}}
-        implied = new_cursors(
-            self._sizes, self._identity["global_batch"], self._identity["seed"], legacy=True
-        )
-        is_implied = not self._order.since and list(cursors.values()) == implied
-        return {"step": self._step, "data": dict(self._identity)} | ({} if is_implied else {"order": order})
+        return {"step": self._step, "data": dict(self._identity), "order": order}
 
     def set_state(self, state: dict[str, Any]) -> None:
         """Continues from a position that `get_state` returned, in this or another process.
@@ -205,19 +199,8 @@ class BatchLoader(Iterator[Batch]):
                 "a data position is valid only for the data and settings it was saved with; "
                 f"{'; '.join(changed)}. Resume with the saved settings, or start a new run."
             )
-        keys, order = _file_keys(now), state.get("order", {"since": 0})
-        if "files" in order:
-            cursors = {key: Cursor(*x) for key, x in order["files"].items()}
-        else:
-            sizes = dict(zip(keys, self._sizes, strict=True))
-            old_sizes = [sizes.get(key, 0) for key in _file_keys(saved)]
-            legacy = new_cursors(old_sizes, saved["global_batch"], now["seed"], legacy=True)
-            if old_sizes == [
-                0
-            ]:  # the size of a dropped file is unknown, so keep the batch that divided its epochs
-                legacy = [legacy[0]._replace(epoch_size=-saved["global_batch"])]
-            cursors = dict(zip(_file_keys(saved), legacy, strict=True))
-        since = order["since"]
+        keys, since = _file_keys(now), state["order"]["since"]
+        cursors = {key: Cursor(*x) for key, x in state["order"]["files"].items()}
         if saved != now:
             old = [cursors[key] for key in _file_keys(saved)]
             before = Order(

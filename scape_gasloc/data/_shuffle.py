@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 _PERIOD = 2**20
 """The turns of the files repeat after this many sequences, so shares are rounded to 1 / `_PERIOD`."""
 
-# Four rounds of the index shuffle mix a larger file unevenly. Smaller files, and stored runs, keep the order that they had.
+# Four rounds of the index shuffle mix a larger file unevenly.
 _FEW_ROUNDS, _MORE_ROUNDS, _MAX_FOR_FEW = 4, 8, 1_500_000
 
 
@@ -34,12 +34,12 @@ class Cursor(NamedTuple):
         )
 
 
-def new_cursors(sizes: Sequence[int], global_batch: int, seed: int, legacy: bool = False) -> list[Cursor]:
-    """Returns the cursors of files that nothing was read from. `legacy` is for runs that stored none."""
+def new_cursors(sizes: Sequence[int], global_batch: int, seed: int) -> list[Cursor]:
+    """Returns the cursors of files that nothing was read from."""
     # Epoch e is shuffled by seed + e. Without this step, neighbouring seeds would share orders.
     seeds = np.random.SeedSequence(seed).generate_state(len(sizes)).tolist()
     epochs = [sizes[0] // global_batch * global_batch] if len(sizes) == 1 else sizes
-    rounds = [_FEW_ROUNDS if legacy or size <= _MAX_FOR_FEW else _MORE_ROUNDS for size in sizes]
+    rounds = [_FEW_ROUNDS if size <= _MAX_FOR_FEW else _MORE_ROUNDS for size in sizes]
     return list(map(Cursor, seeds, map(int, epochs), rounds))
 
 

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from scape_gasloc._buckets import BucketPath
-from scape_gasloc._files import expand, place
+from scape_gasloc._files import place
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data._downloads import copy_of, is_of_tokenizer, tokens_here
 from scape_gasloc.data._fast_tokenizer import CONFIG, FILE, config_of, replace_surrogates
@@ -127,7 +127,7 @@ def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
         a folder that scape-gasloc prepare made, or a run's folder, for the tokenizer that was used there;
         such a folder in a bucket.
     """
-    spec = expand(os.fspath(spec))
+    spec = os.path.expanduser(os.fspath(spec))
     if spec == "byte":
         return ByteTokenizer()
     path = place(spec)

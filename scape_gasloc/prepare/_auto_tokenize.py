@@ -20,7 +20,7 @@ from scape_gasloc.prepare._prepare import Show, prepare
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text._discovery import all_names
 
-_REVISION = 2  # of the tokenization, so that a new run reuses no tokens from an older one
+_REVISION = 3  # of the tokenization, so that a new run reuses no tokens from an older one
 _FRACTIONS = (0.05, 0.2, 0.5)  # for validation; few documents need the larger ones
 _VALIDATION_BYTES = 1e7  # more is of no use
 _LONG_SHARE, _LONG_BYTES = 0.02, 2000  # of a document whose end is held out
@@ -55,7 +55,7 @@ def tokenize_cached(
 
     The folder is named after the content of text and tokenizer: alike on all hosts, and new for a changed text, so that
     earlier runs can still resume. `model` is what errors call the tokenizer. `known` are the folders of a run that
-    is resumed, which keeps one that an earlier version made.
+    is resumed, which keeps its own, of whatever revision.
     """
     root = on_disk(cache or default_cache_folder(), "data.cache") / "prepared"
     loaded = get_tokenizer(tokenizer)
@@ -68,9 +68,9 @@ def tokenize_cached(
             digest.update(os.fsencode(name) + hashlib.file_digest(file, "blake2b").digest())
             size += file.tell()
     name = re.sub(r"[^\w.-]", "_", pathlib.Path(source).absolute().name)[:40]
-    out = root / f"{name}-{digest.hexdigest()}"
-    if out.name not in {pathlib.PurePath(x).name for x in known}:
-        out = out.with_name(f"{out.name}-{_REVISION}")
+    stem = f"{name}-{digest.hexdigest()}"
+    stored = (x for x in (pathlib.PurePath(x).name for x in known) if x.startswith(stem))
+    out = root / next(stored, f"{stem}-{_REVISION}")
     root.mkdir(parents=True, exist_ok=True)
     settings = _Settings(
         source=source,

@@ -88,12 +88,12 @@ class TokenFiles:
                 lengths = np.diff(ends, prepend=0)
                 part = Part(ids.tobytes(), lengths, text_bytes, unfinished=len(ids) - int(lengths.sum()))
                 after = (number, stop - span.start, 0)
-                block = Block("rows", span.name, start + 1, None, after, before[number] + after[1])
+                block = Block([], after, before[number] + after[1])
                 yield block, Encoded(nothing | {span.split: part}, Notes())
 
     def _read_ids(self, file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.integer]:
         ids = file.read(start, stop)
-        _bin_tokenizer.check_ids(ids, tokenizer, file, start, self.choice)
+        _bin_tokenizer.check_ids(ids, tokenizer, file, start)
         return ids
 
     def _split_spans(self, tokenizer: Tokenizer) -> list[_Span]:

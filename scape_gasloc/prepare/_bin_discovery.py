@@ -21,10 +21,8 @@ _TRAIN, _VALIDATION = {"train"}, {"val", "valid", "validation"}
 # These are also just words, so they count only beside a split that is named train.
 _HELD_OUT = {"test", "dev", "eval"}
 _PARTS = _TRAIN | _VALIDATION | _HELD_OUT
-_MANY_SCRIPTS_BYTES = 1e6  # More source code than this is a corpus.
-_FEW_SCRIPTS = 5  # So few files are no corpus, even beside a smaller .bin.
+_FEW_SCRIPTS = 5  # So few are no corpus.
 _OTHER_ARRAYS = re.compile(r"\.(bin|idx|np[yz]|pt|pkl|h5)(\.\w+)?\Z", re.IGNORECASE)
-_PACKING = 10  # Records, even if compressed, have more than a tenth of their tokens' bytes.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -35,8 +33,6 @@ class BinSelection:
     parts: dict[Split, dict[str, BinFile]] = dataclasses.field(default_factory=dict)
     remarks: tuple[str, ...] = ()
     """Sentences about what was passed over."""
-    instead: str = ""
-    """A sentence on how to prepare the text beside the files, after a blank."""
 
 
 def list_names(names: Iterable[str]) -> str:
@@ -56,8 +52,7 @@ def select_bins(path: pathlib.Path, settings: Settings) -> BinSelection:
         return _select_by_path_or_prefix(path, settings)
     names = _discovery.all_names(path)
     if not settings.files:
-        bins = _bin_names(path, names)
-        return _select_tokens_or_text(path, bins, settings) if bins else _select_text(path, names, settings)
+        return _select_in_folder(path, names, settings)
     names = _discovery.filter_by_glob(names, settings.files)
     bins = [name for name in _bin_names(path, names) if other_format(path / name) != TEXT]
     if not all(name.endswith((BIN, IDX)) for name in names):
@@ -114,62 +109,38 @@ def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSele
     return _open_token_files(folder, chosen, settings)
 
 
-def _select_text(folder: pathlib.Path, names: Sequence[str], settings: Settings) -> BinSelection:
-    """Returns an empty selection, or raises if the folder has only unreadable token arrays and their scripts."""
-    if arrays := [name for name in names if _OTHER_ARRAYS.search(name)]:
-        text = _text_files(folder, settings)
-        if 0 < len(text) <= _FEW_SCRIPTS and all(map(_discovery.is_auxiliary, text)):
-            raise ValueError(
-                f"{folder} has no text but {list_names(text)}, and {list_names(arrays)} cannot be read. Token files must be "
-                "whole, unpacked and end in .bin, as tofile writes them. To prepare that text, choose it by --files."
-            )
-    return BinSelection(folder)
-
-
-def _text_files(folder: pathlib.Path, settings: Settings) -> list[str]:
-    """Returns the files that would be read as text."""
-    try:
-        return _discovery.select_files(folder, settings.column, "", settings.encoding)
-    except ValueError:
-        return []
-
-
-def _select_tokens_or_text(folder: pathlib.Path, bins: Sequence[str], settings: Settings) -> BinSelection:
-    def size(names: Iterable[str]) -> int:
-        return sum((folder / name).stat().st_size for name in names if (folder / name).is_file())
-
-    text = _text_files(folder, settings)
-    corpus = [name for name in text if not _discovery.is_auxiliary(name)]
-    has_corpus = (
-        2 * size(corpus) > size(text) or size(filter(_discovery.is_source_code, text)) > _MANY_SCRIPTS_BYTES
+def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings) -> BinSelection:
+    """Returns a folder's token files, or an empty selection for its text. A folder that has both is refused."""
+    bins, text = (
+        _bin_names(folder, names),
+        _discovery.select_files(folder, names, settings.column, settings.encoding),
     )
-    chosen = [name for name in bins if _looks_like_tokens(folder, name)]
-    if chosen:
-        # Records are read as ever: no script gets among them, and they can be encoded with any tokenizer.
-        has_records = has_corpus and _discovery.is_records(text[0]) and _PACKING * size(text) > size(chosen)
-        is_elsewhere = all("/" in name for name in chosen)
-        if has_records or (has_corpus and is_elsewhere and size(text) > size(chosen)):
-            remark = f"The text was read, and not the token files {list_names(chosen)}. To use those, add --files '*.bin'."
-            return BinSelection(folder, remarks=(remark,))
-        held_out = [x for x in bins if x not in chosen and _split_word(x) in _HELD_OUT]
-        chosen += [x for x in held_out if not other_format(folder / x)]
-    elif size(bins) <= size(text) and (has_corpus or len(text) > _FEW_SCRIPTS):
-        return BinSelection(folder)
-    elif has_corpus:
-        return BinSelection(folder, remarks=(f"The text was read, and not {list_names(bins)}.",))
-    else:
-        chosen = [name for name in bins if not other_format(folder / name)] or list(bins)
-    _check_one_set(folder, chosen)
-    largest = max(corpus or text, key=lambda name: size([name]), default="")
-    pattern = largest if len(corpus) == 1 else f"*{os.path.splitext(largest)[1]}"
-    instead = f" To prepare the text in the folder instead, add --files {quoted(pattern)}." if text else ""
-    unread = [name for name in (*corpus, *bins) if name not in chosen]
-    remarks = (f"Not read: {list_names(unread)}.{instead * bool(corpus)}",) if unread else ()
-    try:
-        choice = _open_token_files(folder, chosen, settings)
-    except ValueError as error:
-        raise ValueError(f"{error}{instead}") from error
-    return dataclasses.replace(choice, remarks=choice.remarks + remarks, instead=instead * bool(corpus))
+    is_corpus = len(text) > _FEW_SCRIPTS
+    corpus = [name for name in text if is_corpus or not _discovery.is_auxiliary(name)]
+    tokens = [name for name in bins if _looks_like_tokens(folder, name)]
+    if corpus and tokens:
+        raise ValueError(
+            f"{folder} has both token files ({list_names(tokens)}) and text ({list_names(corpus)}). Choose by --files "
+            f"'*.bin' or --files {quoted('*' + pathlib.PurePath(corpus[0]).suffix)}."
+        )
+    if bins and not corpus:
+        readable = [name for name in bins if not other_format(folder / name)]
+        chosen = (
+            [x for x in bins if x in tokens or (x in readable and _split_word(x))]
+            if tokens
+            else readable or bins
+        )
+        _check_one_set(folder, chosen)
+        choice, unread = _open_token_files(folder, chosen, settings), [x for x in bins if x not in chosen]
+        return dataclasses.replace(
+            choice, remarks=choice.remarks + (f"Not read: {list_names(unread)}.",) * bool(unread)
+        )
+    if text and not corpus and (arrays := [name for name in names if _OTHER_ARRAYS.search(name)]):
+        raise ValueError(
+            f"{folder} has no text but {list_names(text)}, and {list_names(arrays)} cannot be read. Token files must be "
+            "whole, unpacked and end in .bin, as tofile writes them. To prepare that text, choose it by --files."
+        )
+    return BinSelection(folder)
 
 
 def _check_one_set(folder: pathlib.Path, names: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""Finds the tokenizer that made another trainer's token files, or checks the one that the user names.
+"""Checks that the tokenizer that the user names has made another trainer's token files.
 
 The files do not say which it was, and with a wrong one a run trains well and then writes nonsense. But a tokenizer cuts a
 text in only one way, so encoding the decoded ids gives them back if it is the right one, and others if not.
@@ -21,8 +21,6 @@ from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
 from scape_gasloc.prepare._bin_discovery import BinSelection, list_names
 from scape_gasloc.prepare._bin_files import BinFile
 
-DEFAULT = "gpt2"
-"""The tokenizer of nanoGPT's and llm.c's own scripts."""
 META = "meta.pkl"
 _META_BYTES = 2**24
 _SAMPLES, _SAMPLE_TOKENS = 8, 1024
@@ -35,7 +33,7 @@ class WrongTokenizer(ValueError):
 
 
 def tokenizer_for(choice: BinSelection, spec: str, is_for_model: bool = False) -> Tokenizer:
-    """Returns the tokenizer that `spec` names, or without one, one that evidently fits. Raises ValueError otherwise.
+    """Returns the tokenizer that `spec` names, or the characters of meta.pkl. Raises ValueError otherwise.
 
     One that the user named may fit badly, since ids may be of anything. One that came with a model must fit.
     """
@@ -53,40 +51,25 @@ def tokenizer_for(choice: BinSelection, spec: str, is_for_model: bool = False) -
         if characters and not fits:
             raise ValueError(
                 f"by {home / META} the ids in {names} stand for {len(characters)} characters, and they are not those of "
-                f"tokenizer {spec!r}. Leave --tokenizer out to keep the characters.{choice.instead}"
+                f"tokenizer {spec!r}. Leave --tokenizer out to keep the characters."
             )
         return tokenizer
     if characters:
         return _char_tokenizer(characters, home / META)
-    folders = home, home / "tokenizer"
-    beside = [str(x) for x in folders if (x / FILE).is_file() or (x / "merges.txt").is_file()]
-    tried = []
-    for candidate in (*beside, "byte", DEFAULT):
-        try:
-            tokenizer = get_tokenizer(candidate)
-        except (ValueError, ImportError):
-            tried.append(f"{candidate} could not be loaded")
-            continue
-        if _round_trip(tokenizer, samples) >= _MIN_SCORE:
-            return tokenizer
-        tried.append(f"{candidate} does not fit them")
     raise ValueError(
-        f"{choice.folder} has token ids in {names}, up to {max(int(x.max()) for x in samples):,} in a sample, and they "
-        f"need the tokenizer that made them: {', '.join(tried)}. Name it by --tokenizer: {DEFAULT}, OWNER/NAME on the hub, "
-        f"or a folder with its {FILE}.{choice.instead}"
+        f"{choice.folder} has token ids in {names}, which do not say what made them. Name it by --tokenizer: gpt2 for "
+        f"nanoGPT's and llm.c's own scripts, OWNER/NAME on the hub, or a folder with its {FILE}."
     )
 
 
-def check_ids(
-    ids: NDArray[np.integer], tokenizer: Tokenizer, file: BinFile, start: int, choice: BinSelection
-) -> None:
+def check_ids(ids: NDArray[np.integer], tokenizer: Tokenizer, file: BinFile, start: int) -> None:
     """Raises ValueError if the tokenizer lacks one of the ids, which begin at `start` of the file."""
     if ids.min() < 0 or int(ids.max()) >= tokenizer.vocab_size:
         wrong = int(np.argmax((ids < 0) | (ids.astype(np.int64) >= tokenizer.vocab_size)))
         raise WrongTokenizer(
             f"{file.path} has the id {ids[wrong]} at position {start + wrong:,}, but tokenizer {tokenizer.name!r} has only "
             f"the ids 0 to {tokenizer.vocab_size - 1}. Name the --tokenizer that made the file, if it is one of tokens: "
-            f"that of nanoGPT's and llm.c's scripts is {DEFAULT}.{choice.instead}"
+            "that of nanoGPT's and llm.c's scripts is gpt2."
         )
 
 

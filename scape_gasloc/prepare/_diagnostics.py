@@ -67,7 +67,7 @@ def unused_flag_warnings(settings: Settings, source: Source, documents: int) -> 
     if isinstance(source, Files):
         # After a resume, this opens files again, which only these two settings are worth.
         is_asked = settings.separator or settings.column != Settings.column
-        kinds = [source.kind(index) for index in range(len(source.names) if is_asked else 0)]
+        kinds = [source.format(name) for name in source.names if is_asked]
         of_hub = ("subset", "revision", *["split"] * (settings.split != _splits.ALL))
         unused = dict.fromkeys(of_hub, "it is for data sets on the hub")
         if source.validation and not settings.is_for_model:
@@ -160,9 +160,9 @@ def _suggest_separator(source: Source, place: str) -> str | None:
     """Returns the --separator that cuts a long text file: empty lines, or else line ends."""
     if not isinstance(source, Files):
         return None
-    if place not in source.names or source.kind(source.names.index(place)) != "text":
+    if place not in source.names or source.format(place) != "text":
         return None
-    head, _ = read_head(source.folder / place, source.encoding)
+    head = read_head(source.folder / place, source.encoding)
     for separator in ("\n\n", "\n"):
         if separator != source.separator and len(head) < source.limit_bytes * head.count(separator):
             return repr(separator)[1:-1]

@@ -11,20 +11,21 @@ from typing import Any, NamedTuple
 from scape_gasloc._shell_commands import sanitize
 from scape_gasloc.data.corpus import decode_source
 from scape_gasloc.data.tokenizer import replace_surrogates
+from scape_gasloc.prepare._chat_turns import Chat, InvalidChat, parse_chat
 from scape_gasloc.text import _chats, _splits
-from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, Chat, InvalidChat, Record, is_chat, parse_chat
+from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, is_chat
 from scape_gasloc.text._columns import find_column, text_column
-from scape_gasloc.text._json_cursor import JSON
-from scape_gasloc.text._raw_files import TooLong
+from scape_gasloc.text._files import Kind
+from scape_gasloc.text._json import JSON
 from scape_gasloc.text._sources import Block
 
 EXAMPLES = 5
 """The number of places that are named for each reason. All are counted."""
-TOO_LONG, EMPTY, NO_JSON, DAMAGED, BINARY = "too long", "empty", "not JSON", "damaged file", "binary file"
-IRREGULAR = "broken row"
+TOO_LONG, IRREGULAR, DAMAGED = Kind.TOO_LONG.value, Kind.BROKEN_ROW.value, Kind.DAMAGED.value
+EMPTY, NO_JSON, BINARY = "empty", "not JSON", "binary file"
 BROKEN_CHAT, UNFIT, NO_ANSWER = "broken chat", "refused by the chat template", "chat without an answer"
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
-_CONTROLS = re.compile(rb"[\x01-\x08\x0e-\x1a\x1c-\x1f]")
+_CONTROLS = re.compile(r"[\x01-\x08\x0e-\x1a\x1c-\x1f]")
 _PADDING = re.compile("\0+(?=\n|\\Z)")  # Fields of a fixed width end with zeros.
 REPAIRED = "repaired"
 """These documents are kept. Broken UTF-8, lone surrogates and NUL in them become U+FFFD."""
@@ -76,9 +77,9 @@ class Notes:
         return {key: {"count": self.counts[key], "first": self.places[key]} for key in sorted(self.counts)}
 
 
-def documents(block: Block, column: str, separator: str, limit: int, notes: Notes) -> Iterator[Document]:
+def documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[Document]:
     """Yields a block's texts and chats, and notes those empty or over `limit` bytes. A missing `column` is a ValueError."""
-    for found in _raw_documents(block, column, separator, limit, notes):
+    for found in _raw_documents(block, column, limit, notes):
         place, text, broken, _ = found
         if isinstance(text, Chat):
             if broken:
@@ -91,86 +92,44 @@ def documents(block: Block, column: str, separator: str, limit: int, notes: Note
                 text, broken = text.replace("\0", "\ufffd"), True
         if not text or text.isspace():
             notes.add(EMPTY, place)
-        elif len(text) * 4 > limit and len(text.encode()) > limit:
-            notes.add(TOO_LONG, place)
         else:
             if broken:
                 notes.add(REPAIRED, place)
             yield found._replace(text=text)
 
 
-def _decode_utf8(data: bytes) -> tuple[str, bool]:
-    """Decodes UTF-8 with replacement, and returns the text and whether it had invalid bytes."""
-    try:
-        return data.decode("utf-8-sig"), False
-    except UnicodeDecodeError:
-        return data.decode("utf-8", "replace"), True
+def _is_binary(text: str) -> bool:
+    """Returns whether a text has more zeros than one after a crash, or one with fields of a fixed width."""
+    size = len(text)
+    return "\0" in text and (4 * text.count("\0") > size or 100 * len(_CONTROLS.findall(text)) > size)
 
 
-def _is_binary(data: bytes) -> bool:
-    """Returns whether data has more zeros than a text after a crash, or one with fields of a fixed width."""
-    size = len(data)
-    return b"\0" in data and (4 * data.count(b"\0") > size or 100 * len(_CONTROLS.findall(data)) > size)
-
-
-def _raw_documents(block: Block, column: str, separator: str, limit: int, notes: Notes) -> Iterator[Document]:
+def _raw_documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[Document]:
     """Yields every document of a block, with surrogates replaced."""
-    if block.kind in ("damaged", "too long"):
-        notes.add(DAMAGED if block.kind == "damaged" else TOO_LONG, f"{block.name}:{block.first}")
-    elif block.kind in ("files", "library"):
-        for name, data in block.data:
-            if data is None:
-                notes.add(DAMAGED, name)
-            elif _is_binary(data):
-                notes.add(BINARY, name)
-            elif len(data) > limit:
-                notes.add(TOO_LONG, name)
-            else:
-                decode = decode_source if block.kind == "library" else _decode_utf8
-                yield Document(name, *decode(data))
-    elif block.kind == "cells":
-        for line, data in block.data:
-            if data is None:
-                notes.add(IRREGULAR, f"{block.name}:{line}")
-            else:
-                yield from _parse_cell(data, f"{block.name}:{line}", column, limit, notes)
-    elif block.kind == "rows":
-        for number, data in enumerate(block.data, block.first):
-            place = f"{block.name}:{number}"
-            yield from _parse_cell(b"" if data is None else data, place, column, limit, notes)
-    elif block.kind == "records":
-        for number, data in enumerate(_split_records(block.data, separator.encode()), block.first):
-            yield Document(f"{block.name}:{number}", *_decode_utf8(data))
-    else:
-        records = block.data if isinstance(block.data, list) else _split_records(block.data, b"\n")
-        for number, data in enumerate(records, block.first):
-            place = f"{block.name}:{number}"
-            if isinstance(data, TooLong) or len(data) > limit:
-                notes.add(TOO_LONG, place)
-            elif data.strip():
-                yield from _parse_json_record(data, column, place, notes)
+    for place, kind, value in block.items:
+        if kind is Kind.PYTHON:
+            text, is_broken = decode_source(value)
+        else:
+            # Files that were joined have byte-order marks in their middle.
+            text = replace_surrogates(value := value.replace("\ufeff", ""))
+            is_broken = text is not value
+        if kind in (Kind.TOO_LONG, Kind.BROKEN_ROW, Kind.DAMAGED):
+            notes.add(kind.value, place)
+        elif len(text) * 4 > limit and len(text.encode()) > limit:
+            notes.add(TOO_LONG, place)
+        elif kind is Kind.JSON:
+            if text and not text.isspace():
+                yield from _parse_json_record(text, is_broken, column, place, notes)
+        elif kind is Kind.CELL:
+            yield from _extract_document({"": text}, "", False, Document(place, "", is_broken), notes)
+        elif _is_binary(text):
+            notes.add(BINARY, place)
+        else:
+            yield Document(place, text, is_broken)
 
 
-def _split_records(data: bytes, separator: bytes) -> list[bytes]:
-    parts = data.split(separator)
-    return parts if parts[-1] else parts[:-1]
-
-
-def _parse_cell(data: bytes, place: str, column: str, limit: int, notes: Notes) -> Iterator[Document]:
-    """Yields the document in a row of a table."""
-    if isinstance(data, TooLong) or (isinstance(data, Record) and len(data) > limit):
-        notes.add(TOO_LONG, place)
-    elif isinstance(data, Record):
-        yield from _parse_json_record(data, column, place, notes)
-    else:
-        text, broken = _decode_utf8(data)
-        found = Document(place, "", broken, getattr(data, "use", None))
-        yield from _extract_document({"": text}, "", False, found, notes)
-
-
-def _parse_json_record(data: bytes, column: str, place: str, notes: Notes) -> Iterator[Document]:
+def _parse_json_record(line: str, broken: bool, column: str, place: str, notes: Notes) -> Iterator[Document]:
     """Yields the document in a record of JSON, if it is valid."""
-    line, broken = _decode_utf8(data)
     try:
         # A line that was copied from an array ends with a comma.
         record = value = JSON.decode(line.rstrip(" \t,"))
@@ -185,7 +144,7 @@ def _parse_json_record(data: bytes, column: str, place: str, notes: Notes) -> It
         record, value, column = {"": record}, {"": value}, ""
     name = None
     if isinstance(record, dict):
-        name = next(iter(record)) if isinstance(data, Record) else text_column(record, column)
+        name = text_column(record, column)
         if name is None and column == DEFAULT_COLUMN:  # The chat may be empty or broken.
             name = next((x for x in COLUMNS if isinstance(record.get(x, 0), list | str | None)), None)
             name = name or next(iter(_chats.qa_columns(record)), None)
@@ -205,7 +164,7 @@ def _parse_json_record(data: bytes, column: str, place: str, notes: Notes) -> It
     if is_asked and name in pair and not (is_answer and is_chat(record[name]) and len(record[name]) > 1):
         notes.add(BARE, place)
     split_column = find_column(record, _splits.COLUMN) or _splits.COLUMN
-    use = getattr(data, "use", None) or _splits.parse_split(record.get(split_column))
+    use = _splits.parse_split(record.get(split_column))
     found = Document(place, "", broken or record[name] != value.get(name), use)
     yield from _extract_document(record, name, is_answer and not is_asked, found, notes)
 

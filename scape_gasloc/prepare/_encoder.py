@@ -18,8 +18,8 @@ from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.token_file import token_dtype
 from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer, replace_surrogates
 from scape_gasloc.prepare import _documents
+from scape_gasloc.prepare._chat_turns import Chat
 from scape_gasloc.prepare._documents import NO_ANSWER, UNFIT, UNKNOWN, Notes, documents
-from scape_gasloc.text._chats import Chat
 from scape_gasloc.text._sources import Block
 
 _PIECE_CHARACTERS = 2**20
@@ -77,7 +77,6 @@ class Encoder:
         self,
         tokenizer: Tokenizer,
         column: str,
-        separator: str,
         limit_bytes: int,
         validation_fraction: float,
         first_token: bool = False,
@@ -85,7 +84,7 @@ class Encoder:
         long_bytes: int = 0,
     ):
         self.tokenizer, self._by_names = tokenizer, by_names
-        self._format = column, separator, limit_bytes
+        self._format = column, limit_bytes
         self._validation_fraction, self._long_bytes = validation_fraction, long_bytes
         dtype = token_dtype(tokenizer.vocab_size)
         self._dtype, self._end = dtype, np.asarray([tokenizer.end_of_text], dtype).tobytes()

@@ -16,6 +16,7 @@ from typing import Any
 from scape_gasloc._files import replace_atomically
 from scape_gasloc.data._fast_tokenizer import CONFIG, SIDECARS, TEMPLATE
 from scape_gasloc.data.corpus import SPLITS
+from scape_gasloc.migrations import migrate_manifest
 
 WORK, TOKENIZER = ".unfinished", "tokenizer"
 MANIFEST, ASKED, STATE = "manifest.json", "asked.json", "state.json"
@@ -53,8 +54,7 @@ def previous_request(out: pathlib.Path) -> dict[str, Any] | None:
     """Returns the settings and the source of an earlier call with the same folder, or None if there was none."""
     for path in (out / MANIFEST, out / WORK / ASKED):
         if path.exists():
-            # Earlier versions wrote a bare Infinity.
-            return json.loads(path.read_bytes(), parse_constant=lambda word: str(float(word)))
+            return migrate_manifest(json.loads(path.read_bytes()), path)
     files = [name for name in _DATA_FILES if (out / name).exists()]
     if files:
         raise ValueError(
@@ -67,8 +67,8 @@ def previous_request(out: pathlib.Path) -> dict[str, Any] | None:
 def check_same(before: dict[str, Any], now: dict[str, Any], out: pathlib.Path) -> None:
     """Raises ValueError if the settings or the source differ from those of an earlier call."""
     changed = []
-    for part, values in now.items():
-        old = before.get(part) or {}
+    for part in ("settings", "source"):
+        old, values = before.get(part) or {}, now[part]
         for name in sorted(old.keys() | values.keys()):
             if old.get(name) != values.get(name):
                 was, is_ = (f"{value!r}"[:80] for value in (old.get(name), values.get(name)))

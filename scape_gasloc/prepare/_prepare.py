@@ -22,6 +22,7 @@ from scape_gasloc._compat import package_version
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
+from scape_gasloc.migrations import MANIFEST_FORMAT
 from scape_gasloc.prepare import _diagnostics, _encoder, _output_folder
 from scape_gasloc.prepare._bin_conversion import TokenFiles
 from scape_gasloc.prepare._bin_tokenizer import WrongTokenizer
@@ -38,7 +39,6 @@ from scape_gasloc.text._hub_source import PRESETS as PRESETS
 from scape_gasloc.text._sources import Block, Source
 
 _COMMIT_SECS = 2.0
-_FORMAT = 1
 
 Show = Callable[[str, State, Source], None]
 """Shows the progress. It is called after each block with the name of the current work."""
@@ -61,17 +61,16 @@ def prepare(
         source, remarks = open_source(settings, before)
         if not settings.tokenizer and not isinstance(source, TokenFiles):
             settings = dataclasses.replace(settings, tokenizer="byte")
-        request = {"settings": settings.as_json, "source": source.describe()}
+        request = {"format": MANIFEST_FORMAT, "settings": settings.as_json, "source": source.describe()}
         if before and settings.encoding and not is_complete:
-            # The text so far was Unicode, or the earlier call would have stopped there, so any encoding may be added.
-            before["settings"].setdefault("encoding", settings.encoding)
+            # The text so far was valid, or the earlier call would have stopped there, so any encoding may be added.
+            before["settings"]["encoding"] = before["settings"]["encoding"] or settings.encoding
         if before and (is_complete or (work / STATE).exists()):
             _output_folder.check_same(before, request, out)
         elif before and before != request:
             _output_folder.clear_work(work)  # Nothing was encoded, perhaps because of a wrong setting.
         if is_complete:
             return before
-        state = state.converted(source)
         write_json(work / ASKED, request)
         tokenizer = _load_or_train_tokenizer(settings, source, work / TOKENIZER, show, should_stop)
         if tokenizer is None:
@@ -167,7 +166,7 @@ def _encoded_blocks(
         # A few blocks per worker are submitted ahead, and their results are taken in order.
         waiting: collections.deque[tuple[Block, concurrent.futures.Future[Encoded]]] = collections.deque()
         for block in blocks:
-            waiting.append((dataclasses.replace(block, data=None), pool.submit(_encoder.encode, block)))
+            waiting.append((dataclasses.replace(block, items=[]), pool.submit(_encoder.encode, block)))
             if len(waiting) > 2 * workers:
                 block, future = waiting.popleft()
                 yield block, future.result()
@@ -249,7 +248,6 @@ def _finalize_files(
         digests[file.name] = hashlib.blake2b(file.read_bytes(), digest_size=16).hexdigest()
     names = ("datasets", "numpy", "pyarrow", "tiktoken", "tokenizers")
     return {
-        "format": _FORMAT,
         "tokenizer": {
             "name": tokenizer.name,
             "vocab_size": tokenizer.vocab_size,

@@ -2,11 +2,9 @@
 
 import dataclasses
 import math
+import os
 import pathlib
 from typing import Any, ClassVar
-
-from scape_gasloc._files import expand
-from scape_gasloc.text._utf8 import check_encoding
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -23,7 +21,7 @@ class Settings:
     """The folder for the token files, which is then --data.source of scape-gasloc train."""
     tokenizer: str = ""
     """byte, gpt2, OWNER/NAME on the hub, a folder with a tokenizer.json, or train:32000 to train one of that many ids.
-    By default byte, and for token files the one that evidently made them."""
+    By default byte. Token files need the one that made them, unless nanoGPT's meta.pkl has their characters."""
     column: str = "text"
     """The name of the column of text in JSON, tables, parquet and data sets, or its number in a table without names.
     Records that have a chat, or a question and its answer, need none."""
@@ -39,8 +37,8 @@ class Settings:
     separator: str = ""
     """Separates the documents of a text file, such as '\\n\\n'. Without it, each file is one document."""
     encoding: str = ""
-    """The encoding of text that is not Unicode, such as cp1252 for Windows in Western Europe.
-    UTF-8, UTF-16 and UTF-32 are always recognized."""
+    """The encoding of files without a byte-order mark, such as cp1252 for Windows in Western Europe.
+    By default they must be valid UTF-8. With utf-8, wrong bytes are replaced and counted."""
     validation_fraction: float = 0.01
     """The fraction of documents for validation. A hash of the text chooses them, so copies are in the same split.
     Files that are named for validation take its place. Of token files without those, the end of each is held out."""
@@ -60,9 +58,15 @@ class Settings:
 
     def __post_init__(self) -> None:
         for name in ("source", "tokenizer"):
-            object.__setattr__(self, name, expand(getattr(self, name)))
-        object.__setattr__(self, "out", pathlib.Path(expand(str(self.out))))
-        check_encoding(self.encoding)
+            object.__setattr__(self, name, os.path.expanduser(getattr(self, name)))
+        object.__setattr__(self, "out", pathlib.Path(os.path.expanduser(str(self.out))))
+        try:
+            b"    ".decode(self.encoding or "utf-8", "ignore")
+        except (LookupError, UnicodeError):
+            raise ValueError(
+                f"encoding must be one that Python knows, got {self.encoding!r}. Use cp1252 for Windows in Western Europe, "
+                "latin-1, cp1250, cp1251, shift_jis or gb18030."
+            ) from None
         if not 0 < self.validation_fraction < 1:
             raise ValueError(
                 f"validation_fraction must be in (0, 1), got {self.validation_fraction}. Use 0.01."
@@ -91,7 +95,6 @@ class Settings:
         """Returns the arguments of `Encoder` that follow the tokenizer."""
         return (
             self.column,
-            self.unescaped_separator,
             self.limit_bytes,
             self.validation_fraction,
             self.first_token,
@@ -105,9 +108,6 @@ class Settings:
         values = dataclasses.asdict(self)
         for name in ("out", "workers", "restart"):
             del values[name]
-        for name in ("encoding", "first_token"):  # Manifests of earlier versions do not have them.
-            if not values[name]:
-                del values[name]
         if math.isinf(self.train_text_mb):
             values["train_text_mb"] = "inf"
         return values | {"max_text_mb": None if math.isinf(self.max_text_mb) else self.max_text_mb}

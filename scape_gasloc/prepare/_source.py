@@ -4,18 +4,30 @@ import difflib
 import os
 import pathlib
 import re
+import sysconfig
+from collections.abc import Iterator
 from typing import Any
 
 from scape_gasloc._files import on_disk
 from scape_gasloc.data._hub import is_hub_name, similar_local_names
+from scape_gasloc.data.corpus import source_files
 from scape_gasloc.prepare._bin_conversion import TokenFiles
 from scape_gasloc.prepare._bin_discovery import list_names, select_bins
 from scape_gasloc.prepare._bin_files import BIN, IDX
 from scape_gasloc.prepare._settings import Settings
-from scape_gasloc.text import _sources, _splits
-from scape_gasloc.text._discovery import describe_skipped, is_text_name
+from scape_gasloc.text import _splits
+from scape_gasloc.text._discovery import (
+    all_names,
+    count_suffixes,
+    filter_by_glob,
+    is_auxiliary,
+    is_code_or_docs,
+    is_records,
+    is_text_name,
+    select_files,
+)
 from scape_gasloc.text._hub_source import PRESETS, HubSource
-from scape_gasloc.text._sources import Source
+from scape_gasloc.text._sources import Files, Source
 
 _NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 
@@ -29,40 +41,90 @@ def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Sour
     if choice.parts:
         return TokenFiles(choice, settings), choice.remarks
     source = _open_text_source(settings, before)
-    remarks = [*choice.remarks]
-    if isinstance(source, _sources.Files):
-        if path.is_dir() and not settings.files and not remarks:
-            remarks.append(describe_skipped(path, source.names) or "")
-        if source.validation:
-            remarks.append(f"For validation, by their names: {list_names(source.validation)}.")
-        if source.unread:
-            remarks.append(
-                f"Held out by their names, and not read: {list_names(source.unread)}. --split all reads them."
-            )
+    remarks: list[str] = []
+    if isinstance(source, Files) and path.is_dir():
+        remarks += _describe_choice(source, settings)
     named = path.absolute().name.partition(".")[0] if path.exists() else settings.split
     if _splits.parse_split(named) not in (None, "train") and (not path.is_dir() or named.isalpha()):
         remarks.append(
             f"WARNING: {named} is named as held out, but it is all that was given, so it is trained on."
         )
-    return source, tuple(filter(None, remarks))
+    return source, tuple(remarks)
 
 
 def _open_text_source(settings: Settings, before: dict[str, Any] | None) -> Source:
     """Opens a source of text. A data set on the hub is read at the commit that an earlier call recorded."""
     path = on_disk(settings.source, "--source")
     if settings.source == "stdlib":
-        return _sources.stdlib(settings.limit_bytes)
+        folder = pathlib.Path(sysconfig.get_path("stdlib"))
+        return Files(
+            folder, [x for x, _ in source_files(folder)], "", "", settings.limit_bytes, is_stdlib=True
+        )
     if path.exists():
-        layout = settings.column, settings.unescaped_separator, settings.limit_bytes
-        by_names = settings.split != _splits.ALL
-        return _sources.open_local(path, *layout, settings.files, settings.encoding, by_names)
+        folder, train, validation = (
+            (path.parent, [path.name], []) if path.is_file() else (path, *_choose_files(path, settings))
+        )
+        layout = settings.column, settings.unescaped_separator, settings.limit_bytes, settings.encoding
+        return Files(folder, validation + train, *layout, validation)
     if _is_path(settings.source):
         raise not_found(path)
     if not (before or settings.source in PRESETS or _is_hub_dataset(settings)):
         raise ValueError(f"{not_found(path)} For a data set of this name on the hub, add --revision main.")
     name, subset, split = PRESETS.get(settings.source, (settings.source, settings.subset, settings.split))
     revision = before["source"]["revision"] if before else settings.revision
-    return HubSource(name, subset, split, settings.column, revision, settings.limit_bytes)
+    return HubSource(name, subset, split, settings.column, revision)
+
+
+def _splits_of_files(folder: pathlib.Path, settings: Settings) -> dict[str, _splits.Use]:
+    """Returns the files of a folder that may be read, and what their names say that they are for."""
+    everything = all_names(folder)
+    names = (
+        filter_by_glob(everything, settings.files) if settings.files else [*filter(is_text_name, everything)]
+    )
+    if settings.split == _splits.ALL:
+        return dict.fromkeys(names, "train")
+    return _splits.infer_splits(names, is_records, is_code_or_docs)
+
+
+def _choose_files(folder: pathlib.Path, settings: Settings) -> tuple[list[str], list[str]]:
+    """Returns a folder's files for training and those for validation."""
+    uses = _splits_of_files(folder, settings)
+
+    def choose(use: _splits.Use) -> list[str]:
+        names = [name for name in uses if uses[name] == use]
+        return names if settings.files else select_files(folder, names, settings.column, settings.encoding)
+
+    train, held_out = choose("train"), [name for name in uses if uses[name] != "train"]
+    is_no_corpus = all(is_auxiliary(x) and not is_records(x) for x in train) and len(train) < 3
+    if held_out and (not train or (is_no_corpus and any(map(is_records, held_out)))):
+        raise ValueError(
+            f"{folder} has nothing to train on, only files that are named for validation or testing, such as "
+            f"{held_out[0]}. To read them all the same, add --split {_splits.ALL}."
+        )
+    if not train:
+        missing = (
+            f"a file {settings.files}" if settings.files else "parquet, JSON, text or a table with the column"
+        )
+        raise ValueError(
+            f"no text was found in {folder}, which is without {missing} (it has "
+            f"{count_suffixes(all_names(folder)) or 'no file'}). Choose files by --files '*.log'."
+        )
+    # A corpus of books is not validated on a table that lies among them, nor records on a note.
+    return train, [x for x in choose("validation") or choose("dev") if is_records(x) == is_records(train[0])]
+
+
+def _describe_choice(source: Files, settings: Settings) -> Iterator[str]:
+    """Yields sentences on the files of a folder that are not trained on."""
+    read = set(source.names)
+    others = [name for name in all_names(source.folder) if name not in read]
+    if others and not settings.files:
+        first = ", ".join(source.names[:3]) + ", ..." * (len(read) > 3)
+        yield f"Read {len(read)} of {len(read) + len(others)} files ({first}). Passed over: {count_suffixes(others)}."
+    if source.validation:
+        yield f"For validation, by their names: {list_names(source.validation)}."
+    uses = _splits_of_files(source.folder, settings)
+    if unread := [name for name in others if uses.get(name, "train") != "train"]:
+        yield f"Held out by their names, and not read: {list_names(unread)}. --split all reads them."
 
 
 def not_found(path: pathlib.Path) -> ValueError:

@@ -11,9 +11,9 @@ from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._encoder import Encoded
 from scape_gasloc.prepare._output_folder import write_json
 from scape_gasloc.text import _sources
-from scape_gasloc.text._sources import Block, Source
+from scape_gasloc.text._sources import Block
 
-_POSITIONS = 2
+_FORMAT = 3
 
 
 @dataclasses.dataclass
@@ -28,8 +28,6 @@ class State:
     notes: Notes = dataclasses.field(default_factory=Notes)
     written: bool = False
     """Whether all files are complete and only have to be moved."""
-    positions: int = _POSITIONS
-    """The unit of `position`: 1 for bytes of the stored file, as in earlier versions, 2 for bytes of its text in UTF-8."""
     prompts: dict[str, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(SPLITS, 0))
     """The number of runs of tokens that the loss leaves out."""
     prompt_tokens: dict[str, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(SPLITS, 0))
@@ -40,11 +38,14 @@ class State:
         if not path.exists():
             return cls()
         saved = json.loads(path.read_bytes())
-        saved |= {"notes": Notes(**saved["notes"]), "position": tuple(saved["position"])}
-        return cls(**{"positions": 1} | saved)
+        if (
+            saved.pop("format", None) != _FORMAT
+        ):  # Its position counts something else, so the work begins again.
+            return cls(written=saved["written"])
+        return cls(**saved | {"notes": Notes(**saved["notes"]), "position": tuple(saved["position"])})
 
     def save(self, path: pathlib.Path) -> None:
-        write_json(path, dataclasses.asdict(self))
+        write_json(path, {"format": _FORMAT} | dataclasses.asdict(self))
 
     def add(self, block: Block, encoded: Encoded) -> None:
         self.position, self.read = block.after, block.read
@@ -56,14 +57,3 @@ class State:
             self.prompts[split] += len(part.prompts)
             self.prompt_tokens[split] += int((part.prompts[:, 1] - part.prompts[:, 0]).sum())
             self.lost_bytes[split] += part.lost_bytes
-
-    def converted(self, source: Source) -> State:
-        """Converts the state of an earlier version. If that version misread the files, it returns a new state."""
-        if self.positions == _POSITIONS:
-            return self
-        position = (
-            source.migrate_position(self.position) if isinstance(source, _sources.Files) else self.position
-        )
-        if position is None:
-            return State()
-        return dataclasses.replace(self, position=position, positions=_POSITIONS)

@@ -3,10 +3,9 @@
 from collections.abc import Sequence
 from typing import Any
 
-from scape_gasloc._files import ABOUT
-from scape_gasloc.config import Config, to_dict
+from scape_gasloc.config import Config, dotted
 from scape_gasloc.config._outer_section import _ALL_TO_ALL
-from scape_gasloc.config._stored_settings import migrate
+from scape_gasloc.migrations import migrate_settings
 from scape_gasloc.report._report import RunResults
 
 # A label shows these whenever they differ: the format, and the value that goes without saying. Methods differ in too many
@@ -73,16 +72,7 @@ def _differing(settings: Sequence[dict[str, Any]]) -> set[str]:
 
 def _settings(run: RunResults) -> dict[str, Any]:
     """Returns the dotted settings that apply to a run. It is not validated, so that runs of any version compare."""
-    defaults, stored = (
-        {
-            f"{name}.{key}": x
-            for name, section in config.items()
-            if name != ABOUT
-            for key, x in section.items()
-        }
-        for config in (to_dict(Config()), run.config)
-    )
-    values = defaults | stored | migrate(stored)
+    values = dotted(Config()) | migrate_settings(run.config, run.folder).current
     values["workers"] = values["mesh.worker"] * values["mesh.data"]
     topology = values.pop("outer.topology")
     if values["outer.name"] not in _ALL_TO_ALL:

@@ -22,6 +22,7 @@ import numpy as np
 from scape_gasloc import _json
 from scape_gasloc._files import ABOUT, Place, on_disk, place
 from scape_gasloc.config._optimizers import OPTIMIZERS
+from scape_gasloc.migrations import migrate_summary
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report._panels import PANELS, Panel
 from scape_gasloc.report._units import SHARE, communication_share
@@ -91,8 +92,7 @@ def _read_run(folder: Place, read_records: Callable[[Place], list[dict[str, Any]
         )
     records, path = read_records(folder), folder / SUMMARY_FILE
     summary = _json.loads(path.read_bytes()) if path.is_file() else {}
-    if summary and records and records[-1]["step"] > summary["steps"]:
-        summary = {}  # earlier versions kept it when a run was extended
+    summary = migrate_summary(summary, records[-1]["step"] if records else 0)
     return RunResults(folder, json.loads(config.read_bytes()), records, summary)
 
 

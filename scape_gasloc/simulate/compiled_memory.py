@@ -94,11 +94,12 @@ def _compile_step(config: settings.Config, count: int) -> jax.stages.Compiled:
 
 
 def _with_kernels(config: settings.Config) -> settings.Config:
-    """Selects the Pallas kernels explicitly, since "auto" would not choose them on CPU devices."""
+    """Selects the GPU kernels explicitly, since "auto" would not choose them on CPU devices."""
     if config.optimizer.implementation != "auto" or config.mesh.devices_of_worker > 1:
         return config
+    language = "triton" if config.optimizer.name == "onebit" else "pallas"
     try:
-        named = settings.update(config, {"optimizer.implementation": "pallas"})
+        named = settings.update(config, {"optimizer.implementation": language})
         make_optimizer(named, lambda step: 0.0, AXIS_NAME)
     except (ValueError, NotImplementedError):  # no kernels exist for these settings
         return config

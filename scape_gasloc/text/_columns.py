@@ -1,17 +1,16 @@
-"""Finds the column of text in tables, JSON objects, parquet and Arrow files."""
+"""Chooses the columns that hold a document, and reads them from parquet and Arrow."""
 
+import json
 import pathlib
-import sys
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
+from scape_gasloc._shell_commands import import_extra
 from scape_gasloc.text import _chats, _splits
 from scape_gasloc.text._chats import bare_name
-from scape_gasloc.text._raw_files import ROW_SLACK, TooLong, Unreadable, import_pyarrow
+from scape_gasloc.text._files import Damaged, Item, Kind, Unreadable
 
-_ROWS = 128
-"""The number of rows that are read at once, which bounds the memory."""
-_BATCH_BYTES = 2**24  # Long rows are read in smaller numbers.
+BATCH_ROWS = 64
 
 
 def find_column(names: Collection[str], column: str) -> str | None:
@@ -28,137 +27,79 @@ def text_column(record: dict[str, Any], column: str) -> str | None:
     return _chats.chat_column(record, column) if name is None else name
 
 
-def is_chat_column(name: str, names: Collection[str]) -> bool:
-    """Returns whether a column holds chats, questions or answers, in which case the other columns matter too."""
-    return bare_name(name) in _chats.COLUMNS or name in _chats.qa_columns(names)
+def columns_to_read(names: Collection[str], column: str) -> list[str]:
+    """Returns the column of text and those that belong to it, which for a chat are all. Returns [] if there is none."""
+    chats, name = _chats.chat_columns(names), find_column(names, column)
+    if name in chats or (chats and column == _chats.DEFAULT_COLUMN and name is None):
+        return list(names)
+    beside = (_splits.COLUMN, *_chats.EXTRAS, *_chats.COLUMNS)
+    return [] if name is None else [name, *(x for x in names if x != name and bare_name(x) in beside)]
 
 
-def check_column(schema: Any, column: str, source: str) -> str:
-    """Returns the name of the column of text, chats or answers in an Arrow schema. Raises ValueError if there is none."""
-    texts = [field.name for field in schema if _is_text_type(field.type)]
-    chats = [field.name for field in schema if _is_chat_type(field.type)]
-    name = find_column(texts + chats, column)
-    if name is None and column == _chats.DEFAULT_COLUMN:
-        others = [x.name for x in schema if bare_name(x.name) not in _chats.COLUMNS]
-        name = next(iter(_chats.chat_columns(chats) or _chats.chat_columns(texts + chats + others)), None)
-    if name is None:
-        # Strings in chosen are mere answers.
-        likely = [*filter(_chats.may_hold_documents, [*chats, *(x for x in texts if x != "chosen")]), "NAME"]
-        raise ValueError(
-            f"{source} has no column of strings named {column!r}. Its columns are {', '.join(schema.names)}. "
-            f"{_chats.ADVICE.format(likely[0])}"
-        )
-    return name
+def to_json(record: Any) -> str:
+    return json.dumps(record, default=_to_text, ensure_ascii=False)
 
 
-def columns_to_read(schema: Any, column: str, source: str) -> list[str]:
-    """Returns the column of text and that of its split, or all that a chat may need. Raises as `check_column` does."""
-    name = check_column(schema, column, source)
-    others = [x for x in schema if x.name != name and "binary" not in str(x.type)]  # not pictures
-    has_chats = any(_is_chat_type(x.type) and x.name in _chats.COLUMNS for x in others)
-    hides_chats = column == _chats.DEFAULT_COLUMN and has_chats
-    if _is_chat_type(schema.field(name).type) or is_chat_column(name, schema.names) or hides_chats:
-        return [name, *(x.name for x in others)]
-    return [name, *(x.name for x in others if bare_name(x.name) == _splits.COLUMN and _is_text_type(x.type))]
+def _to_text(value: Any) -> str:
+    return value.decode("utf-8", "surrogateescape") if isinstance(value, bytes) else str(value)
 
 
-def _is_chat_type(kind: Any) -> bool:
-    types = import_pyarrow().types
-    if not (types.is_list(kind) or types.is_large_list(kind)) or not types.is_struct(kind.value_type):
-        return False
-    return _chats.is_message([field.name for field in kind.value_type])
+def row_item(place: str, row: dict[str, Any]) -> Item:
+    """Returns a table's row as its only cell, or else as a record."""
+    (name, value), *others = row.items()
+    if others or not isinstance(value, str | bytes | None) or bare_name(name) in _chats.COLUMNS:
+        return place, Kind.JSON, to_json({key: _chats.without_none(x) for key, x in row.items()})
+    return place, Kind.CELL, _to_text(value or "")
 
 
-def _is_text_type(kind: Any) -> bool:
-    types = import_pyarrow().types
-    if types.is_dictionary(kind):  # pandas calls it a category.
-        kind = kind.value_type
-    strings = types.is_string, types.is_large_string, types.is_string_view
-    binaries = types.is_binary, types.is_large_binary, types.is_binary_view
-    return any(is_kind(kind) for is_kind in (*strings, *binaries))
+def require_columns(schema: Any, column: str, source: str) -> list[str]:
+    """Returns the columns to read of an Arrow schema. Raises ValueError if it has no such column."""
+    names = [
+        x.name for x in schema if "binary" not in str(x.type) or find_column([x.name], column)
+    ]  # no pictures
+    if columns := columns_to_read(names, column):
+        return columns
+    texts = (x.name for x in schema if "string" in str(x.type) and _chats.may_hold_documents(x.name))
+    raise Unreadable(
+        f"{source} has no column {column!r}. Its columns are {', '.join(schema.names)}. "
+        + _chats.ADVICE.format(next(texts, "NAME"))
+    )
 
 
-def iter_texts(batches: Iterable[Any], skip: int = 0, limit: int = sys.maxsize) -> Iterator[bytes | None]:
-    """Yields the first column of Arrow batches after `skip` rows. Rows far over `limit` become `TooLong`, uncopied."""
-    for batch in batches:
-        for start in range(skip, len(batch), _ROWS):
-            yield from _rows_to_bytes(batch.slice(start, _ROWS), limit + ROW_SLACK)
-        skip = max(0, skip - len(batch))
+def batch_items(batches: Iterable[Any], name: str, rows_before: int = 0) -> Iterator[Item]:
+    """Yields a document for each row of Arrow batches."""
+    parts = (x.slice(start, BATCH_ROWS) for x in batches for start in range(0, len(x), BATCH_ROWS))
+    for number, row in enumerate((row for part in parts for row in part.to_pylist()), rows_before + 1):
+        yield row_item(f"{name}:{number}", row)
 
 
-def _rows_to_bytes(rows: Any, limit: int) -> Iterator[bytes | None]:
-    arrow, (name, *others), texts = import_pyarrow(), rows.schema.names, rows.column(0)
-    has_more = bool({*map(bare_name, others)} - {_splits.COLUMN})
-    is_record = _is_chat_type(texts.type) or bare_name(name) in _chats.COLUMNS or has_more
-    splits = iter(rows.column(1).to_pylist() if others and not is_record else ())
-    if not is_record:
-        plain = texts.dictionary_decode() if arrow.types.is_dictionary(texts.type) else texts
-        rows = plain.cast(arrow.large_binary())
-    for part in [rows] if rows.nbytes <= limit else (rows.slice(row, 1) for row in range(len(rows))):
-        if part.nbytes > limit:
-            yield TooLong()
-            next(splits, None)
-        elif is_record:
-            for row in part.to_pylist():
-                yield _chats.to_record({k: _chats.without_none(x) for k, x in row.items()})
-        else:
-            yield from (_splits.tag_split(x, next(splits, None)) for x in part.to_pylist())
+def read_parquet(path: pathlib.Path, name: str, column: str) -> tuple[Iterator[Item], int]:
+    """Returns the documents of a parquet file, and their number. Raises ValueError at once if it lacks the column."""
+    parquet = import_extra("pyarrow.parquet", "data", "parquet files")
+    try:  # Without a buffer, a row group's whole column would be read at once.
+        file = parquet.ParquetFile(path, buffer_size=2**20, pre_buffer=False)
+    except (ValueError, OSError) as error:
+        raise Unreadable(f"{path} must be a whole parquet file: {error} Download it again.") from error
+    columns = require_columns(file.schema_arrow, column, str(path))
+    batches = file.iter_batches(BATCH_ROWS, columns=columns, use_threads=False)
+    return _until_damaged(batch_items(batches, name)), file.metadata.num_rows
 
 
-def parquet_column(path: pathlib.Path, column: str) -> str:
-    """Returns the name of the column of text in a parquet file. Raises ValueError if there is no such column."""
-    arrow = import_pyarrow()
-    import pyarrow.parquet
-
+def read_arrow(path: pathlib.Path, name: str, column: str) -> tuple[Iterator[Item], int]:
+    """Does the same for an Arrow file or stream, such as `datasets` saves to disk."""
+    arrow = import_extra("pyarrow", "data", "Arrow files")
+    file = arrow.memory_map(str(path))
     try:
-        schema = pyarrow.parquet.read_schema(path)
-    except (arrow.ArrowException, OSError) as error:
-        raise Unreadable(
-            f"{path} must be a whole parquet file, but its end cannot be read: {error}. Download it again."
-        ) from error
-    return check_column(schema, column, str(path))
+        reader = arrow.ipc.open_file if file.read_at(6, 0) == b"ARROW1" else arrow.ipc.open_stream
+        table = reader(file).read_all()  # which only maps it
+    except (ValueError, OSError) as error:
+        raise Unreadable(f"{path} must be a whole Arrow file: {error}. Download it again.") from error
+    batches = table.select(require_columns(table.schema, column, str(path))).to_batches()
+    return _until_damaged(batch_items(batches, name)), len(table)
 
 
-def parquet_rows(path: pathlib.Path) -> int:
-    """Returns the number of rows in a parquet file."""
-    import pyarrow.parquet
-
-    return pyarrow.parquet.read_metadata(path).num_rows
-
-
-def parquet_texts(path: pathlib.Path, column: str, skip: int, limit: int) -> Iterator[bytes | None]:
-    """Yields the column of text of a parquet file as `iter_texts` does. Each page of it has to be unpacked in full."""
-    import pyarrow.parquet
-
-    parquet_column(path, column)
-    columns = columns_to_read(pyarrow.parquet.read_schema(path), column, str(path))
-    # Without a buffer, a row group's whole column would be read at once.
-    with pyarrow.parquet.ParquetFile(path, buffer_size=ROW_SLACK, pre_buffer=False) as file:
-        for number in range(file.num_row_groups):
-            group = file.metadata.row_group(number)
-            if skip < group.num_rows:
-                chunks = map(group.column, range(group.num_columns))
-                wanted = (x for x in chunks if x.path_in_schema.split(".")[0] in columns)
-                size = sum(x.total_uncompressed_size for x in wanted)
-                if group.num_rows == 1 and size > limit + ROW_SLACK:
-                    yield TooLong()
-                else:
-                    rows = min(_ROWS, max(1, _BATCH_BYTES * group.num_rows // max(size, 1)))
-                    batches = file.iter_batches(rows, row_groups=[number], columns=columns, use_threads=False)
-                    yield from iter_texts(batches, skip, limit)
-            skip = max(0, skip - group.num_rows)
-
-
-def arrow_texts(path: pathlib.Path, column: str, skip: int, limit: int) -> Iterator[bytes | None]:
-    """Yields the column of text of an Arrow file, such as `datasets` saves to disk, as `iter_texts` does."""
-    arrow = import_pyarrow()
-    with arrow.memory_map(str(path)) as file:  # Rows that are passed over are then never read.
-        is_stream = file.read(6) != b"ARROW1"
-        file.seek(0)
-        if is_stream:
-            batches = reader = arrow.ipc.open_stream(file)
-        else:
-            reader = arrow.ipc.open_file(file)
-            batches = map(reader.get_batch, range(reader.num_record_batches))
-        columns = columns_to_read(reader.schema, column, str(path))
-        yield from iter_texts((batch.select(columns) for batch in batches), skip, limit)
+def _until_damaged(items: Iterator[Item]) -> Iterator[Item]:
+    try:
+        yield from items
+    except (ValueError, OSError) as error:
+        raise error if getattr(error, "errno", None) else Damaged(str(error)) from None

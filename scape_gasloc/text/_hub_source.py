@@ -4,9 +4,9 @@ import pathlib
 from collections.abc import Iterator
 from typing import Any
 
-from scape_gasloc._shell_commands import install
-from scape_gasloc.text._columns import columns_to_read, iter_texts
-from scape_gasloc.text._sources import START, Block, Position, batch_by_size
+from scape_gasloc._shell_commands import import_extra
+from scape_gasloc.text._columns import BATCH_ROWS, batch_items, require_columns
+from scape_gasloc.text._sources import START, Block, Position, to_blocks
 
 PRESETS: dict[str, tuple[str, str, str]] = {
     "openwebtext": ("Skylion007/openwebtext", "", "train"),
@@ -14,7 +14,6 @@ PRESETS: dict[str, tuple[str, str, str]] = {
     "fineweb-10bt": ("HuggingFaceFW/fineweb", "sample-10BT", "train"),
 }
 """Name -> repository, subset and split. The column of text is called "text"."""
-_ROWS = 128
 
 
 class HubSource:
@@ -23,16 +22,11 @@ class HubSource:
     `subset` is "" if there is only one. An empty `revision` means the newest commit, and the commit is recorded.
     """
 
-    def __init__(self, name: str, subset: str, split: str, column: str, revision: str, limit_bytes: int):
-        try:
-            import datasets
-        except ImportError as error:
-            raise ImportError(
-                f"{name} is no file or folder here; data sets of the hub need the package datasets, which is not "
-                f"installed: {install('data')}"
-            ) from error
+    def __init__(self, name: str, subset: str, split: str, column: str, revision: str):
+        datasets = import_extra(
+            "datasets", "data", f"{name} is no file or folder here, and data sets of the hub"
+        )
         self.name, self.subset, self.split, self.column = name, subset, split, column
-        self._limit_bytes = limit_bytes
         try:
             self.revision = "" if pathlib.Path(name).is_dir() else _resolve_commit(name, revision)
             data = datasets.load_dataset(
@@ -49,7 +43,7 @@ class HubSource:
                 f"Known there: {', '.join(PRESETS)}, and data sets by their own names."
             ) from error
         features = data.features or next(iter(data.take(1).with_format("arrow").iter(1))).schema
-        columns = columns_to_read(getattr(features, "arrow_schema", features), column, name)
+        columns = require_columns(getattr(features, "arrow_schema", features), column, name)
         self._data = data.select_columns(columns).with_format("arrow")
         splits = data.info.splits or {}
         self.total: int | None = splits[split].num_examples or None if split in splits else None
@@ -63,10 +57,11 @@ class HubSource:
         files = self._data.num_shards
         for index in range(first, files):
             shard = self._data.shard(num_shards=files, index=index)
-            for rows in batch_by_size(iter_texts(shard.skip(done).iter(_ROWS), limit=self._limit_bytes)):
-                done, row = done + len(rows), row + len(rows)
-                yield Block("rows", self.name, row - len(rows) + 1, rows, (index, done, row), row)
-            done = 0
+            items = batch_items(shard.skip(done).iter(BATCH_ROWS), self.name, row)
+            start, done = row - done, 0
+            for block in to_blocks((x, (index, n - start, n), n) for n, x in enumerate(items, row + 1)):
+                row = block.read
+                yield block
 
 
 def _resolve_commit(name: str, revision: str) -> str:

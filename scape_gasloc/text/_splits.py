@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
-from scape_gasloc.text._raw_files import suffixes
+from scape_gasloc.text._files import suffixes
 
 Use = Literal["train", "validation", "dev", "test"]
 """dev is for validation, unless files are named for that."""
@@ -25,22 +25,6 @@ _WORDS |= {word + filler: use for word, use in _WORDS.items() for filler in _FIL
 _VAGUE = ("dev", "tests", "testing", "evaluation")
 _FEW_FILES = 10
 _WORD = re.compile("(?i:h[eo]ld[-_ ]out)|[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
-
-
-class HeldOutBytes(bytes):
-    """Tags a text or record with the held-out split that its file assigns."""
-
-    use: Use
-
-
-def tag_split(data: Any, name: Any) -> Any:
-    """Wraps bytes in `HeldOutBytes` if `name` denotes a held-out split."""
-    use = parse_split(name)
-    if type(data) is not bytes or use is None or use == "train":
-        return data
-    found = HeldOutBytes(data)
-    found.use = use
-    return found
 
 
 def parse_split(name: Any) -> Use | None:

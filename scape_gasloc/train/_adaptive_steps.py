@@ -130,7 +130,7 @@ class Pace:
             return  # of another number of workers, which are measured again
         self.local_steps = list(state["local_steps"])
         self._step_secs, self._link_secs = list(state["step_secs"]), list(state["link_secs"])
-        self._next_round, self._every = state["next_round"], state.get("every", ADAPT_EVERY)
+        self._next_round, self._every = state["next_round"], state["every"]
         recent = state["secs"][self._local.start]
         self._timings = [(number, *secs) for number, secs in zip(state["timed_rounds"], recent, strict=True)]
 

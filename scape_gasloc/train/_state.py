@@ -152,8 +152,8 @@ def restore(
     if rewind_to is not None:
         checkpoints._rewind(saved.step, note)
     checkpoints.go_on_from(saved.step, note)
-    method.set_state(saved.data_state.get("method", {}))
-    totals = {"rollbacks": 0.0} | saved.totals  # checkpoints of earlier versions have no count of rollbacks
+    method.set_state(saved.data_state["method"])
+    totals = dict(saved.totals)
     params, opt_state = saved.params, saved.opt_state
     if isinstance(method, Rounds):
         params, opt_state = split(method._resume(saved))

@@ -109,7 +109,7 @@ def _write_failure_outcome(folder: Place, steps: Sequence[int], error: OSError) 
 
 
 def _read_summary(folder: Path) -> dict[str, Any]:
-    """Broadcasts rank 0's summary, or {}. Earlier versions kept that of a run that was then extended."""
+    """Broadcasts rank 0's summary, or {}."""
     path = folder / report.SUMMARY_FILE
     return _json.loads(from_first(lambda: path.read_text() if path.exists() else "") or "{}")
 

@@ -6,7 +6,6 @@ import array
 import dataclasses
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -65,8 +64,6 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
         rows.append(("links", f"simulated: {', '.join(config.link.rates)}, latency {config.link.latency}"))
     warnings = [config.optimizer.decay_warning(), *idle_words(config)]
     warnings.append(_disk_space.space_warning(_disk_space.run_bytes(config, step), folder))
-    if isinstance(folder, Path) and folder.parts[:1] in (("s3:",), ("gs:",)):
-        warnings.append(f"{folder.absolute()} is in no bucket: an earlier version made it on this machine.")
     if not config.swarm.is_on and config.swarm != SwarmConfig():
         warnings.append("this run is in no swarm: the settings of one need swarm.join or swarm.listen.")
     rows += [("WARNING", warning) for warning in (*warnings, flat_mesh_warning(setup)) if warning]

@@ -94,7 +94,7 @@ def wire_bytes(
         "distributed_lion".
       **options: those of the optimizer. "scape" uses density, block_size, codec, payload_dtype, dense, density_warmup_steps,
         rule and sharded, and ignores the others. "all_reduce" takes payload_dtype, "topk" and "sparseloco" density and
-        block_size, "demo" all three, "onebit" density, block_size, dense, density_warmup_steps and revision.
+        block_size, "demo" all three, "onebit" density, block_size, dense and density_warmup_steps.
 
     Raises:
       ValueError: num_workers or step below 1, or an option outside its range.

@@ -29,23 +29,25 @@ class Passes(NamedTuple):
     decode: Callable[..., jax.Array]
 
 
-def check_implementation(implementation: str | None, row: int, revision: int) -> None:
+def check_implementation(implementation: str | None, row: int) -> None:
     """Raises ValueError if the name is unknown, NotImplementedError if it is that of kernels that these settings lack."""
     if implementation not in (None, *IMPLEMENTATIONS):
         raise ValueError(
             f"implementation must be None or one of {IMPLEMENTATIONS}, got {implementation!r}. None chooses by the device."
         )
-    if implementation not in (None, "xla") and (reason := _unsupported_reason(row, revision)):
+    if implementation == "pallas":
+        raise NotImplementedError(
+            "onebit's GPU kernels are written in Triton. Use implementation='triton', or None."
+        )
+    if implementation == "triton" and (reason := gpu.no_kernel(row)):
         raise NotImplementedError(
             f"implementation={implementation!r}: there is no kernel for {reason}. Use None."
         )
 
 
-def select_passes(implementation: str | None, row: int, revision: int, exchange: Exchange) -> Passes:
+def select_passes(implementation: str | None, row: int, exchange: Exchange) -> Passes:
     """Returns the passes for the current devices. Each dispatches again at lowering, so a wrong guess only costs speed."""
-    if implementation in ("pallas", "triton") or (
-        implementation is None and _can_use_gpu_kernels(row, revision)
-    ):
+    if implementation == "triton" or (implementation is None and _can_use_gpu_kernels(row)):
         finite = not exchange.skip_nonfinite  # as `Exchange.zero_nonfinite`
         return Passes(
             functools.partial(gpu.survey, finite=finite, implementation=implementation),
@@ -62,20 +64,16 @@ def select_passes(implementation: str | None, row: int, revision: int, exchange:
 
     return Passes(
         lambda g: (g.astype(jnp.float32), flags_of(sanitize(g))),
-        lambda r, g, *scalars, k: backend.encode(r, sanitize(g), *scalars, k=k, with_first=revision > 1),
-        functools.partial(backend.combine, with_first=revision > 1),
-        functools.partial(backend.decode, with_first=revision > 1),
+        lambda r, g, *scalars, k: backend.encode(r, sanitize(g), *scalars, k=k),
+        backend.combine,
+        backend.decode,
     )
 
 
-def _unsupported_reason(row: int, revision: int) -> str | None:
-    return "revision 1" if revision == 1 else gpu.no_kernel(row)
-
-
-def _can_use_gpu_kernels(row: int, revision: int) -> bool:
+def _can_use_gpu_kernels(row: int) -> bool:
     if not on_gpu():
         return False
-    if reason := _unsupported_reason(row, revision) or (None if is_shared() else divided_by_xla()):
+    if reason := gpu.no_kernel(row) or (None if is_shared() else divided_by_xla()):
         _log_fallback(reason)
     return reason is None
 

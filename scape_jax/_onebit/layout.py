@@ -10,8 +10,6 @@ from scape_jax._core.density import DensityLevels
 from scape_jax._core.layout import BLOCK_SIZE, LeafLayout, leaf_layouts
 from scape_jax._core.wire import WireBytes, register_wire_bytes, scatter_gather_method_bytes
 
-REVISION = 2
-
 
 def period_levels(density: Any, block_size: int, warmup_steps: int) -> DensityLevels:
     """Returns the warm-up levels 1, 2, 4, ..., 1/d of the period with which each entry is sent.
@@ -56,7 +54,6 @@ def _wire_bytes(
     block_size: int = BLOCK_SIZE,
     dense: Callable[[str], bool] | None = None,
     density_warmup_steps: int = 0,
-    revision: int = REVISION,
 ) -> WireBytes:
     """Counts the bytes of an `onebit` step: signs, scales and flags in both directions, and the dense all-reduce."""
     row = block_size
@@ -67,9 +64,8 @@ def _wire_bytes(
     num_quantized = sum(lay.size for lay in layouts if lay.sparse)
     rows = rows_per_worker(layouts, num_workers)
     shapes = [lay.shape for lay in layouts if lay.sparse]
-    flag_bytes = 4 * touched.num_words(shapes, num_workers) if revision > 1 else 0
+    flag_bytes = 4 * touched.num_words(shapes, num_workers)
     to_owner = rows * (row // turns // 8 + 4) + flag_bytes
-    signs = to_owner if revision > 1 else rows * row // turns // 8
     return scatter_gather_method_bytes(
-        params, num_workers, num_quantized / turns + num_dense, to_owner, signs, num_dense
+        params, num_workers, num_quantized / turns + num_dense, to_owner, to_owner, num_dense
     )

@@ -48,7 +48,6 @@ from scape_jax._core.checks import (
     check_hyperparameters,
     check_integer,
     check_number,
-    check_static_number,
     clamp_decay,
 )
 from scape_jax._core.exchange import Exchange, Implementation
@@ -57,7 +56,7 @@ from scape_jax._core.varying import AxisName, mark_replicated, mark_varying
 from scape_jax._core.wire import wire_bytes
 from scape_jax._onebit.backend import check_implementation, select_passes
 from scape_jax._onebit.exchange import BitExchange
-from scape_jax._onebit.layout import REVISION, period_levels, quantized_layouts, rows_per_worker
+from scape_jax._onebit.layout import period_levels, quantized_layouts, rows_per_worker
 from scape_jax._onebit.state import LingeringOneBitState, OneBitState
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
@@ -78,7 +77,6 @@ def scale_by_onebit(
     density_warmup_steps: int | None = None,
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
-    revision: int | None = None,
     implementation: Implementation = None,
     linger: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
@@ -90,20 +88,11 @@ def scale_by_onebit(
     levels = period_levels(density, row, density_warmup_steps)
     check_hyperparameters(b1, b2, eps)
     b1, b2 = clamp_decay(b1), clamp_decay(b2)
-    revision, linger = REVISION if revision is None else revision, 0 if linger is None else linger
+    linger = 0 if linger is None else linger
     hint = f"{MOMENTUM} is usual, 0 disables it."
     check_number("momentum", momentum, "a finite number >= 0", lambda x: 0 <= x < math.inf, hint)
-    check_static_number("revision", revision)
-    if revision not in (1, 2):
-        raise ValueError(
-            f"revision must be 1 or 2, got {revision!r}. Leave it out, unless you resume a run from the first release."
-        )
     check_integer("linger", linger, 0, "0 disables it; 3 suits density 0.25.")
-    if linger and revision == 1:
-        raise ValueError(
-            "linger does not work with revision=1, which updates all parameters in every step. Leave one of the two out."
-        )
-    check_implementation(implementation, row, revision)
+    check_implementation(implementation, row)
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     bit_exchange = BitExchange(row, b1, momentum, axis_name)
     adam = optax.scale_by_adam(b1, b2, usable_eps(eps))
@@ -156,9 +145,7 @@ def scale_by_onebit(
         # In the shapes that the state has on a device: XLA copies a buffer that reaches a branch through a reshape.
         residuals, m = jax.tree.map(lambda x: x if is_shared() else x[None], (residuals, m))
         num_workers, shapes = collectives.axis_size(axis_name), [lay.shape for lay in layouts]
-        moves = jnp.zeros((num_workers, 0), jnp.uint32)
-        if revision > 1:
-            moves = touched.to_words(flags, num_workers)
+        moves = touched.to_words(flags, num_workers)
         left, m, moved, moves = send(
             level,
             count,
@@ -170,7 +157,7 @@ def scale_by_onebit(
             moves=moves,
             ok=ok,
         )
-        masks: list[Any] = touched.masks(moves, shapes) if revision > 1 else [True] * len(shapes)
+        masks = touched.masks(moves, shapes)
         steps = []
         for lay, x, mask in zip(layouts, moved, masks, strict=True):
             signs = mark_replicated(x, axis_name).astype(jnp.float32).reshape(-1)
@@ -182,7 +169,7 @@ def scale_by_onebit(
         layouts, treedef = quantized_layouts(updates, row, dense)
         dense_leaves = [i for i, lay in enumerate(layouts) if not lay.sparse]
         sparse_leaves = [i for i, lay in enumerate(layouts) if lay.sparse]
-        passes = select_passes(implementation, row, revision, exchange)
+        passes = select_passes(implementation, row, exchange)
         gradients, flags = measure_gradients(passes, gradients, sparse_leaves)
         factor, means, stats, ok = exchange.clip_local(gradients, state.stats, dense_leaves)
         if linger and flags:
@@ -225,7 +212,6 @@ def scale_by_onebit(
         block_size=row,
         dense=dense,
         density_warmup_steps=density_warmup_steps,
-        revision=revision,
     )
     return auto_shard_map(
         optax.GradientTransformationExtraArgs(init, update),
@@ -253,7 +239,6 @@ def onebit(
     density_warmup_steps: int | None = None,
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,
-    revision: int | None = None,
     implementation: Implementation = None,
     linger: int | None = None,
 ) -> Optimizer:
@@ -279,10 +264,8 @@ def onebit(
       dense: returns True for the path of each further leaf that is to be sent uncompressed.
       density_warmup_steps: steps in which d falls from 1 to its value.
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
-      revision: 2 by default; 1 continues a run of the first release exactly as it began, in which parameters without a
-        gradient move, and those with nearly equal gradients do not learn.
       implementation: None takes kernels where they fit, on GPUs with a block_size from 256 to 8192. "xla" is plain JAX;
-        "pallas" and "triton" name the GPU kernels.
+        "triton" names the GPU kernels.
       linger: rows and columns go on moving for this many steps after their last gradient. Without it a rare token or expert
         gets only the part of its gradient that arrives at once. Take 3, or 1/d - 1 if that is more. It sends no more bytes,
         and makes the state a `LingeringOneBitState`.
@@ -308,7 +291,6 @@ def onebit(
         block_size=block_size,
         dense=dense,
         density_warmup_steps=density_warmup_steps,
-        revision=revision,
         b1=b1,
         b2=b2,
         eps=eps,

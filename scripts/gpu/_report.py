@@ -48,15 +48,18 @@ def lowest_share(rows: Sequence[Row], op: str, kernel: str) -> tuple[float | Non
 def goals(result: Row) -> list[Row]:
     """Lists all goals, with the value reached and whether it is enough; None if it was not measured.
 
-    The goals of the passes are for Pallas, which the optimizer uses by default. The rows also have the value of Triton.
+    The goals of the passes are for the kernels that the optimizer uses by default. The rows also have the value of Triton.
     """
     rows = []
     for op in (name for name, op in OPS.items() if op.is_pass):
-        reached, complete = lowest_share(result["bandwidth"], op, "pallas")
+        language = "triton" if op.endswith("_bits") else "pallas"  # onebit has no Pallas kernels
+        reached, complete = lowest_share(result["bandwidth"], op, language)
         met = None
         if reached is not None and (complete or reached < PASS_GOAL):
             met = reached >= PASS_GOAL
-        goal = f"{op} by Pallas reaches {PASS_GOAL:.0%} of the copy's bandwidth on every large shape"
+        goal = (
+            f"{op} by {language.title()} reaches {PASS_GOAL:.0%} of the copy's bandwidth on every large shape"
+        )
         triton, _ = lowest_share(result["bandwidth"], op, "triton")
         rows.append({"goal": goal, "reached": reached, "met": met, "triton": triton})
     for row in result["update"]:

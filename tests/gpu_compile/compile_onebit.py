@@ -144,7 +144,7 @@ def main(*names: str) -> None:
     """names: of updates, of places, or of a language for its single kernels."""
     deviceless.record_jax_triton()
     for name in names:
-        if name in ("pallas", "triton"):
+        if name == "triton":
             kernels(name)
         else:
             print(json.dumps(place_report(name) if name in PLACES else update_report(name)), flush=True)

@@ -17,9 +17,8 @@ def programs(compiler):
     return dict(zip(names, deviceless.run(MODULE, *names), strict=True))
 
 
-@pytest.mark.parametrize("language", ["pallas", "triton"])
-def test_every_kernel_compiles_in_place_and_without_spills(language):
-    reports = deviceless.run(MODULE, language)
+def test_every_kernel_compiles_in_place_and_without_spills():
+    reports = deviceless.run(MODULE, "triton")
     assert len(reports) == sum(len(specs) for _, specs, _ in CALLS.values())
     for report in reports:
         assert "error" not in report, report

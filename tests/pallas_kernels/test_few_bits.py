@@ -34,11 +34,12 @@ def test_quantization_matches_numpy(bits, lost):
         np.random.default_rng(0).standard_normal((64, 1024)).astype(np.float32)
         * np.logspace(-9, 9, 64)[:, None]
     )
-    message, sent = to_bits(jnp.asarray(x, jnp.float32), bits, with_first=False)
+    message, sent = to_bits(jnp.asarray(x, jnp.float32), bits)
     assert message.dtype == jnp.uint32 and message.shape == (64, bits * 32 + 1)
-    arrived = np.asarray(from_bits(message, bits, with_first=False), np.float64)
+    arrived = np.asarray(from_bits(message, bits), np.float64)
     np.testing.assert_array_equal(arrived, sent)
-    np.testing.assert_allclose(arrived, told(x.astype(np.float64), bits), rtol=1e-5)
+    # The scale is in bfloat16, which moves the borders of the bins past a few entries.
+    assert np.isclose(arrived, told(x.astype(np.float64), bits), rtol=2**-7, atol=0).mean() > 0.98
     assert (((arrived - x) ** 2).sum(1) / (x**2).sum(1)).mean() == pytest.approx(lost, rel=0.03)
 
 

@@ -38,7 +38,7 @@ def by_kernel(fn, *args):
 
 
 def plain(fn, *args, **options):
-    return jax.jit(jax.vmap(functools.partial(fn, with_first=True, **options)))(*args)
+    return jax.jit(jax.vmap(functools.partial(fn, **options)))(*args)
 
 
 def scalars(ok=(True, True, True)):
@@ -104,7 +104,7 @@ def test_plain_jax_runs_for_gpus_for_long_rows_and_if_asked(monkeypatch):
 
 @pytest.mark.long
 def test_a_program_can_be_exported_and_differentiated():
-    g, options = numbers(4, 64).reshape(-1), {"k": 64, "with_first": True}
+    g, options = numbers(4, 64).reshape(-1), {"k": 64}
     ours, wanted = (
         lambda g, fn=fn: fn(jnp.ones((4, 64)), g, 1.0, 0.5, 0, True, **options)[0].sum()
         for fn in (one_bit.encode, reference.encode)

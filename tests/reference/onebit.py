@@ -18,14 +18,12 @@ def hadamard(size: int) -> np.ndarray:
     return np.array(signs) / np.sqrt(size)
 
 
-def one_bit(x: np.ndarray, with_first: bool = False) -> np.ndarray:
+def one_bit(x: np.ndarray) -> np.ndarray:
     """Quantizes a row to its signs times one magnitude, which is rounded to bfloat16.
 
-    with_first: a first entry that holds nearly all of the row is sent as a float.
+    A first entry that holds nearly all of the row is sent as a float.
     """
     signs = np.where(x >= 0, 1.0, -1.0)
-    if not with_first:
-        return signs * np.mean(np.abs(x))
     if x[0] ** 2 <= 0.9 * np.sum(x**2):
         return signs * rounded(np.mean(np.abs(x)))
     return np.concatenate([[rounded(x[0])], signs[1:] * rounded(np.mean(np.abs(x[1:])))])
@@ -46,11 +44,9 @@ def moves(grads: Sequence[np.ndarray]) -> np.ndarray:
 class OneBit(Dense):
     """Holds r^n and m of each leaf in rows of B entries. Dense leaves take AdamW steps."""
 
-    def __init__(
-        self, params: Tree, settings: Settings, momentum: float = 0.3, revision: int = 2, linger: int = 0
-    ):
+    def __init__(self, params: Tree, settings: Settings, momentum: float = 0.3, linger: int = 0):
         super().__init__(params, settings, "adamw")
-        self.mu, self.revision = momentum, revision
+        self.mu = momentum
         # The gradients of the steps for which rows and columns move.
         self.recent: collections.deque[Sequence[Tree]] = collections.deque(maxlen=linger + 1)
         in_part = dataclasses.replace(settings, density=0.5)
@@ -81,8 +77,7 @@ class OneBit(Dense):
             size, shape = self.params[path].size, self.params[path].shape
             moved[np.abs(moved) < 1e-9] = 0.0  # as many q as -q
             update[path] = np.sign(moved).reshape(-1)[:size].reshape(shape)
-            if self.revision > 1:
-                update[path] *= moves([g[path] for of_step in self.recent for g in of_step])
+            update[path] *= moves([g[path] for of_step in self.recent for g in of_step])
         return update
 
     def _exchange_row(self, path: str, i: int, now: slice, grads: Sequence[Tree]) -> np.ndarray:
@@ -94,13 +89,13 @@ class OneBit(Dense):
             r = residual[path][i]
             r *= self.s.b1
             r += self.rotate @ np.pad(own, (0, size - own.size))
-            sent = one_bit(r[now], with_first=self.revision > 1)
+            sent = one_bit(r[now])
             r[now] -= sent
             arrived += sent / self.s.num_workers
         m = self.momentum[path][i, now]
         m *= self.s.b1 ** (size // len(m))
         m += arrived
-        q = one_bit(arrived + self.mu * m, with_first=self.revision > 1)
+        q = one_bit(arrived + self.mu * m)
         return q / abs(q[1]) if q[1] else np.sign(q)
 
     def _period(self, t: int) -> int:

@@ -37,18 +37,20 @@ CALLS = {"eval", "exec", "os.system", "os.popen", "shutil.unpack_archive"}
 YAML = {
     "yaml.safe_load",
     "yaml.YAMLError",
-    "yaml.compose",
-}  # the last one finds keys and values, and makes nothing of them
+    # These find keys and values, and make nothing of them.
+    *(f"yaml.{name}" for name in ("compose", "parse", "AliasEvent", "Node", "MappingNode")),
+}
 _HOOKS = "torch.distributed.algorithms.ddp_comm_hooks"
 # What these run is no file's: cells that the user types, and the source of this library's own kernels.
 EXCEPTIONS = {
     ("scape_gasloc/launch/_cell_worker.py", "eval"),
     ("scape_gasloc/launch/_cell_worker.py", "exec"),
     ("pallas_kernels/_compat.py", "exec"),
+    # For users' own pickles. We open none with it.
+    ("_scape_common/pickles.py", "pickle"),
     # These train beside us, and read their weights by numpy.
     ("scripts/bench/_peers/torch.py", "torch"),
-    ("scripts/bench/_lib/torch_llama.py", "torch"),
-    ("scripts/bench/_swarm/torchft_member.py", "torch"),
+    ("scripts/bench/_race/torch_llama.py", "torch"),
     *(
         ("scripts/bench/_race/torch_worker.py", name)
         for name in ("torch", "torch.distributed", f"{_HOOKS}.default_hooks", f"{_HOOKS}.powerSGD_hook")
@@ -271,7 +273,7 @@ def test_code_in_yaml_is_refused(tag, tmp_path, hostile):
     assert target.exists(), "the payload must do harm when it is loaded unsafely"
     target.unlink()
     with pytest.raises(ValueError, match=rf"{path} is not valid YAML"):
-        settings.read_values(path)
+        settings.read_settings(path)
 
 
 @pytest.mark.parametrize(

@@ -121,11 +121,11 @@ def test_plain_version_matches_reference(bits):
         reference_compress.Compress(SHAPE, bits),
         jax.jit(plain.compress_step, static_argnames="bits"),
     )
-    own = lambda: [reference.residual[:, 0], reference.across[0], reference.down[0], reference.power[0]]  # noqa: E731
+    own = lambda: [reference.residual[:, 0], reference.across[0], reference.down[0]]  # noqa: E731
     first, *steps = gradients(SHAPE, 4)
     reference.step(first)  # seeds the sketches
     for grads in steps:
-        mean, residual, *memory = step(*map(np.float32, own()), grads[:, 0], None, bits=bits)
+        mean, residual, *memory = step(*map(np.float32, own()), grads[:, 0], bits=bits)
         assert_nearly_all_close(mean, reference.step(grads)[0])
         assert_nearly_all_close(residual, own()[0])
         for found, wanted in zip(memory, own()[1:], strict=True):

@@ -126,9 +126,7 @@ BAD_OTHERS = {
         ({"block_size": 16}, "block_size must be a whole number >= 32, got 16"),
         ({"momentum": -0.1}, "momentum must be a finite number >= 0, got -0.1"),
         ({"density_warmup_steps": -1}, "density_warmup_steps must be a whole number >= 0, got -1"),
-        ({"revision": 1, "linger": 3}, "linger does not work with revision=1"),
         ({"linger": -1}, "linger must be"),
-        ({"revision": 3}, "revision must be 1 or 2, got 3. Leave it out, unless"),
     ],
 }
 OPTIMIZERS = [scape_jax.scape, *BAD_OTHERS]

@@ -44,7 +44,7 @@ def test_offloading_is_bit_exact_and_uses_host_memory(sharded):
 
 
 def test_offloading_without_host_memory_warns(monkeypatch, caplog):
-    monkeypatch.setattr("pallas_kernels.host_memory.HOST", "tape")
+    monkeypatch.setattr("_scape_common.memory.host_memory.HOST", "tape")
     tx = scape_jax.scape(1e-2, 0.1, axis_name="data")
     with pytest.raises(ValueError, match="offload needs devices with tape memory"):
         scape_jax.make_train_step(linear_loss, tx, make_mesh(2), offload=True)

@@ -9,7 +9,7 @@ import scape_jax
 from pallas_kernels import one_bit
 from pallas_kernels._dispatch import interpret_mode
 from tests.helpers import assert_close, long
-from tests.pallas_kernels.triton_on_cpu import needs_pallas, needs_triton
+from tests.pallas_kernels.triton_on_cpu import needs_triton
 from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import onebit as reference_onebit
 from tests.reference import scape as reference
@@ -62,9 +62,8 @@ TURNS = {"density": 0.25, "clip_norm": 1.0, "weight_decay": 0.1, "linger": 3}
     [
         (2, TURNS | {"density_warmup_steps": 2}, None),
         (2, TURNS, "xla"),
-        pytest.param(2, TURNS, "pallas", marks=needs_pallas),
         pytest.param(2, TURNS, "triton", marks=needs_triton),
-        (1, {"density": 1.0, "clip_norm": 1.0, "revision": 1}, None),
+        (1, {"density": 1.0, "clip_norm": 1.0}, None),
         (4, {"density": 1.0, "clip_norm": None}, None),
         pytest.param(1, {"density": 0.25, "clip_norm": None, "weight_decay": 0.1}, None, marks=long),
         pytest.param(4, {"density": 0.25, "clip_norm": 1.0, "density_warmup_steps": 4}, None, marks=long),
@@ -75,16 +74,15 @@ def test_equals_reference(num_workers: int, options: dict, implementation: str |
     steps = 5 if implementation == "triton" else 8  # its interpreter is slow
     options = {"learning_rate": schedule, "block_size": BLOCK} | options
     params, batches = make_params(shapes=SHAPES), make_batches(num_workers, steps, shapes=SHAPES)
-    if options.get("revision", 2) > 1:
-        with_idle_parts(batches, num_workers)
-    of_rule = {name: value for name, value in options.items() if name in ("revision", "linger")}
+    with_idle_parts(batches, num_workers)
+    of_rule = {name: value for name, value in options.items() if name == "linger"}
     of_reference = {name: value for name, value in options.items() if name not in of_rule}
     settings = reference.Settings(num_workers=num_workers, **of_reference)
     ref = reference_onebit.OneBit(params, settings, **of_rule)
     tx = scape_jax.onebit(**options, axis_name="data", implementation=implementation)
     step = make_step(one_program(tx), num_workers)
     records = run(step, params, batches)
-    language = implementation or ("c" if one_bit.has_kernels() and "revision" not in options else "xla")
+    language = implementation or ("c" if one_bit.has_kernels() else "xla")
     assert set(kernels_of(step, params, batches[0])) == {language} - {"xla"}
     for (found, opt_state, metrics), batch in zip(records, batches, strict=True):
         ref.step(worker_gradients(batch, num_workers))

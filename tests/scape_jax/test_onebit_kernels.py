@@ -51,14 +51,11 @@ def plain_steps(case: str) -> list[Any]:
 
 
 @long
-@pytest.mark.parametrize(
-    ("case", "language"),
-    [(case, "pallas") for case in ("warm-up", "alone", "one device", "two devices")]
-    + [pytest.param(case, "triton", marks=needs_triton) for case in ("alone", "two devices")],
-)
-def test_kernels_take_the_steps_of_plain_jax(case: str, language: str) -> None:
+@needs_triton
+@pytest.mark.parametrize("case", ["warm-up", "alone", "one device", "two devices"])
+def test_kernels_take_the_steps_of_plain_jax(case: str) -> None:
     with interpret_mode():
-        found = steps(case, language)
+        found = steps(case, "triton")
     assert_close(found, plain_steps(case), "params")
 
 
@@ -70,8 +67,8 @@ def test_a_step_that_was_traced_for_gpus_runs_on_cpus(case: str, monkeypatch: py
 
 
 def test_named_kernels_are_refused_where_there_are_none() -> None:
-    with pytest.raises(NotImplementedError, match="revision 1"):
-        scape_jax.onebit(0.01, revision=1, implementation="pallas")
+    with pytest.raises(NotImplementedError, match="written in Triton"):
+        scape_jax.onebit(0.01, implementation="pallas")
     with pytest.raises(NotImplementedError, match="rows of 64 entries"):
         scape_jax.onebit(0.01, block_size=64, implementation="triton")
     with pytest.raises(ValueError, match="implementation must be"):

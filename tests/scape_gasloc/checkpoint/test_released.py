@@ -36,6 +36,17 @@ def stored(tmp_path_factory):
     return unpacked("released", tmp_path_factory.mktemp("released"))
 
 
+def test_the_first_onebit_opens_whole_and_says_that_its_rule_changes(tmp_path, monkeypatch):
+    monkeypatch.chdir(unpacked("released", tmp_path))
+    with Checkpoints(folder := Path("runs", "onebit")) as checkpoints:
+        state = restore(build(runs.load_config(folder)), checkpoints)
+    state.loader.close()
+    assert state.step == 6 and "onebit goes on with today's rule" in state.told
+    assert_bit_equal(
+        by_path({"params": state.params, "opt_state": state.opt_state}), stored_arrays(folder, 6)
+    )
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["scape", "sharded", "onebit", "gasloc", "adamw"])
 def test_a_stored_run_continues(name, stored, monkeypatch):
@@ -43,9 +54,11 @@ def test_a_stored_run_continues(name, stored, monkeypatch):
     folder, expected = Path("runs", name), json.loads(Path("expected.json").read_text())[name]
     setup = build(runs.load_config(folder))
     assert train(setup, folder, resume=True, out=io.StringIO()).exit_code == 0
-    found = metrics.read(folder)
-    assert [x["loss"] for x in found if "loss" in x] == pytest.approx(expected["losses"], rel=2e-5)
-    assert found[-1]["validation_loss"] == pytest.approx(expected["validation_loss"], rel=2e-5)
+    found, tolerance = metrics.read(folder), 0.05 if name == "onebit" else None
+    assert [x["loss"] for x in found if "loss" in x] == pytest.approx(
+        expected["losses"], rel=2e-5, abs=tolerance
+    )
+    assert found[-1]["validation_loss"] == pytest.approx(expected["validation_loss"], rel=2e-5, abs=tolerance)
 
 
 LATER = {
@@ -81,6 +94,7 @@ def test_a_run_of_each_format_opens_whole(commit, name, tmp_path, monkeypatch):
     settings = {
         f"{section}.{key}": x for section in stored.keys() - {"about"} for key, x in stored[section].items()
     }
+    del settings["optimizer.revision"]  # all have today's
     assert {key: loaded[key] for key in settings} == settings | {"run.folder": str(folder)}
     with Checkpoints(folder) as checkpoints:
         state = restore(build(config), checkpoints)

@@ -76,7 +76,8 @@ def test_unused_prepare_settings_warn(tmp_path):
     assert named == ["--split test", "--column body", "--separator '<end>'"]
     manifest = tmp_path / "out/manifest.json"
     json.loads(manifest.read_text(), parse_constant=pytest.fail)
-    manifest.write_text(manifest.read_text().replace('"inf"', "Infinity"))  # as an earlier version wrote it
+    stored = manifest.read_text().replace('"inf"', "Infinity").replace('"format": 2', '"format": 1')
+    manifest.write_text(stored.replace('"encoding": "",', ""))  # as version 0.1 wrote it
     assert prepare.prepare(asked)
 
 
@@ -85,14 +86,18 @@ def test_unused_prepare_settings_warn(tmp_path):
 )
 def test_aliases_that_multiply_are_refused(tmp_path, repeat):
     lines = ["a0: &a0 {b: c}", *(f"a{i + 1}: &a{i + 1} {repeat.format(f'*a{i}')}" for i in range(11))]
-    for text in ("\n".join(lines), "run: &a {name: *a}"):
+    for text, message in (
+        ("\n".join(lines), "more than 16 aliases"),
+        ("run: &a {name: *a}", "not valid YAML"),
+    ):
         (tmp_path / "a.yaml").write_text(text)
-        with pytest.raises(
-            ValueError, match=r"aliases \(\*\) that repeat far more than settings need in line"
-        ):
-            settings.read_values("a.yaml")
+        with pytest.raises(ValueError, match=message):
+            settings.read_settings("a.yaml")
     (tmp_path / "a.yaml").write_text("optimizer: {dense: &words [norm], no_decay: *words}")
-    assert settings.read_values("a.yaml") == {"optimizer": {"dense": ["norm"], "no_decay": ["norm"]}}
+    assert settings.read_settings("a.yaml").values == {
+        "optimizer.dense": ["norm"],
+        "optimizer.no_decay": ["norm"],
+    }
 
 
 def test_a_mistyped_path_is_not_sent_to_the_hub(tmp_path, monkeypatch):

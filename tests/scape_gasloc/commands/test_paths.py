@@ -38,14 +38,6 @@ def test_the_home_folder_is_expanded_and_names_are_kept(typed, meant, monkeypatc
     assert expand(typed) == meant
 
 
-def test_a_folder_that_an_earlier_version_made_is_found(monkeypatch, tmp_path):
-    monkeypatch.setenv("HOME", "/home/me")
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "~" / "notes").mkdir(parents=True)
-    assert expand("~/notes") == "~/notes"
-    assert expand("~/other") == "/home/me/other"
-
-
 @pytest.mark.parametrize(
     ("typed", "meant"),
     [
@@ -63,13 +55,6 @@ def test_buckets_are_distinguished_from_folders(typed, meant):
 def test_other_addresses_are_refused(typed):
     with pytest.raises(ValueError, match="://BUCKET/NAME"):
         place(typed)
-
-
-def test_a_bucket_that_an_earlier_version_made_on_the_disk_is_found(monkeypatch, tmp_path):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "gs:" / "b" / "run").mkdir(parents=True)
-    assert place("gs://b/run") == Path("gs:/b/run")
-    assert place("gs://b/other") == BucketPath("gs", "b", "other")
 
 
 def saved(folder):

@@ -94,11 +94,6 @@ def test_a_preset_gives_way_to_a_flag(line, expected):
 @pytest.mark.parametrize(
     ("stored", "lacks", "expected"),
     [
-        (
-            {"optimizer.name": "onebit", "optimizer.density": 1},
-            "optimizer.revision",
-            {"optimizer.revision": 1},
-        ),
         ({"outer.name": "local_dadam"}, "outer.peers", {"outer.name": "local_gossip"}),
         ({"outer.name": "dadam", "outer.local_steps": 1}, "outer.peers", {"outer.name": "local_gossip"}),
         (
@@ -152,10 +147,10 @@ def test_the_picked_graph_is_not_advised_for_a_distant_outer_step(capsys):
 
 def test_a_handwritten_file_is_not_migrated_and_a_later_version_is_refused(tmp_path):
     values = dict.fromkeys(settings.to_dict(settings.Config())) | {
-        "optimizer": {"name": "onebit", "density": 1}
+        "outer": {"name": "diloco", "payload_dtype": "int4"}
     }
     (path := tmp_path / "own.json").write_text(json.dumps(values))
-    assert settings.Config.load(path).optimizer.revision == 2
-    path.write_text(json.dumps(values | {"about": {"settings_version": 3}}))
+    assert settings.Config.load(path).outer.random_signs is None
+    path.write_text(json.dumps(values | {"about": {"settings_version": 4}}))
     with pytest.raises(ValueError, match="from a later release"):
         settings.Config.load(path)

@@ -104,7 +104,6 @@ def test_a_baseline_is_not_whitened_behind_the_users_back(name):
 @pytest.mark.parametrize(
     "line",
     [
-        f"--config demo {UNTIED} --optimizer.revision 1",
         "--config demo --schedule.learning_rate 2e-4",
         "--config demo --run.steps 100000000 --schedule.end_learning_rate 1e-3",
         "--config llama500m-onebit --optimizer.name scape --optimizer.density 0.1 --optimizer.sharded True",

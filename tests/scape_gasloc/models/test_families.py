@@ -16,7 +16,7 @@ from jax.sharding import AxisType, NamedSharding
 from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.config import _optimizers, _stored_settings
+from scape_gasloc.config import _optimizers
 from scape_gasloc.config._model_section import ModelConfig, section_for
 from scape_gasloc.models._generate import Cache, cache_shape, extend
 from scape_gasloc.train._hardware import flops_per_token
@@ -144,17 +144,6 @@ def test_the_settings_of_a_run_keep_family_and_window(model):
     for near in ("tiny", "gpt345m"):
         stored = settings.to_dict(ModelConfig(**section_for(model, near)))
         assert dataclasses.replace(ModelConfig(**stored).build(), dtype="float32", loss_chunk=None) == model
-
-
-def test_a_llama_has_the_fields_that_released_versions_compare():
-    """They are the terms of a swarm: one more, and no member of an earlier version could join."""
-    released = "vocab_size max_length n_layers width n_heads ff_width head_dim norm_eps init_std dtype attention remat "
-    released += "scan_unroll loss_chunk n_kv_heads tied_head rope_theta rope_scaling"
-    assert list(dataclasses.asdict(ModelConfig().build())) == released.split()
-    completed = (stored := {"model.preset": "tiny"}) | _stored_settings.migrate(stored)
-    assert settings.update(settings.Config(), completed | {"data.length": 8}).model.build() == models.preset(
-        "tiny"
-    )
 
 
 @pytest.mark.parametrize(

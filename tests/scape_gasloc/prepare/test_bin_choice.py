@@ -1,6 +1,5 @@
 """Which files of a folder with token files are read, for which part, and with which tokenizer."""
 
-import json
 import pathlib
 import pickle
 import sysconfig
@@ -12,7 +11,7 @@ import tokenizers
 from scape_gasloc.commands import export_hf, prepare_data
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.tokenizer import get_tokenizer
-from scape_gasloc.prepare import Settings, _auto_tokenize, _bin_conversion, _bin_tokenizer
+from scape_gasloc.prepare import Settings, _auto_tokenize, _bin_conversion
 from tests.helpers import long
 from tests.scape_gasloc.prepare.bin_files import (
     DOCUMENTS,
@@ -37,11 +36,6 @@ def two_tokenizers(tmp_path_factory):
     for folder, text in zip(folders, (TEXT, TEXT[: len(TEXT) // 2]), strict=True):
         _fast_tokenizer.train([text], 500).save(folder)
     return tuple(map(str, folders))
-
-
-@pytest.fixture(autouse=True)
-def no_hub(monkeypatch, two_tokenizers):
-    monkeypatch.setattr(_bin_tokenizer, "DEFAULT", two_tokenizers[0])
 
 
 def nanogpt(folder, ids=None):
@@ -88,38 +82,27 @@ def test_a_file_that_is_held_out_needs_none_that_is_named_train(names, tmp_path)
     assert documents_of(tmp_path / "out") == [TRAIN, VALIDATION]
 
 
-def test_text_beside_the_tokens_is_named_and_can_be_chosen(tmp_path):
+def test_text_beside_the_tokens_needs_a_choice(tmp_path):
     (nanogpt(tmp_path) / "input.txt").write_text(TEXT)
-    assert "Not read: input.txt. To prepare the text" in run(tmp_path, tmp_path / "out")["remarks"][0]
+    with pytest.raises(
+        ValueError, match=r"train.bin, val.bin.*input.txt.* --files '\*.bin' or --files '\*.txt'"
+    ):
+        run(tmp_path, tmp_path / "out")
+    run(tmp_path, tmp_path / "out", files="*.bin")
     assert documents_of(tmp_path / "out") == [TRAIN, VALIDATION]
     for_text = {"separator": "\\n\\n", "tokenizer": "train:300", "validation_fraction": 0.3}
-    with pytest.raises(
-        ValueError, match=r"--separator is for text, .* train.bin, val.bin.* add --files input.txt"
-    ):
-        run(tmp_path, tmp_path / "text", **for_text)
-    assert [*run(tmp_path, tmp_path / "text", files="input.txt", **for_text)["source"]["files"]] == [
-        "input.txt"
-    ]
+    with pytest.raises(ValueError, match=r"--separator is for text, .* train.bin, val.bin"):
+        run(tmp_path, tmp_path / "text", files="*.bin", **for_text)
+    assert [*run(tmp_path, tmp_path / "text", files="*.txt", **for_text)["source"]["files"]] == ["input.txt"]
 
 
-def test_records_beside_their_tokens_are_read_as_before(tmp_path):
-    megatron(tmp_path / "a_text_document", TRAIN)
-    (tmp_path / "a.jsonl").write_text(
-        "".join(json.dumps({"text": bytes(x).decode()}) + "\n" for x in DOCUMENTS)
-    )
-    manifest = run(tmp_path, tmp_path / "text", tokenizer="", validation_fraction=0.3)
-    assert [*manifest["source"]["files"]] == ["a.jsonl"] and manifest["settings"]["tokenizer"] == "byte"
-    assert "a_text_document.bin. To use those, add --files '*.bin'" in manifest["remarks"][0]
-    assert run(tmp_path, tmp_path / "out", files="*.bin")["source"]["format"] == "Megatron"
-
-
-@pytest.mark.parametrize(("name", "size"), [("icon.bin", 10), ("model.bin", 10**5), ("tests/train.bin", 10)])
+@pytest.mark.parametrize(("name", "size"), [("icon.bin", 10), ("model.bin", 10**5)])
 def test_a_stray_bin_does_not_hide_a_corpus(name, size, tmp_path):
     (tmp_path / "book.txt").write_text(TEXT)
     raw(tmp_path / name, np.arange(size) % 999)
     manifest = run(tmp_path, tmp_path / "out", separator="\\n\\n", validation_fraction=0.3)
     assert [*manifest["source"]["files"]] == ["book.txt"]
-    assert (name in str(manifest.get("remarks"))) == (name != "icon.bin")
+    assert "Passed over: 1 of .bin" in manifest["remarks"][0]
 
 
 def test_source_code_with_a_small_bin_is_a_corpus(tmp_path):
@@ -148,21 +131,12 @@ def test_two_data_sets_are_not_joined_unasked(tmp_path):
     assert documents_of(tmp_path / "out") == [2 * TRAIN, 2 * VALIDATION]
 
 
-def test_without_a_name_only_a_tokenizer_that_fits_is_taken(two_tokenizers, tmp_path):
-    usual, other = map(get_tokenizer, two_tokenizers)
-    assert run(nanogpt(tmp_path / "a"), tmp_path / "of-a", tokenizer="")["tokenizer"]["name"] == "byte"
-    manifest = run(nanogpt(tmp_path / "b", usual.encode(TEXT)), tmp_path / "of-b", tokenizer="")
-    assert (
-        manifest["tokenizer"]["name"] == usual.name
-        and f"begins: {TEXT[:20]!r}"[:-1] in manifest["remarks"][-1]
-    )
-    for ids in (np.arange(999) % 65, other.encode(TEXT)):
-        with pytest.raises(
-            ValueError, match=r"ids in train.bin, val.bin.* does not fit them. Name it by --tokenizer"
-        ):
-            run(nanogpt(tmp_path / "c", ids), tmp_path / "of-c", tokenizer="")
-    other.save(tmp_path / "c")
-    assert run(tmp_path / "c", tmp_path / "of-c", tokenizer="")["tokenizer"]["name"] == other.name
+def test_the_tokenizer_is_not_guessed(two_tokenizers, tmp_path):
+    nanogpt(tmp_path, get_tokenizer(two_tokenizers[0]).encode(TEXT))
+    with pytest.raises(ValueError, match=r"ids in train.bin, val.bin.* Name it by --tokenizer"):
+        run(tmp_path, tmp_path / "out", tokenizer="")
+    remarks = run(tmp_path, tmp_path / "out", tokenizer=two_tokenizers[0])["remarks"]
+    assert f"begins: {TEXT[:20]!r}"[:-1] in remarks[-1]
 
 
 def test_mismatched_tokenizer_warns_or_is_refused(two_tokenizers, tmp_path, capsys, monkeypatch):
@@ -221,7 +195,7 @@ def test_meta_pkl_is_not_run(tmp_path):
             return pathlib.Path.touch, (tmp_path / "ran",)
 
     (nanogpt(tmp_path) / "meta.pkl").write_bytes(pickle.dumps({"itos": Touches()}))
-    assert run(tmp_path, tmp_path / "out", tokenizer="")["tokenizer"]["name"] == "byte"
+    assert run(tmp_path, tmp_path / "out")["tokenizer"]["name"] == "byte"
     assert not (tmp_path / "ran").exists()
 
 

@@ -26,7 +26,8 @@ from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.prepare import Settings
 from scape_gasloc.prepare import _output_folder as _prepared_folder
-from scape_gasloc.text import _hub_source, _sources
+from scape_gasloc.prepare._source import open_source
+from scape_gasloc.text import _files, _hub_source, _sources
 from scape_gasloc.text._hub_source import HubSource
 from tests.helpers import long
 from tests.scape_gasloc import runs_for_tests
@@ -39,9 +40,17 @@ def lines(texts, column="text"):
     return "".join(json.dumps({"id": i, column: text}) + "\n" for i, text in enumerate(texts)).encode()
 
 
+def open_files(path, **settings):
+    return open_source(Settings(source=str(path), out=path / "out", **settings), None)[0]
+
+
+def values(blocks):
+    return [value for block in blocks for _, _, value in block.items]
+
+
 def run(source, out, **changes):
-    values = {"tokenizer": "byte", "workers": 1, "validation_fraction": 0.2} | changes
-    return prepare.prepare(Settings(source=str(source), out=out, **values))
+    settings = {"tokenizer": "byte", "workers": 1, "validation_fraction": 0.2} | changes
+    return prepare.prepare(Settings(source=str(source), out=out, **settings))
 
 
 def texts_of(out, split):
@@ -100,21 +109,21 @@ def test_a_tree_is_read_in_the_order_of_names_and_of_one_kind(tmp_path):
     (tree / ".git").mkdir()
     for name in ("b/x.txt", "a.md", "c.py", ".git/no.txt", "no.png"):
         (tree / name).write_text(f"text of {name}\r\n")
-    assert _sources.open_local(tree, "text", "", 999).names == ["a.md", "b/x.txt", "c.py"]
-    assert _sources.open_local(tree, "text", "", 999, "*.png").names == ["no.png"]
+    assert open_files(tree).names == ["a.md", "b/x.txt", "c.py"]
+    assert open_files(tree, files="*.png").names == ["no.png"]
     run(tree, tmp_path / "out", validation_fraction=0.5)
     assert all_texts(tmp_path / "out") == [f"text of {name}\n" for name in ("a.md", "b/x.txt", "c.py")]
     write(tree, "data.jsonl", TEXTS)
-    assert _sources.open_local(tree, "text", "", 999).names == ["data.jsonl"]
+    assert open_files(tree).names == ["data.jsonl"]
     with pytest.raises(ValueError, match=r"no text was found in .* without a file .*log"):
-        _sources.open_local(tree, "text", "", 999, "*.log")
+        open_files(tree, files="*.log")
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz", "a.jsonl.zst", "a.parquet", "a.txt", "tree"])
 def test_reading_on_from_any_block_gives_the_same_blocks(tmp_path, name, monkeypatch):
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 500)
     path = LIBRARY / "json" if name == "tree" else write(tmp_path, name, [*TEXTS, "x" * 5000, "end"])
-    source = _sources.open_local(path, "text", "" if name == "tree" else "<|end|>", 2000)
+    source = open_files(path, separator="" if name == "tree" else "<|end|>", max_document_mb=0.002)
     blocks = list(source.blocks())
     assert len(blocks) >= 5 and blocks[-1].read == source.total
     for i, block in enumerate(blocks):
@@ -132,17 +141,15 @@ def hub_like(folder):
 
 def test_a_data_set_is_streamed_and_read_on_from_any_block(tmp_path, monkeypatch):
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 100)
-    monkeypatch.setattr(_hub_source, "_ROWS", 7)
-    source = HubSource(str(hub_like(tmp_path / "set")), "", "train", "text", "", 2**24)
+    monkeypatch.setattr(_hub_source, "BATCH_ROWS", 7)
+    source = HubSource(str(hub_like(tmp_path / "set")), "", "train", "text", "")
     blocks = list(source.blocks())
-    assert [text.decode() for block in blocks for text in block.data] == TEXTS
+    assert values(blocks) == TEXTS
     assert len(blocks) > 6 and blocks[-1].after == (1, 20, 60)
     for i in range(0, len(blocks), 3):
         assert list(source.blocks(blocks[i].after)) == blocks[i + 1 :]
-    with pytest.raises(
-        ValueError, match=r"no column of strings named 'body'. Its columns are text, n. Use --column text"
-    ):
-        HubSource(str(tmp_path / "set"), "", "train", "body", "", 2**24)
+    with pytest.raises(ValueError, match=r"no column 'body'. Its columns are text, n. Use --column text"):
+        HubSource(str(tmp_path / "set"), "", "train", "body", "")
 
 
 def test_a_preset_is_prepared_like_files(tmp_path, monkeypatch):
@@ -219,7 +226,7 @@ def test_broken_text_is_replaced_and_named(tmp_path):
     ]  # fmt: skip
     path.write_bytes(lines(TEXTS) + b"\n".join(bad))
     start = time.perf_counter()
-    manifest = run(path, tmp_path / "out", tokenizer="train:300", max_document_mb=2)
+    manifest = run(path, tmp_path / "out", tokenizer="train:300", max_document_mb=2, encoding="utf-8")
     assert time.perf_counter() - start < 30
     good = ["a\ufffdb", "c\ufffdd", "e\ufffdf", "^" * 1_000_000, "\U0001f600"]
     assert all_texts(tmp_path / "out") == sorted([*TEXTS, *good])
@@ -243,8 +250,10 @@ def test_binary_empty_and_oversized_files_are_reported(tmp_path):
     for name, data in files.items() | {(f"z{i}.txt", b"%d" % i) for i in range(20)}:
         (tree / name).write_bytes(data)
     (tree / "f.txt.gz").write_bytes(gzip.compress(b"text " * 99)[:-9])
-    manifest = run(tree, tmp_path / "out", max_document_mb=0.001)
-    named = {reason: told["first"] for reason, told in manifest["notes"].items()}
+    manifest = run(tree, tmp_path / "out", max_document_mb=0.001, encoding="utf-8")
+    named = {
+        reason: [x.partition(":")[0] for x in told["first"]] for reason, told in manifest["notes"].items()
+    }
     assert named == {
         "binary file": ["a.txt"], "empty": ["b.txt"], "too long": ["c.txt"], "damaged file": ["f.txt.gz"],
         "repaired": ["e.txt"],
@@ -254,7 +263,7 @@ def test_binary_empty_and_oversized_files_are_reported(tmp_path):
 
 @pytest.mark.parametrize("name", ["a.jsonl.gz", "a.jsonl.zst"])
 def test_a_packed_file_cut_short_is_named(tmp_path, name, monkeypatch):
-    monkeypatch.setattr(_sources, "BLOCK_BYTES", 300)
+    monkeypatch.setattr(_files, "CHUNK_CHARACTERS", 300)
     path = write(tmp_path, name, TEXTS)
     path.write_bytes(path.read_bytes()[:-40])
     manifest = run(path, tmp_path / "out")
@@ -265,7 +274,7 @@ def test_a_packed_file_cut_short_is_named(tmp_path, name, monkeypatch):
 
 def test_truncated_parquet_or_missing_column_is_refused(tmp_path):
     path = write(tmp_path, "a.parquet", TEXTS)
-    with pytest.raises(ValueError, match=r"a.parquet has no column .* 'body'. Its columns are text, id"):
+    with pytest.raises(ValueError, match=r"a.parquet has no column 'body'. Its columns are text, id"):
         run(path, tmp_path / "out", column="body")
     path.write_bytes(path.read_bytes()[:-20])
     with pytest.raises(ValueError, match=r"a.parquet must be a whole parquet file"):

@@ -1,4 +1,4 @@
-"""A file is read alike at any size and wherever its odd rows are, and what is too long never fills the memory."""
+"""A file is read alike at any size and wherever its odd rows are, and what is too long is left out."""
 
 import csv
 import io
@@ -9,7 +9,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from scape_gasloc.text import _columns, _csv_rows, _csv_tables, _json_cursor, _json_records, _sources
+from scape_gasloc.text import _files, _json
+from tests.scape_gasloc.prepare.test_prepare import open_files
 from tests.scape_gasloc.text.test_text_forms import TEXTS, read
 
 PLAIN = [
@@ -64,45 +65,28 @@ def frame(texts):
 @pytest.mark.parametrize("chunk", [3, 7, 2**20])
 @pytest.mark.parametrize("value", [frame(TEXTS * 5), {"text": TEXTS * 5}, {"data": frame(TEXTS * 5)}, SPLIT])
 def test_columns_that_are_larger_than_a_document_may_be_are_read(tmp_path, monkeypatch, value, chunk):
-    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", chunk)
-    monkeypatch.setattr(_json_cursor, "_MATCHED_CHARACTERS", chunk)
+    monkeypatch.setattr(_files, "CHUNK_CHARACTERS", chunk)
     assert read(tmp_path, "a.json", json.dumps(value), max_document_mb=2e-4) == (TEXTS * 5, {})
 
 
-@pytest.mark.parametrize("name", ["a.json", "a.jsonl", "a.txt"])
+@pytest.mark.parametrize("name", ["a.json", "a.jsonl"])
 def test_json_is_recognized_though_its_text_comes_late(tmp_path, name):
     data = json.dumps({"page": dict(enumerate(PLAIN)), "text": dict(enumerate(TEXTS * 9))})
     assert read(tmp_path, name, data) == (TEXTS * 9, {})
-    (tmp_path / "notes.md").write_text("A few words.")
-    assert name in _sources.open_local(tmp_path, "text", "", 999).names
-
-
-def test_text_in_two_columns_of_a_large_object_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", 50)
-    data = json.dumps({"quoted": {0: {"text": "other"}}} | frame(TEXTS))
-    assert read(tmp_path, "a.json", data) == (TEXTS, {})
-    with pytest.raises(ValueError, match="both in 'text' and in a column before it"):
-        read(tmp_path, "a.json", data, max_document_mb=1e-4)
-
-
-def test_records_before_a_text_in_a_large_object_are_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", 50)
-    data = json.dumps({"data": [{"text": "a"}] * 50, "text": "about"}, indent=1)
-    with pytest.raises(ValueError, match="both in 'text' and in a column before it"):
-        read(tmp_path, "a.json", data, max_document_mb=1e-4)
+    assert name in open_files(tmp_path).names
 
 
 @pytest.mark.parametrize("value", [{"body": TEXTS}, {"columns": ["body"], "data": [[x] for x in TEXTS]}])
 def test_texts_under_another_name_are_not_ignored(tmp_path, value):
-    with pytest.raises(ValueError, match=r"got body.*Use --column"):
+    with pytest.raises(ValueError, match=r"got columns .*Use --column"):
         read(tmp_path, "a.json", json.dumps(value))
     assert read(tmp_path, "a.json", json.dumps(value), column="body") == (TEXTS, {})
 
 
 def test_a_column_of_chats_is_read(tmp_path):
     chats = [[{"role": "user", "content": text}] for text in TEXTS]
-    found = _json_records.records(io.StringIO(json.dumps({"messages": chats})), "a.json", "text", 10**6)
-    assert [json.loads(record)["messages"] for record in found] == chats
+    found = _json.read_json(io.StringIO(json.dumps({"messages": chats})), "a.json", "text")
+    assert [json.loads(record)["messages"] for _, _, record in found] == chats
 
 
 HUGE = ("word " * 200 + '"so", [a] {b} \\\n') * 3000
@@ -122,22 +106,39 @@ LARGE = {
 
 
 @pytest.mark.parametrize("form", LARGE)
-def test_a_huge_record_is_left_out_without_being_held(tmp_path, monkeypatch, form):
-    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", 10_000)
-    monkeypatch.setattr(_csv_rows, "_PIECE_CHARACTERS", 10_007)
-    monkeypatch.setattr(_csv_tables, "ROW_SLACK", 1000)
-    name, data = LARGE[form][0], LARGE[form][1]().encode()
+def test_a_huge_record_is_left_out(tmp_path, form):
+    name, make = LARGE[form]
+    assert read(tmp_path, name, make(), max_document_mb=0.01) == (["a", "b"], {"too long": 1})
+
+
+@pytest.mark.parametrize("name", ["a.json", "a.jsonl", "a.csv", "a.txt"])
+def test_memory_does_not_grow_with_a_file(tmp_path, name, monkeypatch):
+    monkeypatch.setattr("scape_gasloc.text._sources.BLOCK_BYTES", 2**14)
+    texts = ["word " * 1000] * 2000
+    records = [json.dumps({"text": x}) for x in texts]
+    lines = {
+        "a.json": ["[", ",".join(records), "]"],
+        "a.jsonl": records,
+        "a.csv": ["text", *texts],
+        "a.txt": texts,
+    }
+    (tmp_path / name).write_text("\n".join(lines[name]))
     tracemalloc.start()
     try:
-        assert read(tmp_path, name, data, max_document_mb=0.01) == (["a", "b"], {"too long": 1})
-        assert tracemalloc.get_traced_memory()[1] < len(HUGE)
+        assert sum(len(x.items) for x in open_files(tmp_path / name, separator="\n").blocks()) == len(texts)
+        assert tracemalloc.get_traced_memory()[1] < (tmp_path / name).stat().st_size / 2
     finally:
         tracemalloc.stop()
 
 
+def test_an_object_that_cannot_be_held_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(_json, "_MAX_VALUE_CHARACTERS", 100_000)
+    with pytest.raises(ValueError, match=r"more than 1 GB.* one record on each line"):
+        read(tmp_path, "a.json", json.dumps({"text": PLAIN * 9}))
+
+
 @pytest.mark.parametrize("form", ["parquet", "parquet by rows", "arrow"])
-def test_a_huge_value_is_not_copied_out_of_its_column(tmp_path, monkeypatch, form):
-    monkeypatch.setattr(_columns, "ROW_SLACK", 1000)
+def test_a_huge_value_of_a_column_is_left_out(tmp_path, form):
     table, file = pa.table({"text": ["a", HUGE, "b"]}), io.BytesIO()
     if form == "arrow":
         with pa.ipc.new_file(file, table.schema) as writer:
@@ -146,5 +147,3 @@ def test_a_huge_value_is_not_copied_out_of_its_column(tmp_path, monkeypatch, for
         pq.write_table(table, file, row_group_size=1 if "rows" in form else 3)
     name = f"a.{form.split()[0]}"
     assert read(tmp_path, name, file.getvalue(), max_document_mb=0.01) == (["a", "b"], {"too long": 1})
-    blocks = _sources.open_local(tmp_path / name, "text", "", 10_000).blocks()
-    assert [len(text) for block in blocks for text in block.data] == [1, 0, 1]

@@ -10,8 +10,8 @@ import pytest
 
 from scape_gasloc import prepare
 from scape_gasloc.prepare import Settings, _diagnostics
-from scape_gasloc.text import _sources, _utf8
-from tests.scape_gasloc.prepare.test_prepare import TEXTS, all_texts, contents, lines, run
+from scape_gasloc.text import _files, _sources
+from tests.scape_gasloc.prepare.test_prepare import TEXTS, all_texts, contents, lines, open_files, run, values
 
 
 @pytest.mark.parametrize(
@@ -27,8 +27,8 @@ def test_text_in_any_column_of_strings_is_read(tmp_path, kind):
     pq.write_table(
         pa.table({"n": range(len(TEXTS)), "Text": column}), tmp_path / "a.parquet", row_group_size=25
     )
-    blocks = _sources.open_local(tmp_path / "a.parquet", "text", "", 999).blocks()
-    assert [text.decode() for block in blocks for text in block.data] == TEXTS
+    blocks = open_files(tmp_path / "a.parquet").blocks()
+    assert values(blocks) == TEXTS
 
 
 def test_a_data_set_that_was_saved_to_disk_is_read(tmp_path):
@@ -47,21 +47,21 @@ def test_linked_folders_are_read_once(tmp_path):
     (here / "again").symlink_to(here / "real")
     (here / "link").symlink_to(elsewhere)
     (elsewhere / "loop").symlink_to(here)
-    assert _sources.open_local(here, "text", "", 999).names == ["link/b.txt", "link/deep/c.txt", "real/a.txt"]
+    assert open_files(here).names == ["link/b.txt", "link/deep/c.txt", "real/a.txt"]
 
 
 def test_a_tree_of_tables_or_of_json_is_read(tmp_path):
     (tmp_path / "README.md").write_text("about")
     (tmp_path / "budget.csv").write_bytes("März,Summe\n".encode("cp1252") + b"1,2\n" * 99)
-    assert _sources.open_local(tmp_path, "text", "", 999).names == ["README.md"]
+    assert open_files(tmp_path).names == ["README.md"]
     (tmp_path / "notes.csv").write_text("id,text\n1,one note\n2,another\n")
-    assert _sources.open_local(tmp_path, "text", "", 999).names == ["notes.csv"]
+    assert open_files(tmp_path).names == ["notes.csv"]
     (tmp_path / "notes.csv").unlink()
     (tmp_path / "README.md").rename(tmp_path / "about.json")
-    assert _sources.open_local(tmp_path, "text", "", 999).names == ["about.json"]
+    assert open_files(tmp_path).names == ["about.json"]
     (tmp_path / "about.json").rename(tmp_path / "a.docx")
-    with pytest.raises(ValueError, match=r"without parquet, JSON, .* \(it has 1 of .docx, 1 of .csv\)"):
-        _sources.open_local(tmp_path, "text", "", 999)
+    with pytest.raises(ValueError, match=r"without parquet, JSON, .* \(it has 1 of .csv, 1 of .docx\)"):
+        open_files(tmp_path)
 
 
 def test_missing_source_gets_a_suggestion(tmp_path):
@@ -123,29 +123,23 @@ def stopped(path, out, monkeypatch, blocks=3, **settings):
     return json.loads((out / ".unfinished/state.json").read_bytes())
 
 
-@pytest.mark.parametrize("form", ["lines", "records"])
-def test_what_an_earlier_version_began_continues(tmp_path, monkeypatch, form):
-    """It counted the bytes of the file, in which line ends have two."""
-    lines_, settings = form == "lines", {} if form == "lines" else {"separator": "<|end|>"}
-    text = lines(TEXTS).replace(b"\n", b"\r\n") if lines_ else "<|end|>".join(TEXTS).encode()
-    path = tmp_path / ("a.jsonl" if lines_ else "a.txt")
-    path.write_bytes(text)
-    state = stopped(path, tmp_path / "out", monkeypatch, **settings)
-    del state["positions"]
-    index, offset, line = state["position"]
-    state["position"] = [index, offset + line * lines_, line]
+def test_what_an_earlier_version_began_starts_again(tmp_path, monkeypatch):
+    """Its position counted bytes."""
+    (path := tmp_path / "a.jsonl").write_bytes(lines(TEXTS))
+    state = stopped(path, tmp_path / "out", monkeypatch) | {"position": [0, 2000, 30]}
+    del state["format"]
     (tmp_path / "out/.unfinished/state.json").write_text(json.dumps(state))
-    run(path, tmp_path / "out", **settings)
-    run(path, tmp_path / "whole", **settings)
+    run(path, tmp_path / "out")
+    run(path, tmp_path / "whole")
     assert contents(tmp_path / "out") == contents(tmp_path / "whole")
 
 
 def test_an_encoding_may_be_added_on_the_way(tmp_path, monkeypatch):
     path = tmp_path / "a.txt"
-    path.write_bytes(("plain text\n\n" * 200 + "café\n\n").encode("cp1252"))
-    monkeypatch.setattr(_utf8, "_CHUNK_BYTES", 600)
+    path.write_bytes(("".join(f"plain text {i}\n\n" for i in range(2000)) + "café\n\n").encode("cp1252"))
+    monkeypatch.setattr(_files, "CHUNK_CHARACTERS", 600)
     stopped(path, tmp_path / "out", monkeypatch, separator=r"\n\n")
-    with pytest.raises(ValueError, match=r"line 401 of a.txt"):
+    with pytest.raises(ValueError, match=r"a.txt is not valid UTF-8 at .*caf.* --encoding cp1252"):
         run(path, tmp_path / "out", separator=r"\n\n")
     run(path, tmp_path / "out", separator=r"\n\n", encoding="cp1252")
     assert "café" in all_texts(tmp_path / "out")

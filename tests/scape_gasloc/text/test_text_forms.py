@@ -3,6 +3,7 @@
 import bz2
 import csv
 import gzip
+import importlib
 import io
 import json
 import lzma
@@ -11,7 +12,7 @@ import pytest
 
 from scape_gasloc.prepare import Notes, Settings, _documents
 from scape_gasloc.prepare._source import _open_text_source
-from scape_gasloc.text import _json_cursor, _raw_files, _sources, _utf8
+from scape_gasloc.text import _files, _sources
 
 TEXTS = [
     "The tide came in before noon.", "Bread needs flour, water and time.", "Zoë paid 12,50 € at the café.",
@@ -35,14 +36,14 @@ def read(folder, name, data, **settings):
     path = folder / name
     path.write_bytes(data.encode() if isinstance(data, str) else data)
     asked, notes = Settings(source=str(path), out=folder / "out", **settings), Notes()
-    how = asked.column, asked.unescaped_separator, asked.limit_bytes, notes
+    how = asked.column, asked.limit_bytes, notes
     blocks = _open_text_source(asked, None).blocks()
     return [x.text.rstrip("\n") for block in blocks for x in _documents.documents(block, *how)], notes.counts
 
 
 def compressed(kind, data):
     if kind == "zst":  # with the largest window that there is, as `zstd --long=31` makes them
-        zstd = _raw_files.import_zstd()
+        zstd = importlib.import_module(_files._ZSTD)
         return zstd.compress(data, options={zstd.CompressionParameter.window_log: 31})
     return {"gz": gzip.compress, "bz2": bz2.compress, "xz": lzma.compress}[kind](data)
 
@@ -55,15 +56,12 @@ FORMS = {
     },
     "a separator as Windows writes it": ("a.txt", PROSE, {"separator": r"\r\n\r\n"}),
     "blanks in empty lines": ("a.txt", PROSE.replace("\n\n", "\n \t\n"), SEPARATED),
-    "two files joined, and the end sign of DOS": (
-        "a.txt", "\ufeff" + PROSE.replace("line two", "\ufeffline two") + "\n\x1a", SEPARATED,
-    ),
+    "two files joined": ("a.txt", "\ufeff" + PROSE.replace("line two", "\ufeffline two"), SEPARATED),
     "fields of a fixed width": ("a.txt", PROSE.replace("\n\n", "\0\0\n\n") + "\0", SEPARATED),
     **{
         f"packed by {kind}": (f"a.txt.{kind}", compressed(kind, PROSE.encode()), SEPARATED)
         for kind in ("gz", "bz2", "xz", "zst")
     },
-    "not packed, though it says so": ("a.txt.gz", PROSE, SEPARATED),
     "JSON lines in UTF-16": ("a.jsonl", LINES.replace("\n", "\r\n").encode("utf-16"), {}),
     "JSON lines in a .txt": ("a.txt", LINES, {}),
     "JSON lines in a .csv": ("a.csv", LINES, {}),
@@ -90,6 +88,9 @@ FORMS = {
         "a.csv", table(quoting=csv.QUOTE_ALL, doublequote=False, escapechar="\\").replace("\r\n", "\n"), {},
     ),
     "a table without names": ("a.tsv", table("\t").partition("\r\n")[2], {"column": "2"}),
+    "a title that names the column": ("a.csv", "Text;;\nSource;text\n\n" + table(";"), {}),
+    "a cell that names the column": ("a.csv", table(names=("", "text", "kind")).replace(",\r", ",text\r"), {}),
+    "NaN beside the text": ("a.json", json.dumps([x | {"score": float("nan")} for x in RECORDS]), {}),
     "a packed table": ("a.csv.gz", gzip.compress(table().encode("utf-8-sig")), {}),
 }  # fmt: skip
 
@@ -98,9 +99,7 @@ FORMS = {
 def test_every_form_gives_the_documents_of_the_clean_file(tmp_path, form, monkeypatch):
     name, data, settings = FORMS[form]
     assert read(tmp_path, name, data, **settings) == (TEXTS, {})
-    # The same in small pieces. Unicode without a mark is told from the first one, so that must have a line end.
-    monkeypatch.setattr(_utf8, "_CHUNK_BYTES", 150 if "utf-16-" in form else 5)
-    monkeypatch.setattr(_json_cursor, "_CHUNK_CHARACTERS", 5)
+    monkeypatch.setattr(_files, "CHUNK_CHARACTERS", 5)
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 50)
     assert read(tmp_path, name, data, **settings) == (TEXTS, {})
 
@@ -112,11 +111,9 @@ def test_every_form_gives_the_documents_of_the_clean_file(tmp_path, form, monkey
 )  # fmt: skip
 def test_other_encodings_are_refused_until_they_are_named(tmp_path, encoding, text):
     text = text.encode(encoding, "ignore").decode(encoding)
-    line = next(line for line in text.split("\n") if not line.isascii())
-    with pytest.raises(ValueError, match="is not in UTF-8, UTF-16 or UTF-32") as refused:
+    with pytest.raises(ValueError, match=r"a.txt is not valid UTF-8 at .* --encoding cp1252"):
         read(tmp_path, "a.txt", text.encode(encoding))
-    assert f"--encoding {encoding}: {line}\n" in f"{refused.value}\n"
-    for stored in (encoding, "utf-8", "utf-16"):  # A folder may have all of them.
+    for stored in (encoding, "utf-8-sig", "utf-16"):  # A byte-order mark overrules the flag.
         assert read(tmp_path, "a.txt", text.encode(stored), encoding=encoding) == ([text.rstrip("\n")], {})
 
 
@@ -127,14 +124,14 @@ def test_an_encoding_that_is_none_of_text_is_refused(tmp_path, encoding):
 
 
 REFUSED = {
-    "no column of strings": ("a.csv", table(names=("id", "body", "Texts")), "no column 'text', only id, body, Texts. Use"),
-    "no names": ("a.csv", table().partition("\r\n")[2], r"only 0, The tide came in before noon.* --column 2"),
-    "an open quote": ("a.csv", 'id,text\n1,"a"\n2,"b\n3,c\n', "in line 3 of a.csv is never closed"),
-    "no such key": ("a.json", '{"data": [{"content": "x"}]}', "text in 'text', got content in a.json. Use --column"),
+    "no column": ("a.csv", table(names=("id", "body", "Texts")), "no column 'text'. It begins with 'id,body,Texts"),
+    "no names": ("a.csv", table().partition("\r\n")[2], r"with '0,The tide came in before noon.* --column 2"),
+    "no such key": ("a.json", '{"data": [{"content": "x"}]}', "got columns content at a.json:1. Use --column"),
     "a key that one record lacks": ("a.json", '{"data": [{"x": 1}, {"text": "a"}]}', "got columns x at a.json:1. Use"),
     "no JSON": ("a.json", '[\n{"text": "a"},\n{text: "b"}]', "a.json is not valid JSON in line 3"),
+    "an array cut short": ("a.json", json.dumps(RECORDS)[:-1], "a.json is not valid JSON in line 1"),
     "a pointer": ("a.txt", "version of-git-lfs/spec/v1\noid 1\n", "Run `git lfs pull` there"),
-    "a PDF": ("a.txt", "%PDF-1.7", "a.txt is a PDF, not text. Save what is in it"),
+    "a PDF": ("a.txt", "%PDF-1.7", "a.txt is an archive, a PDF or an office file. Save what is in it"),
 }  # fmt: skip
 
 
@@ -160,8 +157,11 @@ def test_broken_rows_and_text_are_counted(tmp_path):
     assert read(tmp_path, "a.csv", rows) == (["a", "f"], {"broken row": 2})
     assert read(tmp_path, "a.csv", "id,text\n1,a, b\n2,c, d\n3,e") == (["e"], {"broken row": 2})
     assert read(tmp_path, "a.csv", "text\na, b\nc; d, e\nf") == (["a, b", "c; d, e", "f"], {})
+    assert read(tmp_path, "a.csv", 'id,text\n1,"a"\n2,"b\n3,c\n') == (["a"], {"broken row": 2})
     cut = LINES.encode()[:-4] + b'\n{"text": "\xe6\x97"}\n'
-    assert read(tmp_path, "a.jsonl", cut) == ([*TEXTS[:-1], "\ufffd"], {"not JSON": 1, "repaired": 1})
-    packed = gzip.compress(LINES.encode(), 0)[:-30]  # What stands before the damage is kept.
-    assert read(tmp_path, "a.jsonl.gz", packed) == (TEXTS[:-1], {"not JSON": 1, "damaged file": 1})
+    assert read(tmp_path, "a.jsonl", cut, encoding="utf-8") == (
+        [*TEXTS[:-1], "\ufffd\ufffd"],
+        {"not JSON": 1, "repaired": 1},
+    )
+    assert read(tmp_path, "a.txt.gz", PROSE) == ([], {"damaged file": 1})
     assert read(tmp_path, "a.csv.gz", gzip.compress(b"text\na")[:9]) == ([], {"damaged file": 1})

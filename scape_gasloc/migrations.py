@@ -1,0 +1,133 @@
+"""Turns the JSON that any release has stored into today's. No other module knows an older format.
+
+Each function is pure, and its document's reader calls it, so nothing is rewritten on disk. To change a format, raise its
+number, and add a step for lower numbers.
+"""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from scape_gasloc._files import ABOUT
+
+RUN_FORMAT = 3
+"""That of a run's config.json and of its checkpoints' metadata. 1 is up to version 0.3, and 2 up to 0.5."""
+MANIFEST_FORMAT = 2
+"""That of the manifest.json beside token files. 1 is up to version 0.5."""
+SETTINGS_STAMP = {"settings_version": RUN_FORMAT}  # in the section ABOUT
+
+_FIRST_SECTIONS = {"run", "model", "data", "optimizer", "schedule", "mesh", "eval", "checkpoint", "log"}
+_SECTIONS = {*_FIRST_SECTIONS, "outer", "link", "swarm"}
+# Format 1 had no number, and neither has a handwritten file, which is unlikely to have all of these.
+_ALWAYS_IN_FORMAT_1 = {"run.hang_secs", "model.loss_chunk", "optimizer.finite_check", "log.telemetry"}
+
+
+class StoredSettings(NamedTuple):
+    """Holds the dotted settings of a file or checkpoint. Those that it lacks have their defaults.
+
+    Attributes:
+      values: those that it states.
+      migrated: those that it needs besides, or instead, to keep its meaning.
+      is_whole: whether it has the sections of a whole run.
+      notes: what the user should know if the run cannot go on as it began.
+    """
+
+    values: Mapping[str, Any] = {}
+    migrated: Mapping[str, Any] = {}
+    is_whole: bool = False
+    notes: tuple[str, ...] = ()
+
+    @property
+    def current(self) -> dict[str, Any]:
+        return {**self.values, **self.migrated}
+
+
+def migrate_settings(document: Mapping[str, Any], name: object) -> StoredSettings:
+    """Migrates a run's config.json, or a handwritten file of settings."""
+    about, values = document.get(ABOUT), dict[str, Any]()
+    number = about.get("settings_version", 1) if isinstance(about, Mapping) else 1
+    for key, x in document.items():
+        if key in _SECTIONS and isinstance(x, Mapping | None):
+            values |= {f"{key}.{inner}": y for inner, y in (x or {}).items()}
+        elif key != ABOUT:
+            values[str(key)] = x
+    _require_known(number, RUN_FORMAT, name)
+    return _migrate_values(values, number)._replace(is_whole=document.keys() >= _FIRST_SECTIONS)
+
+
+def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
+    values, migrated, notes = dict(stored), {}, []
+    if number < 2 and values.keys() >= _ALWAYS_IN_FORMAT_1:
+        values.setdefault("optimizer.revision", 1)
+        migrated = _settings_that_format_1_implied(values)
+    if number < 3:
+        revision, is_onebit = values.pop("optimizer.revision", 2), values.get("optimizer.name") == "onebit"
+        if is_onebit and revision == 1:
+            notes.append(
+                "onebit goes on with today's rule, which no longer moves parameters without a gradient"
+            )
+        if is_onebit and values.get("optimizer.implementation") == "pallas":
+            migrated["optimizer.implementation"] = "auto"  # its kernels are in Triton now
+    return StoredSettings(values, migrated, notes=tuple(notes))
+
+
+def _settings_that_format_1_implied(stored: Mapping[str, Any]) -> dict[str, Any]:
+    implied: dict[str, Any] = {"mesh.workers_per_device": 1}
+    if stored.get("outer.payload_dtype") == "int4":
+        implied["outer.random_signs"] = False
+    batch, accumulate = stored.get("data.global_batch"), stored.get("data.accumulate")
+    if isinstance(batch, int) and isinstance(accumulate, int):
+        implied["eval.batch_size"] = batch // accumulate if accumulate > 1 else 0
+    implied = {key: x for key, x in implied.items() if key not in stored}
+    if stored.get("outer.name") in ("dadam", "local_dadam") and "outer.peers" not in stored:
+        implied["outer.name"] = "local_gossip"  # these mixed after their steps
+    return implied
+
+
+def migrate_checkpoint(meta: Mapping[str, Any], name: object) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Returns a checkpoint's metadata, and the notes on its settings."""
+    number = meta.get("format", 1)  # Format 2 stored no number here, and the steps for 1 leave it as it is.
+    _require_known(number, RUN_FORMAT, name)
+    settings, data, totals = _migrate_values(meta["config"], number), meta["data"], meta["totals"]
+    if number < 3:
+        data, totals = {"method": {}, **data}, {"rollbacks": 0.0, **totals}
+        if "order" not in data and isinstance(data.get("data"), Mapping):
+            data["order"] = _first_order(data["data"])
+        if isinstance(data["method"], Mapping) and "next_round" in data["method"]:
+            data["method"] = {"every": 5, **data["method"]}  # rounds between choices of the local steps
+    current = {"format": RUN_FORMAT, "config": settings.current, "data": data, "totals": totals}
+    return {**meta, **current}, settings.notes
+
+
+def _first_order(identity: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the loader's cursors for a run that stored none: it began at batch 0, with a shuffle of four rounds."""
+    checksums = identity["checksum"].split()
+    seeds = np.random.SeedSequence(identity["seed"]).generate_state(len(checksums)).tolist()
+    epoch_size = -identity["global_batch"] if len(checksums) == 1 else 0  # see `Cursor`
+    keys = (f"{x}-{checksums[:i].count(x)}" for i, x in enumerate(checksums))
+    return {
+        "since": 0,
+        "files": {key: [seed, epoch_size, 4, 0] for key, seed in zip(keys, seeds, strict=True)},
+    }
+
+
+def migrate_summary(summary: dict[str, Any], last_step: int) -> dict[str, Any]:
+    """Returns a run's summary, or {} for one that stayed when version 0.3 or earlier extended the run."""
+    return summary if last_step <= summary.get("steps", 0) else {}
+
+
+def migrate_manifest(manifest: Mapping[str, Any], name: object) -> dict[str, Any]:
+    """Migrates the manifest of token files, or the request of an unfinished preparation."""
+    number, settings = manifest.get("format", 1), dict(manifest["settings"])
+    _require_known(number, MANIFEST_FORMAT, name)
+    if number < 2:
+        settings = {"encoding": "", "first_token": False} | settings
+        if settings.get("train_text_mb") == float("inf"):  # a bare Infinity, which is no JSON
+            settings["train_text_mb"] = "inf"
+    return {**manifest, "format": MANIFEST_FORMAT, "settings": settings}
+
+
+def _require_known(number: Any, newest: int, name: object) -> None:
+    if number not in range(1, newest + 1):
+        raise ValueError(f"{name} has the format {number!r}, from a later release. Upgrade scape-gasloc.")

@@ -1,0 +1,186 @@
+"""Turns a record's chat, or its question and answer, into the messages that a chat template takes."""
+
+import ast
+import dataclasses
+import json
+import math
+import re
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+from scape_gasloc.data._chat_messages import REASONING
+from scape_gasloc.text._chats import (
+    COLUMNS,
+    CONTEXTS,
+    METADATA,
+    bare_name,
+    chat_columns,
+    is_chat,
+    qa_columns,
+    without_none,
+)
+
+_KNOWN_ROLES = ("system", "user", "assistant", "tool", "ipython")
+_ROLES = {
+    "human": "user",
+    "developer": "system",
+    **dict.fromkeys(("observation", "function"), "tool"),
+    **dict.fromkeys(("gpt", "chatgpt", "bing", "bard", "bot", "model", "function_call"), "assistant"),
+}
+# Outside its strings, what NumPy writes otherwise than Python: lists without commas, and array([...], dtype=object).
+_NUMPY = re.compile(r"""("(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+')|(\}\s+)(?=\{)|array(?=\()|,\s*dtype=\w+""")
+
+
+@dataclasses.dataclass(frozen=True)
+class Chat:
+    """Holds a chat's messages, the tools that the assistant may call, and further template variables.
+
+    Attributes:
+      is_pair: whether it was just a question and its answer, which need no template.
+      written: the text that it was written in, if a tokenizer without a template should read that instead.
+      unread: the record's other columns, but for those that only describe it.
+    """
+
+    messages: list[dict[str, Any]]
+    tools: Any = None
+    variables: dict[str, Any] = dataclasses.field(default_factory=dict)
+    is_pair: bool = False
+    written: str = ""
+    unread: dict[str, Any] = dataclasses.field(default_factory=dict)
+
+
+class InvalidChat(ValueError):
+    """A record cannot be read as a chat. The message says why."""
+
+
+def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
+    """Builds a chat from a record's chat or answer column. Raises InvalidChat."""
+    # pandas writes NaN for an empty cell.
+    cells = ((key, x) for key, x in record.items() if not (isinstance(x, float) and math.isnan(x)))
+    left = {bare_name(key): x for key, x in cells if x is not None}
+    value = left.pop(bare_name(name), None)
+    if as_answer:
+        turns = _qa_to_turns(left.pop(bare_name(qa_columns(record)[1]), None), value, left)
+    else:
+        turns = _parse_literal(value, "the chat")
+    if isinstance(turns, dict) and chat_columns(turns):  # The string was a whole record.
+        left |= turns
+        turns = left.pop(chat_columns(turns)[0])
+    if not isinstance(turns, list) or not turns:
+        raise InvalidChat("it has no turns")
+    messages = [_normalize_turn(turn) for turn in turns]
+    for key in ("system", "system_prompt"):
+        if left.get(key) and messages[0]["role"] != "system":
+            messages.insert(0, _normalize_turn({"role": "system", "content": left.pop(key)}))
+    tools = _parse_literal(left.pop("tools", None) or left.pop("functions", None), "tools") or None
+    variables = _parse_literal(left.pop("chat_template_kwargs", None), "chat_template_kwargs") or {}
+    if not isinstance(variables, dict):
+        raise InvalidChat(
+            f'chat_template_kwargs is {variables!r:.40}. Remove it, or write an object like {{"enable_thinking": false}}'
+        )
+    if isinstance(left.get("documents"), list):
+        variables["documents"] = left.pop("documents")
+    unread = {key: x for key, x in left.items() if x not in ("", [], {}) and not METADATA.fullmatch(key)}
+    roles = [x["role"] for x in messages if x["role"] != "system"]
+    is_pair = as_answer and not tools and roles == ["user", "assistant"]
+    written = value if isinstance(value, str) and not as_answer and bare_name(name) not in COLUMNS else ""
+    return Chat(messages, tools, variables, is_pair, written, unread)
+
+
+def _qa_to_turns(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
+    """Converts an Alpaca or TRL question and answer to turns, popping the other columns that it uses from `left`."""
+    earlier = _parse_literal(left.pop("history", None), "history") or []
+    if not isinstance(earlier, list) or not all(isinstance(x, list) and len(x) == 2 for x in earlier):
+        raise InvalidChat("history is no list of questions with their answers")
+    turns = []
+    for earlier_question, earlier_answer in earlier:
+        turns += [{"role": "user", "content": earlier_question}]
+        turns += [{"role": "assistant", "content": earlier_answer}]
+    if answer in (None, ""):
+        raise InvalidChat("it has no answer")
+    if is_chat(answer):
+        answers = _parse_literal(answer, "the answer")
+    else:
+        answers = [{"role": "assistant", "content": _to_text(answer)}]
+    # Data of preferences repeat the question there.
+    if any(_normalize_turn(x)["role"] == "user" for x in answers[:2]):
+        return answers
+    if is_chat(question):  # Only the completion is learned.
+        given = map(_normalize_turn, _parse_literal(question, "the prompt"))
+        return turns + [x | {"weight": 0} if x["role"] == "assistant" else x for x in given] + answers
+    asked = "" if question is None else _to_text(question)
+    for more in (_to_text(left.pop(key)) for key in CONTEXTS if left.get(key) not in (None, "", [])):
+        asked += "\n\n" * bool(asked) + more if len(more) < 20 or more not in asked else ""
+    if not asked:
+        raise InvalidChat("it has no question")
+    return [*turns, {"role": "user", "content": asked}, *answers]
+
+
+def _to_text(value: Any) -> str:
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _parse_literal(value: Any, what: str) -> Any:
+    """Parses a string as JSON or as a Python literal, which pandas writes into tables."""
+    if not isinstance(value, str) or not value:
+        return value
+    try:
+        return json.loads(value)
+    except (ValueError, RecursionError) as error:
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                return ast.literal_eval(_NUMPY.sub(lambda x: x[1] or "}, " * bool(x[2]), value).strip())
+        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            raise InvalidChat(f"{what} is a string, but no JSON: {error}") from None
+
+
+def _normalize_turn(turn: Any) -> dict[str, Any]:
+    if not isinstance(turn, dict):
+        raise InvalidChat(f"a turn is no object, but {turn!r:.40}")
+    turn = {key: value for key, value in turn.items() if value is not None}
+    given = turn.pop("role", None) or turn.pop("from", None)
+    name, content = str(given).strip().lower(), turn.pop("content", turn.pop("value", None))
+    if (role := _ROLES.get(name, name)) not in _KNOWN_ROLES:
+        raise InvalidChat(
+            f"the role {given!r:.40} is none of {', '.join(_KNOWN_ROLES)}" if given else "a turn has no role"
+        )
+    if name == "function_call":  # as in ShareGPT
+        turn["function_call"], content = content, None
+    if calls := _parse_literal(turn.pop("function_call", None), "a function_call"):
+        turn["tool_calls"] = [
+            {"type": "function", "function": x} for x in (calls if isinstance(calls, list) else [calls])
+        ]
+    if calls := _parse_literal(turn.pop("tool_calls", None), "tool_calls"):
+        turn["tool_calls"] = [*map(_normalize_tool_call, calls if isinstance(calls, list) else [calls])]
+    if content is None and (calls or turn.keys() & REASONING):
+        content = ""
+    if isinstance(content, list) and all(
+        isinstance(x, dict) and isinstance(_part_text(x), str) for x in content
+    ):
+        if thoughts := [x for x in content if x.get("type") in ("thinking", "reasoning")]:
+            turn["reasoning_content"] = "".join(map(_part_text, thoughts))
+        # Nothing reads these keys, so they are reported.
+        unread = (key for x in content for key in without_none(x).keys() - {"type", "text", "thinking"})
+        turn |= {f"{key} of a part": True for key in unread}
+        content = "".join(_part_text(x) for x in content if x not in thoughts)
+    if isinstance(content, int | float):
+        content = _to_text(content)
+    if content is None:
+        raise InvalidChat(f"a turn of the {role} has no content")
+    if not isinstance(content, str) and role not in ("tool", "ipython"):  # Templates take results as objects.
+        raise InvalidChat(f"a turn of the {role} has something else than text: {content!r:.60}")
+    return {"role": role, "content": content, **turn}
+
+
+def _part_text(part: dict[str, Any]) -> Any:
+    return part.get("thinking") or part.get("text")
+
+
+def _normalize_tool_call(call: Any) -> dict[str, Any]:
+    function = call.get("function", call) if isinstance(call, dict) else None
+    if not isinstance(function, dict):
+        raise InvalidChat(f"a tool call is no object with a name and arguments, but {call!r:.40}")
+    if isinstance(function.get("arguments"), str):  # OpenAI stores a string, and templates expect an object.
+        function["arguments"] = _parse_literal(function["arguments"] or "{}", "a call's arguments")
+    return call

@@ -1,0 +1,109 @@
+"""Opens stored files as text, and cuts text at a separator without holding a whole file in memory."""
+
+import bz2
+import contextlib
+import enum
+import gzip
+import io
+import json
+import lzma
+import os
+import pathlib
+import re
+import sys
+import zlib
+from collections.abc import Iterator
+from typing import Any, BinaryIO, TextIO
+
+from scape_gasloc._shell_commands import import_extra, sanitize
+
+CHUNK_CHARACTERS = 2**16
+_ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+_BLANK_LINES = re.compile(r"\n[ \t\f\v\xa0]+(?=\n)")
+
+
+class Kind(enum.Enum):
+    """Says what the value of an `Item` is, or why the item was left out."""
+
+    TEXT = "plain text"
+    CELL = "a table's cell, which may hold a chat"
+    JSON = "a record in JSON, which the processes that encode will parse"
+    PYTHON = "the bytes of a source file that may declare its encoding"
+    TOO_LONG = "too long"
+    BROKEN_ROW = "broken row"
+    DAMAGED = "damaged file"
+
+
+Item = tuple[str, Kind, Any]
+"""A document's place for messages, such as a.jsonl:7, its kind, and its value."""
+
+
+class Unreadable(ValueError):
+    """Reading a file needs another setting or another file."""
+
+
+class Damaged(Exception):
+    """A file is cut short or corrupt. The rest of it is left out, and the other files are read."""
+
+
+def _open_zstd(stored: BinaryIO) -> Any:
+    zstd = import_extra(_ZSTD, "data", ".zst files")
+    # `zstd --long=31` writes files with a window of 2 GB.
+    return zstd.open(stored, options={zstd.DecompressionParameter.window_log_max: 31})
+
+
+_OPENERS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open, ".zst": _open_zstd}
+
+
+def suffixes(name: str) -> tuple[str, str]:
+    """Returns the suffix for the content of a file, and that for its compression: a.jsonl.gz -> .jsonl, .gz."""
+    stem, suffix = os.path.splitext(name.lower())
+    return (os.path.splitext(stem)[1], suffix) if suffix in _OPENERS else (suffix, "")
+
+
+@contextlib.contextmanager
+def open_text(path: pathlib.Path, encoding: str) -> Iterator[tuple[TextIO, BinaryIO]]:
+    """Gives a file's text with `\\n` line ends, and the stored file, whose position shows the progress.
+
+    `encoding` is that of a file without a byte-order mark. With one, wrong bytes come out as lone surrogates. With "",
+    the file must be valid UTF-8.
+    """
+    with open(path, "rb") as stored:
+        try:
+            file = _OPENERS.get(suffixes(path.name)[1], contextlib.nullcontext)(stored)
+            with file as data:
+                marked = json.detect_encoding(data.peek(4))
+                codec = encoding if encoding and marked == "utf-8" else marked
+                yield io.TextIOWrapper(data, codec, "surrogateescape" if encoding else "strict"), stored
+        except UnicodeDecodeError as error:
+            around = error.object[max(0, error.start - 30) : error.end + 30].decode(error.encoding, "replace")
+            raise Unreadable(
+                f"{path} is not valid {error.encoding.upper()} at {sanitize(around)!r}. Name its encoding, such as "
+                "--encoding cp1252 for Windows in Western Europe. If only a few bytes are wrong, --encoding utf-8 "
+                "replaces them."
+            ) from None
+        except Exception as error:
+            # An OSError with a number is the system's. The module of ZstdError may not be installed.
+            is_corrupt = isinstance(error, EOFError | OSError | zlib.error | lzma.LZMAError)
+            if (is_corrupt and not getattr(error, "errno", None)) or type(error).__name__ == "ZstdError":
+                raise Damaged(str(error)) from error
+            raise
+
+
+def split_text(file: TextIO, name: str, separator: str, limit: int, kind: Kind) -> Iterator[Item]:
+    """Yields the pieces between separators. One of more than `limit` characters is passed over, and not held."""
+    rest, number, is_too_long = "", 0, False
+    while chunk := file.read(max(CHUNK_CHARACTERS, len(rest))):
+        if "\n\n" in separator:  # A line of blanks looks like an empty one, so it separates too.
+            chunk = _BLANK_LINES.sub("\n", f"\n{chunk}{file.readline(CHUNK_CHARACTERS)}")[1:]
+        *pieces, rest = (rest + chunk).split(separator)
+        for piece in pieces:
+            number += 1
+            yield (
+                (f"{name}:{number}", Kind.TOO_LONG, "") if is_too_long else (f"{name}:{number}", kind, piece)
+            )
+            is_too_long = False
+        if len(rest) > limit + len(separator):
+            rest, is_too_long = rest[-len(separator) :], True  # A separator may begin in its end.
+    if rest:
+        yield f"{name}:{number + 1}", Kind.TOO_LONG if is_too_long else kind, rest

@@ -1,0 +1,107 @@
+"""Finds the records in JSON: in an array, in objects that span lines, inside an object, or in the columns of pandas."""
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any, TextIO
+
+from scape_gasloc.text import _files, _splits
+from scape_gasloc.text._chats import is_chat
+from scape_gasloc.text._columns import text_column, to_json
+from scape_gasloc.text._files import Item, Kind, Unreadable
+
+JSON = json.JSONDecoder(strict=False)
+"""It accepts line ends and tabs in strings, because people who write JSON by hand do not escape them."""
+_MAX_VALUE_CHARACTERS = 2**30
+_BETWEEN_VALUES = re.compile(r"[\s,\ufeff]*")
+
+
+def has_record_per_line(file: TextIO, is_named_so: bool) -> bool:
+    """Returns whether a file is JSON Lines, in which a broken line does not affect the others."""
+    lines = filter(None, map(str.strip, iter(lambda: file.readline(2**24), "")))
+    first = next(lines, "")
+    try:
+        JSON.decode(first.rstrip(","))
+    except (ValueError, RecursionError):
+        return is_named_so and first != "{" and not first.startswith("[")
+    return next(lines, None) is not None
+
+
+def read_json(file: TextIO, name: str, column: str) -> Iterator[Item]:
+    """Yields the records of a file. An array is streamed, but an object that contains the records is parsed whole."""
+    number = 0
+    for text, value, is_in_array in _parse_values(file, name):
+        if is_in_array or not isinstance(value, dict) or _is_record(value, column):
+            records = [text]
+        else:
+            records = [*map(to_json, _find_records(value, column))] or [to_json(_likely_record(value))]
+        for record in records:
+            number += 1
+            yield f"{name}:{number}", Kind.JSON, record
+
+
+def _parse_values(file: TextIO, name: str) -> Iterator[tuple[str, Any, bool]]:
+    """Yields the text and the value of all that stands at the top, or in an array there, and which of the two it is."""
+    text, at, lines_before, is_in_array = "", 0, 0, False
+    while True:
+        at = _BETWEEN_VALUES.match(text, at).end()  # type: ignore[union-attr]
+        if text.startswith("]" if is_in_array else "[", at):
+            at, is_in_array = at + 1, not is_in_array
+            continue
+        try:
+            value, end = JSON.raw_decode(text, at)
+        except RecursionError:
+            raise Unreadable(f"{name} is nested too deeply. Save it with one record on each line.") from None
+        except json.JSONDecodeError as error:  # The value may go on in the next chunk.
+            is_oversized = len(text) - at > _MAX_VALUE_CHARACTERS
+            more = "" if is_oversized else file.read(max(_files.CHUNK_CHARACTERS, len(text) - at))
+            if not more and at == len(text) and not is_in_array:
+                return
+            if not more:
+                raise Unreadable(
+                    f"{name} is not valid JSON in line {lines_before + error.lineno} ({error.msg}), or has an object of "
+                    "more than 1 GB. Repair it, or save it with one record on each line."
+                ) from None
+            text, at, lines_before = text[at:] + more, 0, lines_before + text.count("\n", 0, at)
+        else:
+            yield text[at:end], value, is_in_array
+            at = end
+
+
+def _is_record(value: Any, column: str) -> bool:
+    name = text_column(value, column) if isinstance(value, dict) else None
+    return name is not None and (is_chat(value[name]) or not isinstance(value[name], dict | list))
+
+
+def _find_records(value: Any, column: str) -> list[Any]:
+    """Returns the records anywhere in a value. A key such as "test" gives those below it their split."""
+    if _is_record(value, column):
+        return [value]
+    if isinstance(value, list):
+        return value if any(_is_record(x, column) for x in value) else []
+    if not isinstance(value, dict):
+        return []
+    if (rows := _table_rows(value, column)) and _is_record(rows[0], column):
+        return rows
+    records = []
+    for key, inner in value.items():
+        split = {_splits.COLUMN: key} if _splits.parse_split(key.partition("_")[0]) else {}
+        records += [x | split if isinstance(x, dict) else x for x in _find_records(inner, column)]
+    return records
+
+
+def _table_rows(table: dict[str, Any], column: str) -> list[dict[str, Any]]:
+    """Returns the rows of a table that pandas wrote by columns or with orient="split", or [] if it is none."""
+    names, data = table.get("columns"), table.get("data")
+    if isinstance(names, list) and isinstance(data, list) and all(isinstance(x, list) for x in data):
+        return [dict(zip(map(str, names), row, strict=False)) for row in data]
+    columns = {key: dict(enumerate(x)) for key, x in table.items() if isinstance(x, list)}
+    columns |= {key: x for key, x in table.items() if isinstance(x, dict)}
+    name = text_column({key: next(filter(None, x.values()), None) for key, x in columns.items()}, column)
+    return [{key: x.get(row) for key, x in columns.items()} for row in columns[name]] if name else []
+
+
+def _likely_record(container: dict[str, Any]) -> Any:
+    """Returns the object whose keys an error should list, if none has the column."""
+    arrays = (x for x in container.values() if isinstance(x, list) and x)
+    return next((x[0] for x in arrays if isinstance(x[0], dict)), container)
