@@ -23,7 +23,6 @@ from torch import Tensor
 from torch.futures import Future
 from torch.nn.functional import pad
 
-EXACT, FLAGS = 32, 0  # unused, but programs written for version 0.2 may import them
 # These bound the temporary memory. A chunk shares its collectives, and at most three chunks are in flight.
 _STACK_ENTRIES, _CHUNK_ENTRIES = 1 << 22, 1 << 24
 _MAX_ENTRY = 2.0**56  # larger entries count as not finite, since sums of their squares would overflow

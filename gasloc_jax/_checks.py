@@ -1,10 +1,8 @@
-"""Validates settings, with errors that state the requirement, the given value and a remedy."""
+"""Validates the rates, optimizers and parameters of rounds."""
 
 import inspect
 import math
-import numbers
 import warnings
-from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -12,24 +10,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from _scape_common.arrays.trees import named_leaves, path_name
+from _scape_common.checks import check_number
 from _scape_common.typing import OptState, Params
 
 # Names that optax and both libraries give to what must stay below 1.
 _DECAYS = ("momentum", "gamma", "decay", "payload_decay", "b1", "b2", "b3")
-
-
-def check_number(name: str, value: Any, must: str, holds: Callable[[Any], bool], hint: str) -> None:
-    """Raises ValueError unless `value` is a real number for which `holds`. Arrays, as from inject_hyperparams, pass."""
-    if isinstance(value, jax.Array):
-        return
-    if isinstance(value, bool) or not isinstance(value, numbers.Real) or not holds(value):
-        raise ValueError(f"{name} must be {must}, got {value!r}. {hint}")
-
-
-def check_integer(name: str, value: Any, minimum: int, hint: str) -> None:
-    """Raises ValueError unless `value` is an int >= minimum."""
-    if isinstance(value, bool) or not isinstance(value, numbers.Integral) or value < minimum:
-        raise ValueError(f"{name} must be a whole number >= {minimum}, got {value!r}. {hint}")
 
 
 def check_rate(name: str, value: Any, hint: str) -> None:
@@ -50,12 +35,6 @@ def check_momentum(name: str, value: Any) -> None:
     if isinstance(value, jax.Array) and not isinstance(value, jax.core.Tracer):
         _check_not_rounded(name, value.addressable_data(0))
     check_number(name, value, "in [0, 1)", lambda x: 0 <= x < 1, "Use 0 for none; typical: 0.9.")
-
-
-def check_one_of(name: str, value: object, allowed: tuple[str, ...]) -> None:
-    """Raises ValueError unless `value` is one of `allowed`."""
-    if value not in allowed:
-        raise ValueError(f"{name} must be one of {allowed}, got {value!r}. Use {allowed[0]!r} if in doubt.")
 
 
 def check_hyperparams(state: OptState) -> None:

@@ -8,11 +8,12 @@ import optax
 from jax.sharding import Mesh
 
 from _scape_common._compat import warn
+from _scape_common.checks import check_integer, check_one_of
 from _scape_common.memory.host_memory import has_host_memory
 from _scape_common.mesh.nodes import FLAT_MESH, count_nodes
 from _scape_common.mesh.replica import Replica
 from _scape_common.mesh.shared_mesh import SharedMesh, check_unshared, device_mesh, resolve_mesh
-from gasloc_jax._checks import check_integer, check_one_of, check_transformation
+from gasloc_jax._checks import check_transformation
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.fragments import Fragments, layers_are_stacked
 from gasloc_jax._round.local_step import LocalStep, bind_island_axes

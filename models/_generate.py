@@ -157,7 +157,7 @@ def _prefill_and_decode(
     prefill, pick, step = _jit_decoding_fns(config, sampling.temperature == 0)
 
     # One sharding from the start: an array that gets it later would have the programs compiled twice.
-    sharding = sharding or _replicated_like(params)
+    sharding = sharding or _replicated_sharding(params)
 
     def place(array: np.ndarray) -> Array:
         return jax.device_put(array, sharding)
@@ -184,7 +184,7 @@ def _next_power_of_two(number: int, minimum: int) -> int:
     return max(minimum, 1 << (number - 1).bit_length())
 
 
-def _replicated_like(params: Params) -> jax.sharding.Sharding:
+def _replicated_sharding(params: Params) -> jax.sharding.Sharding:
     """Returns a sharding that replicates over the parameters' devices."""
     sharding = getattr(jax.tree.leaves(params)[0], "sharding", None)
     if isinstance(sharding, jax.sharding.NamedSharding):

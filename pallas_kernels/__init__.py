@@ -29,7 +29,7 @@ Before its first use on a card, `_verify.py` compares a kernel with its referenc
 fails, None takes the reference in all processes (`_admission.py`), and a named kernel raises RuntimeError.
 """
 
-from pallas_kernels._dispatch import IMPLEMENTATIONS, divided_by_xla
+from pallas_kernels._dispatch import IMPLEMENTATIONS, partitioning_obstacle
 from pallas_kernels._rows import MAX_KERNEL_BLOCK
 
-__all__ = ["IMPLEMENTATIONS", "MAX_KERNEL_BLOCK", "divided_by_xla"]
+__all__ = ["IMPLEMENTATIONS", "MAX_KERNEL_BLOCK", "partitioning_obstacle"]

@@ -115,7 +115,7 @@ def run(
     if implementation is None:
         best = next((name for name in kernels if why_not(name) is None), next(iter(kernels)))
         unavailable = old_gpu_reason() or (why_not(best) and "; ".join(filter(None, map(why_not, kernels))))
-        unsupported = unsupported or divided_by_xla()
+        unsupported = unsupported or partitioning_obstacle()
         needs_admission = not unsupported and _has_card()
         is_refused = needs_admission and not _admission.this_process.admits(candidate(best, unavailable))
         if reason := unsupported or unavailable:
@@ -203,7 +203,7 @@ def _check_at_lowering(
     return _note_p.bind(x, op=op, reason=reason, before=before, unverified=unverified)
 
 
-def divided_by_xla() -> str | None:
+def partitioning_obstacle() -> str | None:
     """Returns why no kernel can be used if XLA would have to partition it over devices, and None otherwise."""
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.size == 1 or not set(mesh.axis_names) - set(mesh.manual_axes):

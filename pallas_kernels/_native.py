@@ -68,7 +68,9 @@ class Library:
             return False
         with self._lock:
             return (
-                sys.byteorder == "little" and (has_avx2() or not self.needs_avx2) and self._loaded is not None
+                sys.byteorder == "little"
+                and (has_avx2() or not self.needs_avx2)
+                and self._library is not None
             )
 
     def takes(self, *arrays: Any) -> bool:
@@ -105,7 +107,7 @@ class Library:
         return library
 
     @functools.cached_property
-    def _loaded(self) -> ctypes.CDLL | None:
+    def _library(self) -> ctypes.CDLL | None:
         try:
             return self._register_ffi_targets(load(self.source, self.flags))
         except (OSError, subprocess.SubprocessError) as error:

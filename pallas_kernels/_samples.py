@@ -197,7 +197,7 @@ def compress(name: str, *_: jax.Array, blocks: Any = None) -> Sample:
     # worker owns only padding.
     count, long, short = 2, 273, 256 // blocks.bits + 3
     blocks = blocks._replace(matrices=count, long=long, short=short, per_matrix=2, workers=3)
-    total = blocks.workers * blocks.owned
+    total = blocks.workers * blocks.num_owned
     shape, worker = blocks.stored_shape(count, long, short), np.ones((), np.int32)
     arrays: list[np.ndarray]
     if name == "project":
@@ -213,7 +213,7 @@ def compress(name: str, *_: jax.Array, blocks: Any = None) -> Sample:
         arrays += [draw.integers(x, 124, 132, np.uint8) for x in ((total, blocks.rows, 1), (total, 1, short))]
         arrays[-1][0, 0, 0] = 0  # the scale of a column of zeros
     if name == "subtract_sent":
-        owned = draw.normal(*blocks.stored_shape(blocks.owned, blocks.rows, short))
+        owned = draw.normal(*blocks.stored_shape(blocks.num_owned, blocks.rows, short))
         arrays = [draw.normal(*shape), owned, worker, np.ones((), bool), *arrays]
         return Sample(arrays, {"blocks": blocks}, variants=[{3: np.zeros((), bool)}])
     return Sample(arrays, {"blocks": blocks})

@@ -30,7 +30,7 @@ def hadamard(n: int) -> np.ndarray:
     return h
 
 
-def rotated(rows: jax.Array) -> jax.Array:
+def hadamard_transform(rows: jax.Array) -> jax.Array:
     """Applies the self-inverse Hadamard transform to float32 rows (R, B), as two small matrix products.
 
     Sums of signs are exact.

@@ -36,7 +36,7 @@ def here(text: str) -> str:
     return re.sub(r'-c constraints\.txt -e "\.\[(\w+)\]"', r'"scape-gasloc[\1]"', text)
 
 
-def quoted(path: object) -> str:
+def quote_path(path: object) -> str:
     """Shell-quotes a path, making sure that it does not look like a flag."""
     text = str(path)
     return shlex.quote(f"./{text}" if text.startswith("-") else text)
@@ -62,7 +62,7 @@ def _python_command() -> str:
     """Returns the shortest shell command that starts this interpreter, which need not be `python`."""
     if sys.executable == shutil.which("python"):
         return "python"
-    return quoted(sys.executable.removeprefix(os.path.join(os.getcwd(), "")) or "python")
+    return quote_path(sys.executable.removeprefix(os.path.join(os.getcwd(), "")) or "python")
 
 
 def sanitize(text: str) -> str:

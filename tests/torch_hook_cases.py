@@ -322,7 +322,6 @@ def old_pickle_starts_afresh():
 
 
 def programs_for_version_0_2_work():
-    assert (torch_hook.EXACT, torch_hook.FLAGS) == (32, 0)
     wrapper_may_wait()
     last_bucket_may_be_skipped()
     old_pickle_starts_afresh()

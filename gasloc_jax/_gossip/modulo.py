@@ -168,12 +168,16 @@ def difference(own: Rotated, messages: Sequence[Message], weights: Any) -> Rotat
     """Estimates sum_j weights[j] (r_j - r_i) from the answers to this worker's sample. The result is finite."""
     total = jax.tree.map(jnp.zeros_like, own)
     for message, weight in zip(messages, weights, strict=True):
-        leaves = zip(own.chunks, message.symbols, _by_leaf(message.steps, own), strict=True)
-        chunks = [weight * step * _signed_difference(x, words, step) for x, words, step in leaves]
-        small = message.small - own.small
-        term = Rotated(chunks, weight * jnp.where(jnp.isfinite(small), small, 0.0))
-        total = jax.tree.map(jnp.add, total, term)
+        total = jax.tree.map(jnp.add, total, _weighted_difference(own, message, weight))
     return total
+
+
+def _weighted_difference(own: Rotated, message: Message, weight: Any) -> Rotated:
+    """Returns weight (r_j - r_i) for one peer. Chunks arrive as multiples of a step, and small leaves uncompressed."""
+    leaves = zip(own.chunks, message.symbols, _by_leaf(message.steps, own), strict=True)
+    chunks = [weight * step * _signed_difference(x, words, step) for x, words, step in leaves]
+    small = message.small - own.small
+    return Rotated(chunks=chunks, small=weight * jnp.where(jnp.isfinite(small), small, 0.0))
 
 
 def unrotate(rotated: Rotated, like: PyTree, round: Scalar) -> Any:

@@ -9,8 +9,8 @@ import numpy as np
 from jax import lax
 from jax.typing import DTypeLike
 
-from gasloc_jax._checks import check_integer
-from pallas_kernels.few_bits import from_bits, rotated, to_bits
+from _scape_common.checks import check_integer
+from pallas_kernels.few_bits import from_bits, hadamard_transform, to_bits
 
 FEW_BITS = ("int4", "int2", "int1")
 _INT8_MAX = 127  # of int8, the same on both sides of 0
@@ -105,10 +105,10 @@ class _FewBits(Payload):
         return self.granularity * self.bits // 8 + 4
 
     def encode(self, x):
-        return (to_bits(rotated(x.reshape(-1, self.granularity)), self.bits)[0],)
+        return (to_bits(hadamard_transform(x.reshape(-1, self.granularity)), self.bits)[0],)
 
     def decode(self, message):
-        return rotated(from_bits(message[0], self.bits)).reshape(-1)
+        return hadamard_transform(from_bits(message[0], self.bits)).reshape(-1)
 
 
 class _RandomizedFewBits(_FewBits):

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from gasloc_jax._checks import check_integer
+from _scape_common.checks import check_integer
 from gasloc_jax._gossip.graphs import (
     Graph,
     LazyGraphs,

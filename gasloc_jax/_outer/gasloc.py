@@ -19,7 +19,8 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
-from gasloc_jax._checks import check_momentum, check_one_of, check_rate, check_transformation
+from _scape_common.checks import check_one_of
+from gasloc_jax._checks import check_momentum, check_rate, check_transformation
 from gasloc_jax._gossip.mix import Mixer, make_mixer
 from gasloc_jax._gossip.topology import Topology
 from gasloc_jax._outer.base import OuterOptimizer, make_outer, materialize_on_cpu

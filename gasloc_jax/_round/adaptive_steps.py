@@ -8,7 +8,7 @@ import math
 import statistics
 from collections.abc import Sequence
 
-from gasloc_jax._checks import check_integer, check_number
+from _scape_common.checks import check_integer, check_number
 
 
 @dataclasses.dataclass(frozen=True)

@@ -16,8 +16,9 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.checks import check_integer
 from _scape_common.typing import Params, PyTree, Scalar, Shaped
-from gasloc_jax._checks import check_integer, path_name
+from gasloc_jax._checks import path_name
 
 _LISTED = re.compile(r"(^|/)layers/\d+(/|$)")  # the path of a leaf in a list of layers
 _MAX_LAYERS = 128  # a longer axis is a width

@@ -8,8 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh
 
+from _scape_common.checks import check_integer
 from _scape_common.typing import Batch
-from gasloc_jax._checks import check_integer, path_name
+from gasloc_jax._checks import path_name
 
 
 def make_mesh(num_workers: int, island_size: int = 1, devices: Sequence[Any] | None = None) -> Mesh:

@@ -14,8 +14,9 @@ from _scape_common.adapters.gradients import LossAndGrads, accumulate_gradients
 from _scape_common.adapters.masked_mean_guard import guard_masked_means
 from _scape_common.adapters.micro_batches import relative_weight, scale_by_share
 from _scape_common.adapters.partition import EMPTY_REST, Rest, apply_changes
+from _scape_common.checks import check_integer
 from _scape_common.typing import Batch, Filter, Params, Scalar
-from gasloc_jax._checks import check_integer, reads_loss
+from gasloc_jax._checks import reads_loss
 from gasloc_jax._round.preflight import NO_GRADIENTS
 
 # The island's axes, while a round traces a step.

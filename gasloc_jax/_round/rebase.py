@@ -71,10 +71,10 @@ def rebase(worker: WorkerRound, state: RoundState, before: Params) -> RoundState
         if not _remembers_weights(node):
             return node
         old, new = (_by_fragment(worker.fragments, x) for x in (anchor, moved))
-        return node._replace(previous=_placed_like(_shift(node.previous, old, new), node.previous))
+        return node._replace(previous=_place_like(_shift(node.previous, old, new), node.previous))
 
     return state._replace(
-        anchor=None if state.anchor is None else _placed_like(moved, anchor),
+        anchor=None if state.anchor is None else _place_like(moved, anchor),
         outer=jax.tree.map(shift_memory, state.outer, is_leaf=_remembers_weights),
     )
 
@@ -83,7 +83,7 @@ def _remembers_weights(node: Any) -> bool:
     return isinstance(node, NesterovGossipState)
 
 
-def _placed_like(tree: Params, like: Params) -> Any:
+def _place_like(tree: Params, like: Params) -> Any:
     return jax.device_put(tree, jax.tree.map(lambda x: x.sharding, like))
 
 

@@ -20,10 +20,11 @@ from _scape_common.adapters.initial_params import (
 )
 from _scape_common.adapters.model_state import unwrap_keys
 from _scape_common.adapters.partition import Rest, partition_model
+from _scape_common.checks import check_one_of
 from _scape_common.mesh.replica import Replica, is_spec
 from _scape_common.mesh.shared_mesh import Workers, device_mesh
 from _scape_common.typing import Batch, Params
-from gasloc_jax._checks import check_floating, check_hyperparams, check_one_of, warn_if_low_precision
+from gasloc_jax._checks import check_floating, check_hyperparams, warn_if_low_precision
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._outer.stability import check_wrapped
 from gasloc_jax._round.inputs import check_batches, needs_synchronous_dispatch, resolve_local_steps

@@ -41,7 +41,7 @@ def select(
     if is_explicit:
         seen = {copies.get(i, i) for i in slots.indices}
     else:
-        seen = set().union(*(_trained_by(x, slots) for x in programs))
+        seen = set().union(*(_trained_indices(x, slots) for x in programs))
     trained = seen | (slots.plausible - changed if has_flags and not is_explicit else set())
     borrowed = {j: i for i, j in copies.items() if i in slots.indices}
     exchanged = {i if i in slots.indices else borrowed.get(i, i): i for i in trained}
@@ -62,7 +62,7 @@ def select(
     return Selection(exchanged, copies, changed - trained - set(copies))
 
 
-def _trained_by(roles: Roles, slots: Slots) -> set[int]:
+def _trained_indices(roles: Roles, slots: Slots) -> set[int]:
     if not roles.differentiates:
         why = "the step does not call jax.grad, so it is unknown which arrays are parameters"
         if not slots.is_first_model:

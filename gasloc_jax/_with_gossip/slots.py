@@ -5,6 +5,8 @@ state alone, and may be more than the step turns out to train.
 """
 
 import collections
+import functools
+import operator
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
@@ -124,18 +126,19 @@ class Slots:
         return collections.Counter(self._leaves[i].shape for i in indices)
 
     def _tracked_shapes(self, args: Sequence[Any]) -> collections.Counter:
-        """Counts the shapes of the parameters for which the optimizers of optax hold moments."""
-        by_kind: dict[Any, collections.Counter] = collections.defaultdict(collections.Counter)
+        """Counts the shapes of the parameters for which the optimizers of optax hold moments.
+
+        Adam's `mu` and `nu` for one (8, 4) matrix give {(8, 4): 1}. Two Adams with such a matrix each give {(8, 4): 2}.
+        """
         states = [getattr(x, "opt_state", None) if is_nnx_object(x) else x for x in args]
-        available = self._shapes(self.candidates)
-        for kind, field in _optax_fields(states):
-            shapes = collections.Counter(filter(None, map(jnp.shape, jax.tree.leaves(field))))
-            if shapes <= available:  # unlike factored moments
-                by_kind[kind] += shapes
-        # Moments of one kind belong to different optimizers, and those of different kinds may belong to one.
-        return collections.Counter(
-            {x: n for x in available if (n := max((c[x] for c in by_kind.values()), default=0))}
-        )
+        parameter_shapes = self._shapes(self.candidates)
+        by_kind: dict[Any, collections.Counter] = collections.defaultdict(collections.Counter)
+        for kind, moments in _optax_fields(states):
+            shapes = collections.Counter(filter(None, map(jnp.shape, jax.tree.leaves(moments))))
+            if shapes <= parameter_shapes:  # unlike factored moments
+                by_kind[kind] += shapes  # Two of one kind, such as `mu`, belong to different optimizers.
+        # Different kinds may belong to the same parameters, so the largest count holds.
+        return functools.reduce(operator.or_, by_kind.values(), collections.Counter())
 
     def _first_model(self, arg: Any, tree: PyTree, wrt: Filter, nnx_filter: Filter) -> PyTree:
         """Returns the parameters of the first argument, or of its entry `wrt` or "params", or None if it has others."""

@@ -10,8 +10,9 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
+from _scape_common.checks import check_integer
 from _scape_common.typing import Filter, PyTree
-from gasloc_jax._checks import check_integer, check_transformation
+from gasloc_jax._checks import check_transformation
 from gasloc_jax._round.inputs import resolve_local_steps
 from gasloc_jax._with_gossip import state_args
 from gasloc_jax._with_gossip.batch_args import (

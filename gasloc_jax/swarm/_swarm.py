@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from gasloc_jax._checks import check_integer, check_number
+from _scape_common.checks import check_integer, check_number
 from gasloc_jax.swarm._access import Access
 from gasloc_jax.swarm._status import NAME, Status, is_count, is_text
 

@@ -20,9 +20,9 @@ def _calls(blocks: Blocks, r: int, s: int) -> list[Call]:
     def floats(*shape: int) -> Like:
         return Like(shape, "float32")
 
-    count, long, short, total = blocks.matrices, blocks.long, blocks.short, blocks.workers * blocks.owned
+    count, long, short, total = blocks.matrices, blocks.long, blocks.short, blocks.workers * blocks.num_owned
     x, worker = floats(*blocks.stored_shape(count, long, short)), Like((), "int32")
-    owned = floats(*blocks.stored_shape(blocks.owned, blocks.rows, short))
+    owned = floats(*blocks.stored_shape(blocks.num_owned, blocks.rows, short))
     factors = floats(count, long, r + s), floats(count, short, r + s)
     flags = (count, long, 1), (count, 1, short)
     quantized = (

@@ -14,7 +14,7 @@ from pallas_kernels._compress.codes import (
     inverse_scale,
     pack_codes,
     pad_axis,
-    unfused,
+    prevent_fusion,
     unpack_codes,
 )
 
@@ -66,13 +66,13 @@ class Blocks(NamedTuple):
         return width_of(self.short) * self.bits // 8
 
     @property
-    def used(self) -> int:
+    def num_used(self) -> int:
         """Returns the number of blocks that are not padding."""
         return self.matrices * self.per_matrix
 
     @property
-    def owned(self) -> int:
-        return -(-self.used // self.workers)
+    def num_owned(self) -> int:
+        return -(-self.num_used // self.workers)
 
     @property
     def short_axis(self) -> int:
@@ -100,11 +100,11 @@ class Blocks(NamedTuple):
         """Cuts (matrices, long, n) into (workers * owned, rows, n), padded with zeros. `axis` is that of the rows."""
         shape = (*x.shape[:axis], self.per_matrix, self.rows, *x.shape[axis + 1 :])
         x = pad_axis(x, axis, self.per_matrix * self.rows).reshape(shape).swapaxes(1, axis)
-        return pad_axis(lax.collapse(x, 0, 2), 0, self.workers * self.owned)
+        return pad_axis(lax.collapse(x, 0, 2), 0, self.workers * self.num_owned)
 
     def join_rows(self, x: jax.Array, axis: int = 1) -> jax.Array:
         """Inverts `split_rows`."""
-        x = x[: self.used].reshape(self.matrices, self.per_matrix, *x.shape[1:]).swapaxes(1, axis)
+        x = x[: self.num_used].reshape(self.matrices, self.per_matrix, *x.shape[1:]).swapaxes(1, axis)
         return lax.slice_in_dim(lax.collapse(x, axis, axis + 2), 0, self.long, axis=axis)
 
     def split(self, matrices: jax.Array) -> jax.Array:
@@ -125,7 +125,7 @@ class Blocks(NamedTuple):
     def join_squares(self, squares: Lines) -> Lines:
         """Turns the `line_squares` of blocks into those of their matrices."""
         rows, columns = squares
-        return self.join_rows(rows), columns[: self.used].reshape(self.matrices, -1, 1, self.short).sum(1)
+        return self.join_rows(rows), columns[: self.num_used].reshape(self.matrices, -1, 1, self.short).sum(1)
 
     def choose_scales(self, squares: Lines) -> Lines:
         """Returns the scales of blocks from their `line_squares`, by Adafactor's rank-1 estimate of the squared entries."""
@@ -142,11 +142,11 @@ class Blocks(NamedTuple):
         rows, columns = (inverse_scale(self.orient(scale)) for scale in scales)
         codes = jnp.clip(jnp.floor(x * columns * rows), -half, half - 1) + half
         codes = pad_axis(codes, self.short_axis, width_of(self.short))
-        return Quantized(unfused(pack_codes(codes, self.bits, self.short_axis)), *scales)
+        return Quantized(prevent_fusion(pack_codes(codes, self.bits, self.short_axis)), *scales)
 
     def dequantize(self, x: Quantized) -> jax.Array:
         """Maps each code to the middle of its bin."""
         rows, columns = (decode_scale(self.orient(scale)) for scale in x[1:])
-        codes = unfused(unpack_codes(x.codes, self.bits, self.short_axis))
+        codes = prevent_fusion(unpack_codes(x.codes, self.bits, self.short_axis))
         codes = lax.slice_in_dim(codes, 0, self.short, axis=self.short_axis)
         return (codes.astype(jnp.float32) - (2**self.bits - 1) / 2) * rows * columns

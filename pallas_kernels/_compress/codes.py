@@ -13,7 +13,7 @@ from pallas_kernels.compact import materialize
 SQRT2 = np.float32(2**0.5)
 
 
-def unfused(tree: PyTree) -> PyTree:
+def prevent_fusion(tree: PyTree) -> PyTree:
     """Materializes arrays on a CPU, where XLA would otherwise fuse them into a loop that does not vectorize."""
     return lax.platform_dependent(tree, cpu=materialize, default=lambda x: x)
 

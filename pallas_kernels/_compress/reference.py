@@ -48,7 +48,7 @@ def encode(
     """
     remainder = blocks.split(x - blocks.product(left, right))
     squares = blocks.line_squares(remainder)
-    owned = lax.dynamic_slice_in_dim(remainder, worker * blocks.owned, blocks.owned)
+    owned = lax.dynamic_slice_in_dim(remainder, worker * blocks.num_owned, blocks.num_owned)
     active = active_lines(blocks.line_squares(x), blocks.join_squares(squares))
     return owned, *active, *blocks.quantize(remainder, squares)
 

@@ -70,12 +70,16 @@ def project_strips(
     matrices: tl.constexpr, long: tl.constexpr, short: tl.constexpr, is_wide: tl.constexpr, rows: tl.constexpr,
     per_matrix: tl.constexpr, r: tl.constexpr, s: tl.constexpr, padded_r: tl.constexpr, padded_s: tl.constexpr,
 ):  # fmt: skip
+    """Adds the gradient to the residual X in place, and projects X on both bases. A program takes one strip of rows.
+
+    Reads grads and x (matrices, long, short), stored transposed if `is_wide`, v (matrices, short, r) and u (matrices,
+    long, s). Writes X V to xv (matrices, long, r), this strip's share of X^T U to xu (strips, short, s), each row's sum of
+    squared gradients to squares, and flags of non-finite columns to bad_columns (strips, short). `rows` and `per_matrix`
+    place the strip in its block, and `padded_r` and `padded_s` are the ranks as tensor cores need them.
+    """
     matrix, _, row, _, exists = locate(long, rows, per_matrix, matrices)
-    strip, i, j = (
-        tl.program_id(0).to(tl.int64),
-        tl.arange(0, padded_r)[None, :],
-        tl.arange(0, padded_s)[None, :],
-    )
+    strip = tl.program_id(0).to(tl.int64)
+    i, j = tl.arange(0, padded_r)[None, :], tl.arange(0, padded_s)[None, :]  # the columns of V and of U
     u = tl.load(entries(u_ptr, matrix, row, j, long, s, False), exists & (j < s), 0.0)
     xv, squares = tl.zeros((strip_rows, padded_r), tl.float32), tl.zeros((strip_rows, 1), tl.float32)
     for first in range(0, short, 16):  # with wider tiles, registers spill
@@ -237,7 +241,7 @@ def _launch(
     results = _triton.call(
         kernel,
         name or kernel.__name__,
-        blocks.workers * blocks.owned * triton.cdiv(blocks.rows, STRIP),
+        blocks.workers * blocks.num_owned * triton.cdiv(blocks.rows, STRIP),
         operands,
         [(math.prod(shape), dtype) for shape, dtype in outputs],
         constants=geometry | constants,
@@ -294,8 +298,8 @@ def encode(
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
     """Computes `reference.encode` in two passes, which recompute the remainder instead of storing it."""
-    count, strips = blocks.workers * blocks.owned, triton.cdiv(blocks.rows, STRIP)
-    owned_shape = blocks.stored_shape(blocks.owned, blocks.rows, blocks.short)
+    count, strips = blocks.workers * blocks.num_owned, triton.cdiv(blocks.rows, STRIP)
+    owned_shape = blocks.stored_shape(blocks.num_owned, blocks.rows, blocks.short)
     floats = owned_shape, (count, 2, blocks.rows, 1), (count, strips, 2, 1, blocks.short)
     owned, rows, columns = _launch(
         measure_strips,
@@ -304,7 +308,7 @@ def encode(
         [(shape, jnp.float32) for shape in floats],
         interpret,
         rank=left.shape[2],
-        owned=blocks.owned,
+        owned=blocks.num_owned,
     )
     before, after = ((rows[:, i], columns.sum(1)[:, i]) for i in range(2))
     scales = blocks.choose_scales(after)
@@ -326,7 +330,7 @@ def _launch_decode(operands: list[Any], x: jax.Array | None, blocks: Blocks, int
         "bits": blocks.bits,
         "row_bytes": blocks.row_bytes,
     }
-    name, owned = ("decode_strips", 0) if x is None else ("subtract_strips", blocks.owned)
+    name, owned = ("decode_strips", 0) if x is None else ("subtract_strips", blocks.num_owned)
     return _launch(decode_strips, blocks, operands, [output], interpret, x, name, owned=owned, **options)[0]
 
 

@@ -13,7 +13,7 @@ from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import Scalar
 from pallas_kernels import touched
 from pallas_kernels._cpu_dispatch import run_on_own_device
-from pallas_kernels._dispatch import divided_by_xla
+from pallas_kernels._dispatch import partitioning_obstacle
 from pallas_kernels._native import Library
 from pallas_kernels.one_bit import reference
 
@@ -127,6 +127,6 @@ def _make_in_place_kernel(name: str, stored: tuple[int, ...], rows: int, k: int)
 def _run_kernel_or_reference(
     plain: Callable[..., Any], kernel: Callable[..., Any] | None, *args: jax.Array
 ) -> Any:
-    if kernel is None or divided_by_xla() or not has_kernels():
+    if kernel is None or partitioning_obstacle() or not has_kernels():
         return plain(*args)
     return run_on_own_device(kernel, plain, *args)

@@ -12,7 +12,7 @@ import numpy as np
 from jax import lax
 
 from _scape_common.typing import Scalar
-from pallas_kernels.few_bits import from_bits, rotated, to_bits
+from pallas_kernels.few_bits import from_bits, hadamard_transform, to_bits
 
 
 def encode(
@@ -26,7 +26,7 @@ def encode(
     k: int,
 ) -> tuple[jax.Array, jax.Array]:
     """Updates the local residual to decay r + H (factor g) minus what is sent, and returns it with the message."""
-    grown = decay * residual + rotated(
+    grown = decay * residual + hadamard_transform(
         jnp.pad(factor * g.reshape(-1), (0, residual.size - g.size)).reshape(residual.shape)
     )
     block = _get_current_block(grown, count, k)
@@ -55,7 +55,7 @@ def decode(message: jax.Array, count: jax.Array, *, row: int) -> jax.Array:
     """Returns the int8 update sign(H q) for the signs q in the owners' message."""
     q = _to_unit_scale(from_bits(message))
     rows = _set_current_block(jnp.zeros((len(q), row), jnp.float32), count, q.astype(jnp.float32))
-    return jnp.sign(rotated(rows)).astype(jnp.int8)
+    return jnp.sign(hadamard_transform(rows)).astype(jnp.int8)
 
 
 def _get_current_block(rows: jax.Array, count: jax.Array, k: int) -> jax.Array:

@@ -101,27 +101,27 @@ def search(key: jax.Array, k: jax.Array, shift: int) -> tuple[jax.Array, jax.Arr
         weight = jnp.where(weight > 0, weight, jnp.float32(0.5))
         weight = jnp.where(enough == now.was_enough, weight, jnp.float32(1))
         return _Search(
-            now.step + 1,
-            jnp.where(enough, trial, now.low),
-            jnp.where(enough, now.high, trial),
-            jnp.where(enough, count, now.reached),
-            jnp.where(enough, now.above, count),
-            jnp.where(enough, ratio, now.excess * weight),
-            jnp.where(enough, now.lack * weight, ratio),
-            enough,
-            ~enough & (count == now.above),
+            step=now.step + 1,
+            low=jnp.where(enough, trial, now.low),
+            high=jnp.where(enough, now.high, trial),
+            reached=jnp.where(enough, count, now.reached),
+            above=jnp.where(enough, now.above, count),
+            excess=jnp.where(enough, ratio, now.excess * weight),
+            lack=jnp.where(enough, now.lack * weight, ratio),
+            was_enough=enough,
+            stalled=~enough & (count == now.above),
         )
 
     start = _Search(
-        jnp.int32(0),
-        jnp.int32(0),
-        jnp.max(key) + 1,
-        jnp.int32(-1),
-        jnp.int32(0),
-        log_ratio(jnp.int32(key.size)),
-        log_ratio(jnp.int32(0)),
-        jnp.bool_(False),
-        jnp.bool_(False),
+        step=jnp.int32(0),
+        low=jnp.int32(0),
+        high=jnp.max(key) + 1,
+        reached=jnp.int32(-1),
+        above=jnp.int32(0),
+        excess=log_ratio(jnp.int32(key.size)),
+        lack=log_ratio(jnp.int32(0)),
+        was_enough=jnp.bool_(False),
+        stalled=jnp.bool_(False),
     )
     end = lax.while_loop(lambda now: (now.reached != k) & (now.high - now.low > 1), narrow, start)
     return end.low, end.reached, end.step

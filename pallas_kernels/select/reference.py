@@ -37,10 +37,11 @@ class _Interval(NamedTuple):
     reached: jax.Array
     above: jax.Array
 
-    def open(self, need: jax.Array, few: int) -> jax.Array:
-        """Returns for each row whether the threshold is still unknown and more than `few` entries could be it."""
-        unknown = (self.reached != need) & (self.high - self.low > 1)
-        return unknown & (self.reached - self.above > few)
+    def needs_narrowing(self, need: jax.Array, few: int) -> jax.Array:
+        """Returns for each row whether its threshold is still unknown, and more than `few` entries could be it."""
+        is_found = (self.reached == need) | (self.high - self.low <= 1)
+        num_candidates = self.reached - self.above  # the keys in [low, high)
+        return ~is_found & (num_candidates > few)
 
 
 def _fold_column_slices(
@@ -83,7 +84,7 @@ def _narrow(key: jax.Array, need: jax.Array, interval: _Interval, few: int) -> _
         trial = jnp.clip(trial, now.low + 1, jnp.maximum(now.high - 1, now.low + 1))
         count = _count_per_row(key.shape[1], lambda at: key[:, at] >= trial[:, None])
         enough, ratio = count >= need, log_ratio(count)
-        raise_low, drop_high = (now.open(need, few) & side for side in (enough, ~enough))
+        raise_low, drop_high = (now.needs_narrowing(need, few) & side for side in (enough, ~enough))
         new = _Interval(
             jnp.where(raise_low, trial, now.low),
             jnp.where(drop_high, trial, now.high),
@@ -102,7 +103,7 @@ def _narrow(key: jax.Array, need: jax.Array, interval: _Interval, few: int) -> _
         jnp.minimum(log_ratio(interval.above), -0.1),
         as_varying_as(jnp.zeros(need.shape, bool), key),
     )
-    return lax.while_loop(lambda state: jnp.any(state[1].open(need, few)), step, start)[1]
+    return lax.while_loop(lambda state: jnp.any(state[1].needs_narrowing(need, few)), step, start)[1]
 
 
 def select(x: jax.Array, k: jax.Array | int, valid: jax.Array | None = None) -> jax.Array:

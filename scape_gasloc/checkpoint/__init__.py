@@ -5,5 +5,5 @@ from scape_gasloc.checkpoint._checkpoints import (
     Checkpoints,
     NotWritten,
     Restored,
-    finished,
+    finished_steps,
 )

@@ -13,9 +13,9 @@ from pathlib import Path
 import jax
 
 from scape_gasloc._files import Place, names_below, place, write_whole
-from scape_gasloc._shell_commands import quoted
+from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished
+from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished_steps
 from scape_gasloc.checkpoint._disks import find_disks
 from scape_gasloc.checkpoint._integrity import META
 from scape_gasloc.checkpoint._scattered import SHARDS
@@ -38,7 +38,7 @@ def is_branch(origin: Place, config: Config) -> bool:
 
 def require_step(run: Place, step: int | None) -> int:
     """Returns `step`, by default the newest, and raises ValueError if the run has no such checkpoint."""
-    steps = finished(run)
+    steps = finished_steps(run)
     if step in steps or (steps and step is None):
         return steps[-1] if step is None else step
     advice = f"It has those of steps {steps}: name one." if steps else "Resume it in its own folder first."
@@ -62,7 +62,7 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
         store.remove_unfinished()
         for left in store.committed_steps():
             store.remove(left)
-        if is_first() or at in finished(origin):  # a host that has joined since has none
+        if is_first() or at in finished_steps(origin):  # a host that has joined since has none
             store.copy_in(source, at)
             for name in names_below(origin / KEPT_FOLDER):
                 write_whole(folder / KEPT_FOLDER / name, (origin / KEPT_FOLDER / name).read_bytes())
@@ -80,8 +80,8 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
     disks = find_disks(folder)
     if is_scattered and jax.process_count() > 1 and not disks.are_separate:
         raise ValueError(
-            f"each host has its own part of {source}, which cannot be merged in {quoted(folder)}. Name a --run.folder on "
-            "the hosts' own disks."
+            f"each host has its own part of {source}, which cannot be merged in {quote_path(folder)}. Name a --run.folder "
+            "on the hosts' own disks."
         )
     for stage in (claim, copy, commit):
         disks.on_each(stage)
@@ -99,6 +99,6 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
                 shutil.rmtree(folder / KEPT_FOLDER, ignore_errors=True)
             runs.discard(folder)
             error.args = (
-                f"{error}\nThe branch was removed again. {origin} has the checkpoints {finished(origin)}.",
+                f"{error}\nThe branch was removed again. {origin} has the checkpoints {finished_steps(origin)}.",
             )
         raise

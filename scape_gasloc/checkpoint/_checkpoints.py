@@ -65,7 +65,7 @@ class Checkpoints:
       folder: of the run, on a disk or in a bucket.
       keep, keep_every: the newest `keep` checkpoints stay, and the first from each multiple of a nonzero `keep_every` on.
       own: whether this run is the only writer, and so removes what is left of an unfinished save.
-      held: the folder's lock, from `runs.held`. It knows whether the hosts have separate disks.
+      held: the folder's lock, from `runs.lock_run`. It knows whether the hosts have separate disks.
     """
 
     def __init__(
@@ -227,10 +227,6 @@ class Checkpoints:
     def wait(self) -> None:
         """Returns once everything saved is on disk, with its checksums. Raises NotWritten."""
         self._writer.wait()
-
-    def is_writing(self) -> bool:
-        """Returns whether a save is in progress."""
-        return self._writer.is_busy
 
     def check_written(self) -> None:
         """Raises NotWritten if a save has failed or is bound to. Does not block."""
@@ -410,7 +406,7 @@ class Checkpoints:
             self.close()
 
 
-def finished(folder: Place) -> list[int]:
+def finished_steps(folder: Place) -> list[int]:
     """Returns the steps of a run's committed checkpoints."""
     return open_store(folder / CHECKPOINT_FOLDER).committed_steps()
 

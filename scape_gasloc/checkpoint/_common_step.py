@@ -17,7 +17,7 @@ from scape_gasloc._files import Place
 from scape_gasloc.checkpoint import _integrity, _parameters
 from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.checkpoint._stores import open_store
-from scape_gasloc.distributed._consistency import numbered
+from scape_gasloc.distributed._consistency import format_ranks
 from scape_gasloc.distributed._host_collectives import of_all
 
 FOLLOWS = "follows"  # in the metadata on the disks that commit before rank 0: the step saved before, or -1
@@ -35,12 +35,12 @@ def verify(saved: Place, disks: Disks, ranks: Sequence[int], parameters_only: bo
         return names
 
     def damage(rank: int) -> str | None:
-        return _integrity.damaged(saved, functools.partial(files_of, rank))
+        return _integrity.find_damage(saved, functools.partial(files_of, rank))
 
     def first_problem() -> str:
         # A network file system may show files late to the other hosts, so only the primary can call them damaged.
         problems = (damage(rank) for rank in ranks if not passed[rank])
-        return _integrity.unfinished(saved) or next(filter(None, problems), "")
+        return _integrity.why_unfinished(saved) or next(filter(None, problems), "")
 
     rank = jax.process_index()
     is_intact = rank in ranks and (saved / _integrity.FILE).is_file() and not damage(rank)
@@ -55,7 +55,7 @@ def require_first_is_newest(folder: Place, steps: Sequence[int], disks: Disks) -
     def step_ahead() -> str:
         later = [step for step in open_store(folder).committed_steps() if step > newest]
         for step in reversed(later):
-            if not (_integrity.unfinished(saved := folder / str(step)) or _integrity.damaged(saved)):
+            if not (_integrity.why_unfinished(saved := folder / str(step)) or _integrity.find_damage(saved)):
                 meta = _read_meta(saved)
                 was_interrupted = (
                     step == later[0] and "attempt" in meta and meta.get(FOLLOWS, newest) == newest
@@ -103,13 +103,13 @@ def newest_common(
             break  # a host that was away since an earlier attempt must not take the run back that far
         if not lacking[step]:
             note(
-                f"the checkpoint of step {newest} is missing or damaged on the disk of {numbered(lacking[newest])}; "
+                f"the checkpoint of step {newest} is missing or damaged on the disk of {format_ranks(lacking[newest])}; "
                 f"resuming from step {step} instead"
             )
             return step, []
     if lacking[newest]:
         note(
-            f"no intact checkpoint of step {newest} for {numbered(lacking[newest])}: sending it over the network"
+            f"no intact checkpoint of step {newest} for {format_ranks(lacking[newest])}: sending it over the network"
         )
     return newest, lacking[newest]
 

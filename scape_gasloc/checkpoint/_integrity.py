@@ -10,7 +10,7 @@ from pathlib import Path
 
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, names_below, write_whole
-from scape_gasloc._shell_commands import here, quoted
+from scape_gasloc._shell_commands import here, quote_path
 
 FILE = "checksums.json"
 ORBAX_DONE = "commit_success.txt"
@@ -63,11 +63,11 @@ def newest_intact(folder: Place, steps: Sequence[int], check: Callable[[Place], 
         )
     raise ValueError(
         f"there is no whole checkpoint in {folder}: the run ended before its first. Resume it: "
-        + here(f"scape-gasloc train --resume {quoted(folder.parent)}.")
+        + here(f"scape-gasloc train --resume {quote_path(folder.parent)}.")
     )
 
 
-def unfinished(folder: Place) -> str | None:
+def why_unfinished(folder: Place) -> str | None:
     """Says why a folder is no finished checkpoint, or returns None."""
     if not (folder / "meta").is_dir():
         return f"{folder / 'meta'} is missing"
@@ -76,7 +76,7 @@ def unfinished(folder: Place) -> str | None:
     return None
 
 
-def damaged(folder: Place, chosen: Callable[[list[str]], list[str]] = list) -> str | None:
+def find_damage(folder: Place, chosen: Callable[[list[str]], list[str]] = list) -> str | None:
     """Describes the first corrupt or missing file of a checkpoint, or returns None.
 
     chosen: takes the names of all files, and returns those to read.

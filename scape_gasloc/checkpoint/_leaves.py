@@ -73,7 +73,7 @@ def differences(item: str, saved: Mapping[str, str], wanted: Mapping[str, str]) 
     return lines
 
 
-def changed(
+def describe_changes(
     saved: Mapping[str, Any], now: Mapping[str, Any], sections: tuple[str, ...], free: tuple[str, ...] = ()
 ) -> list[str]:
     """Describes each setting in `sections` that differs, except those in `free`."""

@@ -8,7 +8,7 @@ import jax
 from _scape_common.adapters.model_state import is_key
 from _scape_common.memory.heap import trim_heap
 from _scape_common.typing import OptState, PyTree
-from scape_gasloc._shell_commands import quoted
+from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.checkpoint import _arrays
 from scape_gasloc.checkpoint._leaves import by_path, like, parse_shape
 from scape_gasloc.checkpoint._saved import Saved
@@ -20,20 +20,20 @@ class Reader:
 
     def __init__(self, saved: Saved, scattered: Scattered | None):
         self._saved, self._scattered = saved, scattered
-        lost = scattered.lost("opt_state") if scattered else ()
+        lost = scattered.lost_paths("opt_state") if scattered else ()
         self._lost = [path for path, stored in saved.stored_paths["opt_state"].items() if stored in lost]
 
     def require_params(self, worker: int | None = None) -> None:
         """Raises ValueError unless the disks at hand have the parameters of `worker`, or of all workers."""
         saved, scattered = self._saved, self._scattered
-        if scattered is None or not scattered.lost("params", worker):
+        if scattered is None or not scattered.lost_paths("params", worker):
             return
         advice = "Use the folder of the run's first host."
-        if present := [x for x in range(saved.workers) if not scattered.lost("params", x)]:
+        if present := [x for x in range(saved.workers) if not scattered.lost_paths("params", x)]:
             advice = (
                 f"In rounds, each host saves only its own workers. Export or evaluate one by --worker {present[0]}, or copy "
-                f"the folder to every host and start a new run from it: --checkpoint.parameters_from {quoted(saved.run)} "
-                f"--checkpoint.parameters_worker {present[0]}."
+                f"the folder to every host and start a new run from it: --checkpoint.parameters_from "
+                f"{quote_path(saved.run)} --checkpoint.parameters_worker {present[0]}."
             )
         raise ValueError(
             f"some parameters of {saved.folder} are on the disk of another host (nothing was loaded). {advice}"

@@ -61,7 +61,7 @@ class LockedFolder:
 
 
 @contextlib.contextmanager
-def held(folder: Place) -> Iterator[LockedFolder]:
+def lock_run(folder: Place) -> Iterator[LockedFolder]:
     """Locks the folder against other runs until the block exits or this process dies.
 
     Raises:

@@ -14,7 +14,7 @@ from scape_gasloc.data import _hf_metadata
 from scape_gasloc.data._downloads import tokens_here
 from scape_gasloc.data._fast_tokenizer import FILE, SIDECARS, TEMPLATE
 from scape_gasloc.data._packing import has_prompts
-from scape_gasloc.data._tokenizer_comparison import made_by, source_tokenizer
+from scape_gasloc.data._tokenizer_comparison import source_tokenizer, tokenizer_mismatch
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer, tokenizer_of
 
@@ -58,7 +58,9 @@ def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Cal
             tokenizer = source_tokenizer(chats or files[0])
         else:
             tokenizer = get_tokenizer(origin) if origin and files else None
-            if tokenizer is not None and made_by(files[0], tokenizer):  # A run may train on other tokens.
+            if tokenizer is not None and tokenizer_mismatch(
+                files[0], tokenizer
+            ):  # A run may train on other tokens.
                 return False
     except (ValueError, ImportError) as error:
         note(f"the run does not record how its model is prompted: {error}")

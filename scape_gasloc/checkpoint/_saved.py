@@ -8,8 +8,8 @@ import jax
 
 from _scape_common.typing import OptState
 from scape_gasloc._files import Place
-from scape_gasloc._shell_commands import quoted
-from scape_gasloc.checkpoint._leaves import by_path, changed, differences, like, parse_leaf, shapes
+from scape_gasloc._shell_commands import quote_path
+from scape_gasloc.checkpoint._leaves import by_path, describe_changes, differences, like, parse_leaf, shapes
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.migrations import migrate_checkpoint
 
@@ -108,7 +108,9 @@ class Saved:
             saved = shapes(by_path(resized[name])) if resized else self.leaves[name]
             lines += differences(name, saved, shapes(by_path(tree)))
         if lines:
-            settings = changed(self.meta["config"], dotted(config), sections) or ["no setting differs"]
+            settings = describe_changes(self.meta["config"], dotted(config), sections) or [
+                "no setting differs"
+            ]
             raise ValueError(
                 f"{self._name} does not hold the state of this {what} (nothing was "
                 f"loaded):{_indent_lines(lines)}\nsettings, checkpoint -> now:{_indent_lines(settings)}\n{advice}"
@@ -177,7 +179,7 @@ class Saved:
             leaves[path] = leaves.get(path.removesuffix(_SPIKE_EMA) + "stats/loss", wanted[path])
 
     def switches_payload(self, config: Config) -> bool:
-        return bool(self.workers and changed(self.settings, dotted(config), _PAYLOAD))
+        return bool(self.workers and describe_changes(self.settings, dotted(config), _PAYLOAD))
 
     def _keeps_residual(self, config: Config) -> bool:
         """Returns whether the outer residuals of both runs differ only in the padding at their end.
@@ -236,7 +238,7 @@ class Saved:
             raise ValueError(
                 f"{', '.join(keys)} cannot change from {before} to {now}, since the optimizer state in {self._name} is "
                 "tied to its sharding (nothing was loaded). Resume with the old values, or start from its parameters: "
-                f"--checkpoint.parameters_from {quoted(self.run)}."
+                f"--checkpoint.parameters_from {quote_path(self.run)}."
             )
 
     def check_settings(self, config: Config) -> None:
@@ -247,7 +249,7 @@ class Saved:
         if not config.optimizer.sharded:  # whose master weights may be stored divided by their decay
             free += ("optimizer.no_decay",)
         sections = ("model.",) if self.restarts_optimizer(config) else ("model.", "optimizer.", "outer.")
-        if found := changed(self.settings, dotted(config), sections, free):
+        if found := describe_changes(self.settings, dotted(config), sections, free):
             raise ValueError(
                 f"{self._name} was made with other settings (nothing was loaded), checkpoint -> now:{_indent_lines(found)}\n"
                 f"{_RESUME}"

@@ -49,7 +49,7 @@ class Scattered:
                 readers.setdefault(tuple(map(tuple, block)), []).append(rank)
         return readers
 
-    def lost(self, item: str, worker: int | None = None) -> list[str]:
+    def lost_paths(self, item: str, worker: int | None = None) -> list[str]:
         """Returns the paths of the arrays of which a shard is on no disk. `worker` looks only at that row of each."""
         lost = []
         for path, whole in self._whole[item].items():

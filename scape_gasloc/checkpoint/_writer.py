@@ -25,7 +25,7 @@ import jax
 from scape_gasloc import _buckets
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, names_below
-from scape_gasloc._shell_commands import quoted
+from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.checkpoint import _integrity, _local_shards
 from scape_gasloc.checkpoint._arrays import PART
 from scape_gasloc.checkpoint._disks import Disks
@@ -61,7 +61,7 @@ def explain_save_error(folder: Place, steps: Sequence[int], error: BaseException
     if isinstance(error, FileNotFoundError):
         advice = "bring it back"
     text = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)[:300]
-    resume = f"then continue with --resume {quoted(folder)}."
+    resume = f"then continue with --resume {quote_path(folder)}."
     if isinstance(error, TakenOver):
         return NotWritten(f"this process no longer trains in {folder}: {text}.")
     if isinstance(error, BucketError):

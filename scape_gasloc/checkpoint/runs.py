@@ -18,11 +18,11 @@ import jax
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._compat import package_version
 from scape_gasloc._files import ABOUT, Place, names_below, place, write_whole
-from scape_gasloc._shell_commands import here, quoted
-from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished
+from scape_gasloc._shell_commands import here, quote_path
+from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished_steps
 from scape_gasloc.checkpoint._integrity import META
 from scape_gasloc.checkpoint._run_lock import LOCK_FILE
-from scape_gasloc.checkpoint._run_lock import held as held
+from scape_gasloc.checkpoint._run_lock import lock_run as lock_run
 from scape_gasloc.config import Config, to_dict, update
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
@@ -35,20 +35,16 @@ CPU_DEVICES = "virtual devices"
 _PACKAGES = ("scape-gasloc", "jax", "jaxlib", "flax", "optax", "numpy")
 
 
-def new_folder(config: Config) -> Place:
-    """Makes the folder of a new run, with its config.json. Refuses a folder that already holds a run."""
-    return _new_folder(config, ())
-
-
 def _new_folder_for_all(config: Config) -> Place:
     """Calls `new_folder` on rank 0, with a number that is free on every host. All processes must call it."""
     parent = (ROOT / f"{config.run.name}-").parent  # the name may have a slash
     names = [] if config.run.folder else [path.name for path in parent.glob("*-[0-9]*")]
     taken = {name for text in gather_text("folders", json.dumps(names)) for name in json.loads(text)}
-    return place(from_first(lambda: str(_new_folder(config, taken))))
+    return place(from_first(lambda: str(new_folder(config, taken))))
 
 
-def _new_folder(config: Config, taken: Collection[str]) -> Place:
+def new_folder(config: Config, taken: Collection[str] = ()) -> Place:
+    """Makes the folder of a new run, with its config.json. Refuses a folder that already holds a run."""
     if config.run.folder:
         folder = place(config.run.folder)
         _require_unused(folder)
@@ -65,7 +61,7 @@ def _require_unused(folder: Place) -> None:
     if (folder / CONFIG_FILE).exists():
         raise ValueError(
             f"run.folder must not hold another run, but {folder / CONFIG_FILE} exists. Use --resume "
-            f"{quoted(folder)} to continue it, or another folder."
+            f"{quote_path(folder)} to continue it, or another folder."
         )
     if isinstance(folder, Path) and os.path.lexists(folder) and not folder.is_dir():
         found = f"a link to {folder.readlink()}, which is not there" if folder.is_symlink() else "a file"
@@ -192,7 +188,7 @@ def _read_checksum(source: Path) -> str:
 
 def _saved_checksums(folder: Path) -> set[str]:
     """Returns the token file checksums recorded in the newest readable checkpoint."""
-    for step in reversed(finished(folder)):
+    for step in reversed(finished_steps(folder)):
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
             meta = json.loads((folder / CHECKPOINT_FOLDER / str(step) / META).read_bytes())
             return set(meta["data"]["data"]["checksum"].split())

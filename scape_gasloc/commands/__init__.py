@@ -45,5 +45,5 @@ def _exit_immediately(number: int, frame: object) -> None:
     find_peers = getattr(sys.modules.get("scape_gasloc.distributed"), "peers", None)  # may be half imported
     others = None if find_peers is None else find_peers()
     if others is not None:
-        others.stopped(number)
+        others.stop_all(number)
     os._exit(128 + number)

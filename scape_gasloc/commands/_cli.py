@@ -12,7 +12,7 @@ import tyro
 from scape_gasloc._broken_pipe import until_closed
 from scape_gasloc._files import on_disk, place
 from scape_gasloc._shell_commands import here
-from scape_gasloc.commands._flag_values import respelled
+from scape_gasloc.commands._flag_values import respell_values
 from scape_gasloc.data._hub import is_hub_name
 
 _MODELS = ("models", "folder", "run")  # fields that take a name on the hub
@@ -24,7 +24,7 @@ def run(main: Callable[[Any], Any], settings: type, description: str | None) -> 
     Exits with 2 after a ValueError or OSError, with 130 after Ctrl-C, and with 141 if the output is a closed pipe.
     """
     print_anywhere()
-    arguments, description = respelled(settings, sys.argv[1:]), description and here(description)
+    arguments, description = respell_values(settings, sys.argv[1:]), description and here(description)
     try:
         with until_closed():
             given: Any = tyro.cli(settings, args=arguments, prog=program(), description=description)

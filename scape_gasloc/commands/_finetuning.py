@@ -20,7 +20,7 @@ from scape_gasloc.distributed._host_collectives import from_first, is_first, of_
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.report._terminal import console_on
-from scape_gasloc.report.progress import announced
+from scape_gasloc.report.progress import announce_if_slow
 from scape_gasloc.train import _autoconfig, preflight
 from scape_gasloc.train._hardware import Device
 from scape_gasloc.train._memory import _on_cpu
@@ -71,13 +71,7 @@ def set_up_data(now: Resolution, processes: int, gpu: Device | None = None) -> R
         config = tokenize_sources(config, source, must_exist=picks)
     if preflight.lacking_source(config) is None and "stdlib" not in config.data.sources:
         folder = tokens_here(config.data.sources[0], config.data.cache)
-        try:
-            tokens = open_tokens(os.path.join(folder, "train.tokens"), verify=False)
-            trained.check_tokens(place(source), tokens)
-        except ValueError as error:
-            if picks or trained.is_hf(source):
-                raise
-            print(f"WARNING: {error}", flush=True)  # Earlier releases allowed other tokens too.
+        trained.check_tokens(place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False))
     of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
     now = now.set(changes(now.config, config), "derived")
     return now.derive(_autoconfig.pick_workers(config, now.given, processes) if picks else {}, _MACHINE)
@@ -95,7 +89,7 @@ def fit_to_devices(now: Resolution, gpu: Device | None = None) -> Resolution:
     if problem := preflight.missing_data(config):
         raise ValueError(problem)
     # Hosts may differ in cores and free memory.
-    with announced("picking the settings", _print_on_rank_zero):
+    with announce_if_slow("picking the settings", _print_on_rank_zero):
         reply = from_first(lambda: json.dumps(_autoconfig.pick_settings(config, now.given, gpu)))
     picked = now.derive(json.loads(reply), _MACHINE)
     unset = dotted(preset("finetune")) | {
@@ -156,7 +150,7 @@ def tokenize_sources(
         console = console_on(highlight=False)
         # `is_first` would start the devices, before their number is set.
         console.quiet = (others := peers()) is not None and others.index > 0
-        with ProgressLine(console) as show, announced(f"reading {source}", console.print):
+        with ProgressLine(console) as show, announce_if_slow(f"reading {source}", console.print):
             folder, manifest = tokenize_cached(source, str(found), config.data.cache, show, model, known)
         console.print(f"{source} is prepared in {folder}", soft_wrap=True)
         show_result(manifest, console)

@@ -11,7 +11,7 @@ from typing import Any, Literal
 import tyro
 import yaml
 
-from scape_gasloc.config import Config, dotted, gathered
+from scape_gasloc.config import Config, dotted, gather_problems
 from scape_gasloc.config._fields import coerce
 
 _NONE = ("none", "null", "~")
@@ -23,16 +23,16 @@ def flag_name(word: str) -> str:
 
 def parse_flags(arguments: Sequence[str], **for_help: Any) -> dict[str, Any]:
     """Returns the dotted settings that the flags give. Whether they fit together is left to the resolver."""
-    with gathered() as problems:
+    with gather_problems() as problems:
         options = (tyro.conf.FlagConversionOff,)  # flags are spelled --model.remat True or False
         parsed = tyro.cli(
-            Config, args=respelled(Config, arguments), config=options, use_underscores=True, **for_help
+            Config, args=respell_values(Config, arguments), config=options, use_underscores=True, **for_help
         )
         problems.clear()
     return {key: x for key, x in dotted(parsed).items() if key in map(flag_name, arguments)}
 
 
-def respelled(settings: type, arguments: Sequence[str]) -> list[str]:
+def respell_values(settings: type, arguments: Sequence[str]) -> list[str]:
     """Returns the arguments with tyro's spelling of each value that is meant for a field of the dataclass."""
     hints, result = dict(_field_type_hints(settings)), []
     starts = [at for at, word in enumerate(arguments) if word.startswith("--")]

@@ -52,7 +52,7 @@ class Search:
     left_out: dict[str, str] = dataclasses.field(default_factory=dict)
 
     @functools.cached_property
-    def _given(self) -> pretrain._Arguments:
+    def _train_arguments(self) -> pretrain._Arguments:
         return pretrain._read_arguments(self.arguments)
 
     def candidates(self) -> list[Candidate]:
@@ -61,7 +61,7 @@ class Search:
         if nodes == 1 or config.mesh.workers_per_device > 1:  # such a run uses no link
             return []
         name = "adamw" if config.optimizer._spec.compresses else config.optimizer.name
-        if self._given.resume is not None:  # only bits and overlap may change
+        if self._train_arguments.resume is not None:  # only bits and overlap may change
             bits = [x for x in (0, 2) if x != config.optimizer.bits and config.outer.name == "none"]
             ways = {name + "_2bit" * bool(x): Changes({"optimizer.bits": x}) for x in bits}
             ways = {_method_name(config, ways): Changes()} | ways
@@ -131,7 +131,7 @@ class Search:
             for key, x in changes.items()
             if not x == now[key] == _DEFAULTS[key] or key in _ALWAYS_GIVEN
         }
-        if self._given.config == "finetune":
+        if self._train_arguments.config == "finetune":
             changes = (
                 {key: now[key] for key in _PICKED}
                 | {"model.remat": self.plan.config.model.build().remat}

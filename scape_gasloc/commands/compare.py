@@ -44,7 +44,7 @@ def console_table(rows: Sequence[tuple[str, ...]], title: str) -> Table:
 
 def _show(runs: Sequence[RunResults]) -> None:
     """Prints the table. If it is too wide for the terminal, the runs' settings follow it instead."""
-    console, runs, title = console_on(highlight=False), compare._ranked(runs), f"{len(runs)} runs"
+    console, runs, title = console_on(highlight=False), compare._rank_runs(runs), f"{len(runs)} runs"
     rows, unlimited = compare.table(runs), console.options.update_width(sys.maxsize)
     notes = ["A worker's bytes are compared with dense ones in the last step and in total."]
     if console.measure(console_table(rows, title), options=unlimited).maximum > console.width:

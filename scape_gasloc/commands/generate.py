@@ -81,7 +81,7 @@ class TokenPrinter:
             self.text = text
 
 
-def written(
+def generate_tokens(
     model: trained.Trained, prompt: list[int], count: int, sampling: models.Sampling, seed: int
 ) -> Iterator[int]:
     """Yields new tokens. A text that is longer than the model's context continues from the last half of it."""
@@ -124,7 +124,7 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
     started, times = time.perf_counter(), []
     end = ""
     with contextlib.suppress(KeyboardInterrupt):
-        for token in written(model, context, settings.tokens, sampling, settings.seed):
+        for token in generate_tokens(model, context, settings.tokens, sampling, settings.seed):
             times.append(time.perf_counter() - started)
             if token in stops:
                 end = f"the {'answer' if settings.chat else 'document'} ends here; "

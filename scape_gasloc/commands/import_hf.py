@@ -20,7 +20,7 @@ from rich.table import Table
 from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc._files import place
-from scape_gasloc._shell_commands import here, quoted
+from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.commands._cli import run
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
@@ -61,7 +61,7 @@ def main(settings: Settings) -> None:
     console = console_on()
     console.print(table)
     console.print("To fine-tune it on a file or folder of text or chats:")
-    train = f"scape-gasloc train --config finetune {trained.FLAG} {quoted(folder)} --data.source TEXT"
+    train = f"scape-gasloc train --config finetune {trained.FLAG} {quote_path(folder)} --data.source TEXT"
     console.print(f"    {here(train)}", soft_wrap=True, highlight=False)
 
 

@@ -36,7 +36,7 @@ from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here
 from scape_gasloc.commands import _finetuning, pretrain
 from scape_gasloc.commands._cli import print_anywhere, program, with_paths
-from scape_gasloc.commands._flag_values import respelled
+from scape_gasloc.commands._flag_values import respell_values
 from scape_gasloc.commands._plan_candidates import ALONE, Search
 from scape_gasloc.commands._plan_memory import Changes, advice
 from scape_gasloc.config import _resolver
@@ -220,7 +220,7 @@ def parse(arguments: Sequence[str]) -> tuple[Settings, settings.Config]:
 def _split_arguments(arguments: Sequence[str]) -> tuple[Settings, list[str]]:
     """Separates the plan's options from the arguments of `train`."""
     options, rest = tyro.cli(
-        Settings, args=respelled(Settings, arguments), prog=program(), return_unknown_args=True,
+        Settings, args=respell_values(Settings, arguments), prog=program(), return_unknown_args=True,
         description=f"{here(__doc__)}\nConfigurations (--config): {', '.join(PRESETS)}. Devices: {', '.join(DEVICES)}.",
     )  # fmt: skip
     if options.workers is not None and options.workers < 1:
@@ -233,10 +233,10 @@ def _split_arguments(arguments: Sequence[str]) -> tuple[Settings, list[str]]:
 def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Changes, Changes]:
     """Returns the number of workers, and the settings that change with it. `finetune` picks its batch later."""
     asked = _resolver.adapt(_resolver.layer(request))
-    config, now = asked.checked[0], settings.dotted(asked.checked[0])
+    config, now = asked.config_and_problems[0], settings.dotted(asked.config_and_problems[0])
     if not (config.mesh.sound and config.data.sound):  # the resolver says what is wrong
         return {}, {}
-    base = _resolver.layer(request._replace(flags={})).checked[0]
+    base = _resolver.layer(request._replace(flags={})).config_and_problems[0]
     key, other = ("mesh.data", "mesh.worker")[:: 1 if config.outer.name == "none" else -1]
     workers = options.workers or max(now[key], options.nodes or 1)
     wanted: Changes = {key: workers, "mesh.platform": config.mesh.platform.replace("cpu", "auto")}

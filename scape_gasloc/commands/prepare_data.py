@@ -26,11 +26,11 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn
 
-from scape_gasloc._shell_commands import here, quoted
+from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.commands import _cli
 from scape_gasloc.data._hub import is_hub_name
 from scape_gasloc.data._preview import example
-from scape_gasloc.prepare import Settings, State, prepare, told
+from scape_gasloc.prepare import Settings, State, describe_notes, prepare
 from scape_gasloc.prepare._diagnostics import lost_text, warnings
 from scape_gasloc.prepare._documents import TOO_LONG, WARNED
 from scape_gasloc.report._terminal import console_on
@@ -101,7 +101,7 @@ def show_result(manifest: dict[str, Any], console: Console) -> None:
     for line in warnings(manifest["notes"]):
         console.print(line, soft_wrap=True)
     if notes := {reason: note for reason, note in manifest["notes"].items() if reason not in WARNED}:
-        console.print(f"Left out or repaired: {told(notes)}", soft_wrap=True)
+        console.print(f"Left out or repaired: {describe_notes(notes)}", soft_wrap=True)
         if TOO_LONG in manifest["notes"]:
             console.print(
                 "What is too long can be cut by --separator, or taken with a larger --max-document-mb."
@@ -133,11 +133,11 @@ def main(settings: Settings) -> int:
     console.print(example(str(settings.out)), soft_wrap=True)
     speed = f", {show.speed} of text" if show.speed else ""
     console.print(f"Ready in {duration(time.monotonic() - started)}{speed}. Train on it:")
-    source, size = quoted(settings.out), manifest["tokenizer"]["vocab_size"]
+    source, size = quote_path(settings.out), manifest["tokenizer"]["vocab_size"]
     train = f"scape-gasloc train --config demo --data.source {source} --model.vocab_size {size}"
     console.print(here(train), soft_wrap=True)
     if is_hub_name(settings.tokenizer) or Path(settings.tokenizer or "byte", "config.json").is_file():
-        start = f"--checkpoint.parameters_from {quoted(settings.tokenizer)} --data.source {source}"
+        start = f"--checkpoint.parameters_from {quote_path(settings.tokenizer)} --data.source {source}"
         console.print("Or fine-tune the model that the tokenizer belongs to:")
         console.print(here(f"scape-gasloc train --config finetune {start}"), soft_wrap=True)
     return 0

@@ -44,7 +44,7 @@ from scape_gasloc import config as settings
 from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here
-from scape_gasloc.checkpoint import _branch, finished, runs
+from scape_gasloc.checkpoint import _branch, finished_steps, runs
 from scape_gasloc.commands import _exit_immediately, _finetuning, _new_host
 from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._flag_values import parse_flags
@@ -72,7 +72,6 @@ from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, prefli
 from scape_gasloc.train._gloo_warmup import connect
 from scape_gasloc.train._nodes import node_rule
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
-from scape_gasloc.train._train import _train
 from scape_gasloc.train.summary import worse_warning
 
 _NEWEST = "newest"
@@ -137,17 +136,16 @@ def main(arguments: list[str] | None = None) -> int:
             raise ValueError(f"{error}\n{_suggestions.commands(config, rest)}".rstrip()) from None
         # First, since it waits for hosts that still download them.
         preflight.require_same_tokens(config, setup.data)
-        with _watched(config):
+        with _watch_first_exchange(config):
             connect(setup, peers())
             preflight.agree_on_kernels(config)
         step = trained._run_and_step(given.resume)[1] if given.resume else None
         if resumed and _branch.is_branch(resumed, config):
             with _branch.branch(resumed, step, config) as folder:
                 outcome = train(setup, folder, resume=True)
-        elif resumed and step is not None:
-            outcome = _train(setup, resumed, resume=True, rewind_to=step)
         else:
-            outcome = train(setup, resumed or runs._new_folder_for_all(config), resume=resumed is not None)
+            folder = resumed or runs._new_folder_for_all(config)
+            outcome = train(setup, folder, resume=resumed is not None, rewind_to=step)
     except (ValueError, OSError) as error:
         exit_if_closed(error)
         if os.environ.get("SCAPE_TRACEBACK") or (peers() is not None and lost_peer(error)):
@@ -169,7 +167,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 @contextlib.contextmanager
-def _watched(config: settings.Config) -> Iterator[None]:
+def _watch_first_exchange(config: settings.Config) -> Iterator[None]:
     """Lets a signal or the watchdog end a first exchange that hangs in native code, where no Python handler runs."""
     if (others := peers()) is None:
         yield
@@ -201,33 +199,41 @@ def _prepare_start(given: _Arguments, flags: Flags) -> tuple[_resolver.Request |
 
 
 def _join(
-    request: _resolver.Request | None, resumed: Place | None, given: _Arguments, flags: Flags, secs: float
+    request: _resolver.Request | None,
+    resumed: Place | None,
+    arguments: _Arguments,
+    cluster: Flags,
+    secs: float,
 ) -> tuple[_resolver.Request, int]:
-    """Joins the other processes. Returns the settings, from rank 0 if this host has none, and the number of processes."""
-    facts: dict[str, object] = {NO_SETTINGS: True}
-    if not any(flag.startswith("--run.folder") for flag in given.flags):
-        facts["run.folder"] = resumed
-    if config := _resolver.resolve(request).config if request else None:
+    """Joins the other processes, which must have the same settings. Returns the request and the number of processes.
+
+    `request` is None on a host that lacks the run to resume. It then takes the run's settings from rank 0.
+    """
+    config = _resolver.resolve(request).config if request else None
+    if config:
         keep_heap_for(config)  # before the threads that join the processes
-        facts = settings.dotted(config)
-    processes = join(
-        flags=flags,
-        settings=facts | {"--resume": resumed is not None} | _resumed_step(given),
-        timeout_secs=secs,
-    )
+    processes = join(flags=cluster, settings=_must_agree(config, resumed, arguments), timeout_secs=secs)
     if resumed and processes > 1:
-        first = _new_host.settings_of_first(config)
+        config_of_first = _new_host.settings_of_first(config)  # All processes take part.
         if config is None:
-            request = _request(given, stored=first)[0]
+            request = _request(arguments, stored=config_of_first)[0]
             config = _resolver.resolve(request).config
-            _new_host.require_same_settings(first, config, flags)
+            _new_host.require_same_settings(config_of_first, config, cluster)
             keep_heap_for(config)
     assert request is not None
     return request, processes
 
 
-def _resumed_step(given: _Arguments) -> dict[str, int | None]:
-    return {"the step of --resume": trained._run_and_step(given.resume)[1] if given.resume else None}
+def _must_agree(
+    config: settings.Config | None, resumed: Place | None, arguments: _Arguments
+) -> dict[str, object]:
+    """Returns what this process compares with the others when it joins them."""
+    step = trained._run_and_step(arguments.resume)[1] if arguments.resume else None
+    resume: dict[str, object] = {"--resume": resumed is not None, "the step of --resume": step}
+    if config:
+        return settings.dotted(config) | resume
+    is_branch = any(flag.startswith("--run.folder") for flag in arguments.flags)
+    return {NO_SETTINGS: True, **({} if is_branch else {"run.folder": resumed}), **resume}
 
 
 def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
@@ -268,7 +274,7 @@ def _request(
     if stored and folder:
         asked, before = {**given.file.values, **flags}, settings.dotted(stored)
         for key in ("checkpoint.parameters_from", "checkpoint.parameters_worker"):
-            if asked.get(key, before[key]) != before[key] and finished(folder):
+            if asked.get(key, before[key]) != before[key] and finished_steps(folder):
                 raise ValueError(
                     f"{key} has no effect on a run that has begun. To go back to one of its checkpoints with the whole "
                     f"state, give --resume {folder}/checkpoints/STEP. To start from other parameters, leave out --resume."

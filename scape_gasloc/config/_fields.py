@@ -31,7 +31,7 @@ _gathered: contextvars.ContextVar[list[str] | None] = contextvars.ContextVar("ga
 
 
 @contextlib.contextmanager
-def gathered() -> Iterator[list[str]]:
+def gather_problems() -> Iterator[list[str]]:
     """Collects the problems recorded in the block and raises them as one ValueError. Only the outermost block raises."""
     outer = _gathered.get()
     if outer is not None:
@@ -50,7 +50,7 @@ def gathered() -> Iterator[list[str]]:
 
 
 def record_problem(problem: str) -> None:
-    """Adds a problem to those of the surrounding `gathered`, or raises it if there is none."""
+    """Adds a problem to those of the surrounding `gather_problems`, or raises it if there is none."""
     problems = _gathered.get()
     if problems is None:
         raise ValueError(problem)
@@ -168,7 +168,7 @@ class Settings:
 
     def __post_init__(self) -> None:
         hints = _type_hints(type(self))
-        with gathered():
+        with gather_problems():
             sound = True
             for field in dataclasses.fields(self):
                 try:
@@ -259,7 +259,7 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
     names = {field.name for field in dataclasses.fields(settings)}  # type: ignore[arg-type]
     sections: dict[str, dict[str, Any]] = {}
     plain: dict[str, Any] = {}
-    with gathered():
+    with gather_problems():
         for key, value in values.items():
             head, _, tail = str(key).partition(".")
             if f"{prefix}{key}" == ABOUT and isinstance(value, Mapping):  # which a saved config has

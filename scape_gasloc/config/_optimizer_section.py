@@ -107,10 +107,6 @@ class OptimizerConfig(Settings):
         return OPTIMIZERS[self.name]
 
     @property
-    def is_sparse(self) -> bool:
-        return self._spec.compresses or self.bits > 0
-
-    @property
     def has_density(self) -> bool:
         return self._spec.takes("density")
 

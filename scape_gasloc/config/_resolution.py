@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Literal
 
 from scape_gasloc.config._config import Config
-from scape_gasloc.config._fields import dotted, gathered, update
+from scape_gasloc.config._fields import dotted, gather_problems, update
 
 Origin = Literal["default", "preset", "file", "flag", "derived", "migrated"]
 
@@ -31,16 +31,16 @@ class Resolution:
     typed: frozenset[str]
 
     @functools.cached_property
-    def checked(self) -> tuple[Config, list[str]]:
+    def config_and_problems(self) -> tuple[Config, list[str]]:
         """Returns the settings even if they are invalid, and their problems."""
-        with gathered() as problems:
+        with gather_problems() as problems:
             result = update(Config(), self.values), problems.copy()
             problems.clear()
         return result
 
     @property
     def config(self) -> Config:
-        return update(Config(), self.values) if self.checked[1] else self.checked[0]
+        return update(Config(), self.values) if self.config_and_problems[1] else self.config_and_problems[0]
 
     @property
     def picks_batch(self) -> bool:

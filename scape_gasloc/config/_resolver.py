@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from _scape_common.mesh.shared_mesh import largest_divisor
 from scape_gasloc.config import _tuned_defaults as tuning
 from scape_gasloc.config._config import Config
-from scape_gasloc.config._fields import dotted, gathered, update
+from scape_gasloc.config._fields import dotted, gather_problems, update
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._outer_section import PUBLISHED_STEP
 from scape_gasloc.config._resolution import Resolution, as_flags, changes
@@ -42,11 +42,15 @@ class Request(NamedTuple):
 def resolve(request: Request) -> Resolution:
     """Applies all rules, and raises one ValueError that lists all problems."""
     now = adapt(layer(request))
-    if _END in request.flags and _PEAK not in now.given and [*map(_blamed, now.checked[1])] == [[_END]]:
+    if (
+        _END in request.flags
+        and _PEAK not in now.given
+        and [*map(_settings_at_fault, now.config_and_problems[1])] == [[_END]]
+    ):
         tuned = resolve(request.without([_END]))  # since the rules below may raise the peak
         now = now.set({_PEAK: tuned.values[_PEAK]}, *tuned.origins[_PEAK])
-    explained = [_name_cause(problem, request, now) for problem in now.checked[1]]
-    with gathered() as problems:
+    explained = [_name_cause(problem, request, now) for problem in now.config_and_problems[1]]
+    with gather_problems() as problems:
         problems += explained
     if (
         isinstance(stored := request.start, Config)
@@ -109,7 +113,7 @@ def layer(request: Request) -> Resolution:
     if (
         isinstance(start, Config)
         and start.data.weights
-        and len(flagged.checked[0].data.sources) != len(start.data.weights)
+        and len(flagged.config_and_problems[0].data.sources) != len(start.data.weights)
     ):
         flagged = flagged.derive({"data.weights": ()}, "another number of sources")
     if not name and flags.get("optimizer.name", "scape") != "scape":  # only SCAPE has rules
@@ -117,7 +121,9 @@ def layer(request: Request) -> Resolution:
             {"optimizer.rule": "paper"} if now.values["optimizer.rule"] != "paper" else {}, "this optimizer"
         )
     # No run stores invalid settings. So a problem that no flag caused is the user's edit, which no rule may undo.
-    faults = ({key for text in x.checked[1] for key in _blamed(text)} for x in (now, flagged))
+    faults = (
+        {key for text in x.config_and_problems[1] for key in _settings_at_fault(text)} for x in (now, flagged)
+    )
     return (
         dataclasses.replace(flagged, typed=given) if file.is_whole and set.intersection(*faults) else flagged
     )
@@ -125,7 +131,7 @@ def layer(request: Request) -> Resolution:
 
 def adapt(now: Resolution) -> Resolution:
     """Replaces the values that a new run would refuse although the user did not type them, if the remedy is clear."""
-    config, problems = now.checked
+    config, problems = now.config_and_problems
     if not (now.preset and problems and all(getattr(config, x).sound for x in ("mesh", "data", "schedule"))):
         return now
     mesh, data, model = config.mesh, config.data, config.model.shape()
@@ -151,22 +157,29 @@ def adapt(now: Resolution) -> Resolution:
         remedies["data.global_batch"] = {"data.global_batch": batch}
     elif not rest and min(rows, data.accumulate) > 0:
         remedies["data.global_batch"] = {"data.accumulate": largest_divisor(rows, data.accumulate)}
-    values = {k: x for text in problems for key in _blamed(text) for k, x in remedies.get(key, {}).items()}
+    values = {
+        k: x
+        for text in problems
+        for key in _settings_at_fault(text)
+        for k, x in remedies.get(key, {}).items()
+    }
     values = {key: x for key, x in values.items() if key not in now.typed and x != now.values[key]}
     return adapt(now.set(values, "derived", "the settings that you gave")) if values else now
 
 
-def _blamed(problem: str) -> list[str]:
+def _settings_at_fault(problem: str) -> list[str]:
     """Returns the settings with which a problem's text begins."""
     return re.findall(r"\w+\.\w+", re.split(r" (?!and |\w+\.\w)", problem)[0])
 
 
 def _name_cause(problem: str, request: Request, now: Resolution) -> str:
     """Puts the user's settings that cause a problem before it, if it begins with others."""
-    if not (blamed := _blamed(problem)) or now.typed.intersection(blamed):
+    if not (blamed := _settings_at_fault(problem)) or now.typed.intersection(blamed):
         return problem
     causes = [
-        key for key in sorted(now.typed) if problem not in adapt(layer(request.without([key]))).checked[1]
+        key
+        for key in sorted(now.typed)
+        if problem not in adapt(layer(request.without([key]))).config_and_problems[1]
     ]
     flags = as_flags({key: now.values[key] for key in causes or sorted(now.typed)})
     source = f"--config {now.preset}" if now.preset and not request.file.is_whole else "the stored run"

@@ -40,12 +40,12 @@ def demo() -> Config:
 
     The optimizer is whitened onebit, which sends the least for its loss (docs/benchmarks/loss.md).
     """
-    return tuned(_untuned_demo())
+    return tune_with_whitening(_untuned_demo())
 
 
 def scape_demo() -> Config:
     """Returns the demo with whitened SCAPE at density 0.1."""
-    return tuned(_untuned_scape_demo())
+    return tune_with_whitening(_untuned_scape_demo())
 
 
 def gasloc_demo() -> Config:
@@ -62,7 +62,7 @@ def gasloc_demo() -> Config:
     )
 
 
-def tuned(config: Config, chosen: Collection[str] = ()) -> Config:
+def tune_with_whitening(config: Config, chosen: Collection[str] = ()) -> Config:
     """Returns `config` with whitening and matching hyperparameters, keeping the dotted settings in `chosen`."""
     return update(
         config, {key: x for key, x in whitened_defaults(config, chosen).items() if key not in chosen}
@@ -129,12 +129,12 @@ def llama500m() -> Config:
 
 def llama500m_whitened() -> Config:
     """Returns `llama500m` with whitened SCAPE."""
-    return tuned(_untuned_llama500m_whitened())
+    return tune_with_whitening(_untuned_llama500m_whitened())
 
 
 def llama500m_onebit() -> Config:
     """Returns `llama500m` with whitened onebit."""
-    return tuned(_untuned_llama500m_onebit())
+    return tune_with_whitening(_untuned_llama500m_onebit())
 
 
 def llama500m_compressed() -> Config:
@@ -230,7 +230,7 @@ _FINEWEB_MODELS = (llama134m, llama551m, gasloc134m, gasloc551m)
 PRESETS = {f.__name__.replace("_", "-"): f for f in (*_STARTERS, *_SCAPE_MODELS, *_FINEWEB_MODELS)}
 # These keep their papers' workers on any cluster.
 _PAPER_RECIPES = ("gpt345m", "llama500m", "llama1p8b", "gasloc134m", "gasloc551m")
-# The configurations that are `tuned`, as they are before that. The command line changes these, and tunes the result.
+# The configurations before `tune_with_whitening`. The command line changes these, and tunes the result.
 _UNTUNED = {
     "demo": _untuned_demo,
     "scape-demo": _untuned_scape_demo,

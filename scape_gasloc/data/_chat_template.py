@@ -66,7 +66,7 @@ class ChatTemplate:
         parts = (x for i, span in learned for x in _subtract(text, span, _tool_results(render, messages, i)))
         return text, [(start, end) for start, end in parts if start < end]
 
-    def lost(
+    def find_dropped(
         self, messages: Sequence[Message], tools: Any, variables: Mapping[str, Any]
     ) -> list[_template_probe.DroppedContent]:
         """Returns the content of a chat that the template drops, and the message keys that it ignores."""

@@ -210,7 +210,7 @@ class BatchLoader(Iterator[Batch]):
             since = step
         fresh = new_cursors(self._sizes, now["global_batch"], now["seed"] + since)
         kept = [
-            cursors.pop(key, x).sized(size) for key, x, size in zip(keys, fresh, self._sizes, strict=True)
+            cursors.pop(key, x).with_size(size) for key, x, size in zip(keys, fresh, self._sizes, strict=True)
         ]
         near, self._dropped = now.get("shuffle_near", 0), cursors
         self._order = Order(self._sizes, self._shares, now["global_batch"], now["seed"], near, kept, since)

@@ -27,7 +27,7 @@ class Cursor(NamedTuple):
     rounds: int
     read: int = 0
 
-    def sized(self, size: int) -> "Cursor":
+    def with_size(self, size: int) -> "Cursor":
         """Returns the cursor for a file of `size` windows."""
         return (
             self if self.epoch_size > 0 else self._replace(epoch_size=size - size % (-self.epoch_size or 1))

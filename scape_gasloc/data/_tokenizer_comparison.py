@@ -32,7 +32,7 @@ def difference(one: Tokenizer, other: Tokenizer, *, any_end: bool = False) -> st
     return None
 
 
-def made_by(tokens: TokenFile, tokenizer: Tokenizer, *, any_end: bool = False) -> str | None:
+def tokenizer_mismatch(tokens: TokenFile, tokenizer: Tokenizer, *, any_end: bool = False) -> str | None:
     """Describes how `tokenizer` differs from the one that made a token file, or returns None."""
     if tokens.tokenizer_name == tokenizer.name:
         return None
@@ -47,7 +47,7 @@ def are_alike(one: TokenFile, other: TokenFile) -> bool:
     if one.tokenizer_name == other.tokenizer_name:
         return True
     maker = source_tokenizer(other)
-    return maker is not None and made_by(one, maker) is None
+    return maker is not None and tokenizer_mismatch(one, maker) is None
 
 
 def source_tokenizer(tokens: TokenFile) -> Tokenizer | None:

@@ -95,7 +95,9 @@ def describe_mismatches(facts: Mapping[int, Mapping[str, str]]) -> str | None:
         for index in sorted(facts):
             holders.setdefault(facts[index].get(name, "not set"), []).append(index)
         if len(holders) > 1:
-            parts = (f"{_truncate_value(value)} in {numbered(indices)}" for value, indices in holders.items())
+            parts = (
+                f"{_truncate_value(value)} in {format_ranks(indices)}" for value, indices in holders.items()
+            )
             lines.append(f"  {name}: {join_truncated(parts)}")
     return join_truncated(lines, "\n", "  ") if lines else None
 
@@ -113,7 +115,7 @@ def join_truncated(parts: Iterable[str], separator: str = ", ", indent: str = ""
     return separator.join(parts[:_MAX_SHOWN] + rest)
 
 
-def numbered(indices: Iterable[object]) -> str:
+def format_ranks(indices: Iterable[object]) -> str:
     """Formats ranks, as in "processes 1, 3"."""
     names = list(map(str, indices))
     return f"process{'es' if len(names) > 1 else ''} {join_truncated(names)}"

@@ -10,7 +10,7 @@ import uuid
 import jax
 from jax.experimental.compilation_cache import compilation_cache
 
-from scape_gasloc.distributed._consistency import numbered
+from scape_gasloc.distributed._consistency import format_ranks
 from scape_gasloc.distributed._host_collectives import broadcast_text, is_first, of_all
 
 _THRESHOLDS = "jax_persistent_cache_min_compile_time_secs", "jax_persistent_cache_min_entry_size_bytes"
@@ -35,8 +35,8 @@ def disable_unshared_cache() -> None:
         compilation_cache.reset_cache()  # JAX reads that setting only once
         if is_first():
             print(
-                f"the compilation cache is off, since {numbered(missed)} cannot load what process 0 compiles. To use it, "
-                "give all processes the same XLA_FLAGS and one shared, writable JAX_COMPILATION_CACHE_DIR."
+                f"the compilation cache is off, since {format_ranks(missed)} cannot load what process 0 compiles. To use "
+                "it, give all processes the same XLA_FLAGS and one shared, writable JAX_COMPILATION_CACHE_DIR."
             )
 
 

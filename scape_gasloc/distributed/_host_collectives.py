@@ -85,7 +85,7 @@ def permute_bytes(array: NDArray, size: int, pairs: tuple[tuple[int, int], ...])
         found = permute(jax.make_array_from_process_local_data(sharding, piece))
         for shard in jax.block_until_ready(found).addressable_shards:
             piece[:, shard.index[1]] = shard.data
-        gathered(np.zeros(1, np.int32))  # an idle rank would run ahead, and time out in its next collective
+        all_gather(np.zeros(1, np.int32))  # an idle rank would run ahead, and time out in its next collective
     return data[:size]
 
 
@@ -107,7 +107,7 @@ class NotSame(ValueError):
 def require_same(what: str, text: str, advice: str = "Give all the same command.") -> None:
     """Raises ValueError in all processes unless all of them pass the same text. Communicates 8 bytes a process."""
     digest = np.frombuffer(hashlib.sha256(text.encode()).digest()[:8], np.int32)
-    digests = gathered(digest[None])
+    digests = all_gather(digest[None])
     different = np.flatnonzero((digests != digests[0]).any(axis=1)).tolist()
     if different:
         raise NotSame(
@@ -116,7 +116,7 @@ def require_same(what: str, text: str, advice: str = "Give all the same command.
         )
 
 
-def gathered(mine: NDArray) -> NDArray:
+def all_gather(mine: NDArray) -> NDArray:
     """All-gathers an array of 4-byte numbers along its first axis. Every process must call it."""
     if jax.process_count() == 1:
         return mine.copy()

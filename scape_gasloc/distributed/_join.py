@@ -22,7 +22,7 @@ from collections.abc import Iterable, Mapping
 import jax
 
 from scape_gasloc import _compat
-from scape_gasloc._shell_commands import quoted
+from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.distributed._consistency import CANNOT_START, UnlikeDevices, collect_facts
 from scape_gasloc.distributed._cpu_isa import use_common_instructions
 from scape_gasloc.distributed._group import NO_FLAGS, Flags, Group, describe
@@ -128,7 +128,7 @@ def how_to_rejoin() -> tuple[str, str]:
     how = ", each with its own --process" if flags.process is not None else ""
     if group.coordinator is not None and group.source != "flags":
         how += f", by {group.source} as before"
-    return how, " ".join(f"{name} {quoted(value)}" for name, value in given.items() if value is not None)
+    return how, " ".join(f"{name} {quote_path(value)}" for name, value in given.items() if value is not None)
 
 
 def require_same_devices() -> None:

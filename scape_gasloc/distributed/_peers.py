@@ -142,7 +142,7 @@ class Peers:
             self.let_others_end()
         self._on_lost(text)
 
-    def stopped(self, number: int) -> bool:
+    def stop_all(self, number: int) -> bool:
         """Ends all processes after a signal outside the training loop. Returns False if this one is already exiting."""
         with self._lock:
             if self.is_closed or self.lost.is_set():
@@ -240,7 +240,7 @@ class Peers:
 
     def _on_stop(self, number: int, message: dict[str, Any]) -> None:
         self._done.add(number)
-        if self.stopped(message["number"]):
+        if self.stop_all(message["number"]):
             self._on_stopped(message["number"])
 
     def _count_barrier_arrival(self) -> None:

@@ -20,8 +20,8 @@ from scape_gasloc.distributed._consistency import (
     NO_SETTINGS,
     UnlikeDevices,
     describe_mismatches,
+    format_ranks,
     join_truncated,
-    numbered,
 )
 from scape_gasloc.distributed._group import Group
 from scape_gasloc.distributed._peer_errors import Missing
@@ -207,7 +207,9 @@ class _RendezvousServer:
 
     def _format_absent(self) -> str:
         group = self._group
-        return numbered(f"{i}{_host_suffix(i, group)}" for i in range(group.count) if i not in self.present)
+        return format_ranks(
+            f"{i}{_host_suffix(i, group)}" for i in range(group.count) if i not in self.present
+        )
 
     def _timeout_message(self, timeout_secs: float) -> str:
         return (

@@ -72,10 +72,12 @@ def _jit_loss_sums(
         axis_names=set(workers),
         check_vma=False,
     )
-    return jax.jit(lambda *args: tuple(per_worker(*args).sum(axis=0)), out_shardings=_replicated(mesh))
+    return jax.jit(
+        lambda *args: tuple(per_worker(*args).sum(axis=0)), out_shardings=_replicated_sharding(mesh)
+    )
 
 
-def _replicated(mesh: Workers) -> NamedSharding:
+def _replicated_sharding(mesh: Workers) -> NamedSharding:
     """Returns the sharding that replicates an array over the mesh."""
     return NamedSharding(device_mesh(mesh), PartitionSpec())
 
@@ -123,7 +125,7 @@ def evaluate_each(
     the devices of an island. Only a few numbers are communicated.
     """
     sums = _jit_worker_loss_sums(config, mesh, worker_axis, axis_name, division)
-    replicated = _replicated(mesh)
+    replicated = _replicated_sharding(mesh)
     total = np.zeros((2, mesh.shape[worker_axis]))
     for batch in batches:
         if should_stop():
@@ -160,4 +162,4 @@ def _jit_worker_loss_sums(
         axis_names={worker_axis, axis_name},  # XLA shards the model over the other axes.
         check_vma=False,
     )
-    return jax.jit(per_worker, out_shardings=_replicated(mesh))
+    return jax.jit(per_worker, out_shardings=_replicated_sharding(mesh))

@@ -4,15 +4,12 @@ import dataclasses
 import math
 from pathlib import Path
 
-import numpy as np
 from jax.sharding import Mesh
-from numpy.typing import NDArray
 
 from scape_gasloc.data._loader import eval_batches
 from scape_gasloc.data._text_bytes import TextBytes
-from scape_gasloc.data._tokenizer_comparison import made_by
+from scape_gasloc.data._tokenizer_comparison import tokenizer_mismatch
 from scape_gasloc.data.token_file import open_tokens
-from scape_gasloc.data.tokenizer import Tokenizer
 from scape_gasloc.evaluate._evaluate import evaluate
 from scape_gasloc.evaluate.trained import Trained
 
@@ -26,7 +23,7 @@ def score_tokens(
     compared.
     """
     file = open_tokens(path)
-    if difference := made_by(file, model.tokenizer):
+    if difference := tokenizer_mismatch(file, model.tokenizer):
         raise ValueError(
             f"the tokens must be of the model's tokenizer {model.tokenizer.name!r}, got {file.tokenizer_name!r} in {path}: "
             f"{difference}. Prepare the text again with the model's tokenizer."
@@ -46,8 +43,3 @@ def score_tokens(
         "loss": result.loss,
         "tokens": result.tokens,
     }
-
-
-def text_bytes(tokenizer: Tokenizer, tokens: NDArray[np.integer]) -> int:
-    """Returns the number of UTF-8 bytes in the text, without the tokens that end documents."""
-    return int(TextBytes(tokenizer).of_targets(np.append(tokenizer.end_of_text, tokens)).sum())

@@ -25,7 +25,7 @@ from scape_gasloc.data import _hf_metadata, _hub
 from scape_gasloc.data._downloads import copy_of, is_of_tokenizer
 from scape_gasloc.data._fast_tokenizer import with_special_tokens
 from scape_gasloc.data._packing import has_prompts
-from scape_gasloc.data._tokenizer_comparison import made_by
+from scape_gasloc.data._tokenizer_comparison import tokenizer_mismatch
 from scape_gasloc.data.token_file import TokenFile
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer
 from scape_gasloc.distributed._host_collectives import require_same
@@ -215,7 +215,7 @@ def check_tokens(folder: Place, tokens: TokenFile) -> None:
     """Raises ValueError unless the tokens are those that the Hugging Face model or the run in `folder` knows."""
     found = _try_load_tokenizer(folder)
     # Chats bring their own way to end a turn.
-    if found is not None and (difference := made_by(tokens, found, any_end=has_prompts(tokens))):
+    if found is not None and (difference := tokenizer_mismatch(tokens, found, any_end=has_prompts(tokens))):
         raise _tokenizer_mismatch_error(folder, tokens.tokenizer_name, found.name, f": {difference}")
 
 

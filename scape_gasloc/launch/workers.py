@@ -64,7 +64,7 @@ class Answers:
 
 
 @contextlib.contextmanager
-def stopped_by_hand() -> Iterator[None]:
+def stop_on_signals() -> Iterator[None]:
     """Lets Ctrl-C and SIGTERM end the block, which closes its cluster, and then the process with exit code 130 or 143."""
 
     def stop(number: int, frame: object) -> None:

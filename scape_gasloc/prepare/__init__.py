@@ -1,3 +1,3 @@
 """Tokenizes text into token files."""
 
-from scape_gasloc.prepare._prepare import Notes, Settings, State, prepare, told
+from scape_gasloc.prepare._prepare import Notes, Settings, State, describe_notes, prepare

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import Any, ClassVar
 
 from scape_gasloc._files import on_disk, place
-from scape_gasloc._shell_commands import here, quoted
+from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.data._downloads import default_cache_folder, lock_folder
 from scape_gasloc.data.corpus import SPLITS
 from scape_gasloc.data.tokenizer import get_tokenizer
@@ -86,9 +86,7 @@ def tokenize_cached(
             is_cached = (out / MANIFEST).exists()
             manifest = previous_request(out) if is_cached else _prepare_splits(settings, size, show)
         except (ValueError, ImportError, RuntimeError) as error:
-            command = (
-                f"scape-gasloc prepare --source {quoted(source)} --tokenizer {quoted(model)} --first-token"
-            )
+            command = f"scape-gasloc prepare --source {quote_path(source)} --tokenizer {quote_path(model)} --first-token"
             raise ValueError(
                 f"{error}\nFor other settings, prepare the text first, and give the result as --data.source:\n"
                 f"    {here(command)} --out data/{name}-tokens"

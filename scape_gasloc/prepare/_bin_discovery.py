@@ -10,7 +10,7 @@ import pathlib
 import re
 from collections.abc import Iterable, Sequence
 
-from scape_gasloc._shell_commands import quoted
+from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.data.corpus import Split
 from scape_gasloc.prepare import _bin_files
 from scape_gasloc.prepare._bin_files import BIN, IDX, TEXT, BinFile, has_tokens, open_bin, other_format
@@ -121,7 +121,7 @@ def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings
     if corpus and tokens:
         raise ValueError(
             f"{folder} has both token files ({list_names(tokens)}) and text ({list_names(corpus)}). Choose by --files "
-            f"'*.bin' or --files {quoted('*' + pathlib.PurePath(corpus[0]).suffix)}."
+            f"'*.bin' or --files {quote_path('*' + pathlib.PurePath(corpus[0]).suffix)}."
         )
     if bins and not corpus:
         readable = [name for name in bins if not other_format(folder / name)]

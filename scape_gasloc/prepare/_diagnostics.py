@@ -5,7 +5,7 @@ import pathlib
 import re
 from typing import Any
 
-from scape_gasloc._shell_commands import quoted, sanitize
+from scape_gasloc._shell_commands import quote_path, sanitize
 from scape_gasloc.prepare import _documents
 from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._settings import Settings
@@ -33,7 +33,7 @@ class EmptySplit(ValueError):
     """All documents went to the same split."""
 
 
-def told(notes: dict[str, Any]) -> str:
+def describe_notes(notes: dict[str, Any]) -> str:
     """Returns the manifest's notes in words: what was left out or repaired."""
     parts = []
     for reason, note in notes.items():
@@ -85,7 +85,7 @@ def unused_flag_warnings(settings: Settings, source: Source, documents: int) -> 
         if settings.source in PRESETS:
             unused |= dict.fromkeys(("subset", "split"), f"{settings.source} has its own")
     return tuple(
-        f"--{name.replace('_', '-')} {quoted(str(value))} had no effect: {why}."
+        f"--{name.replace('_', '-')} {quote_path(str(value))} had no effect: {why}."
         for name, why in unused.items()
         if (value := getattr(settings, name)) != getattr(Settings, name)
     )
@@ -104,7 +104,7 @@ def data_error(
     settings: Settings, source: Source, notes: Notes, documents: dict[Any, int]
 ) -> ValueError | None:
     """Returns an error if a split is empty or most documents were skipped, or else None."""
-    total, faults, left_out = sum(documents.values()), _count_faults(notes), told(notes.as_json())
+    total, faults, left_out = sum(documents.values()), _count_faults(notes), describe_notes(notes.as_json())
     if total == 0:
         return ValueError(
             f"{settings.source} has no document with text{left_out and ': ' + left_out}. {_advice(settings, source, notes)}"

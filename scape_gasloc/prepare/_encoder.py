@@ -186,7 +186,7 @@ class Encoder:
             chat = dataclasses.replace(chat, messages=[*before, last])
         try:
             text, answers = template.render_with_spans(chat.messages, chat.tools, chat.variables)
-            lost = dict(template.lost(chat.messages, chat.tools, chat.variables))
+            lost = dict(template.find_dropped(chat.messages, chat.tools, chat.variables))
             if "turn" in lost:
                 raise Unfit(f"it leaves out {lost['turn']}")
         except Unfit as error:

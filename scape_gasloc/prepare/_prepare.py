@@ -26,7 +26,7 @@ from scape_gasloc.migrations import MANIFEST_FORMAT
 from scape_gasloc.prepare import _diagnostics, _encoder, _output_folder
 from scape_gasloc.prepare._bin_conversion import TokenFiles
 from scape_gasloc.prepare._bin_tokenizer import WrongTokenizer
-from scape_gasloc.prepare._diagnostics import told as told
+from scape_gasloc.prepare._diagnostics import describe_notes as describe_notes
 from scape_gasloc.prepare._documents import Notes as Notes
 from scape_gasloc.prepare._encoder import Encoded, Encoder
 from scape_gasloc.prepare._output_folder import ASKED, MANIFEST, STATE, TOKENIZER, WORK, write_json

@@ -104,10 +104,10 @@ class Settings:
 
     @property
     def as_json(self) -> dict[str, Any]:
-        """Returns the settings that determine the output, as plain JSON."""
-        values = dataclasses.asdict(self)
-        for name in ("out", "workers", "restart"):
-            del values[name]
+        """Returns the settings that determine the output, as plain JSON, which has no infinity."""
+        values = {k: x for k, x in dataclasses.asdict(self).items() if k not in ("out", "workers", "restart")}
         if math.isinf(self.train_text_mb):
             values["train_text_mb"] = "inf"
-        return values | {"max_text_mb": None if math.isinf(self.max_text_mb) else self.max_text_mb}
+        if math.isinf(self.max_text_mb):
+            values["max_text_mb"] = None
+        return values

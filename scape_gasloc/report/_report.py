@@ -26,7 +26,7 @@ from scape_gasloc.migrations import migrate_summary
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report._panels import PANELS, Panel
 from scape_gasloc.report._units import SHARE, communication_share
-from scape_gasloc.report.progress import amount, duration, lost, quantity, spread
+from scape_gasloc.report.progress import amount, describe_skips, duration, quantity, spread
 
 if TYPE_CHECKING:  # the import takes a third of a second, which a run's first step need not wait for
     from matplotlib.axes import Axes
@@ -79,12 +79,11 @@ class RunResults:
         return None if name == "none" else name
 
 
-def read_run(folder: str | Place) -> RunResults:
+def read_run(
+    folder: str | Place, read_records: Callable[[Place], list[dict[str, Any]]] = metrics.read
+) -> RunResults:
     """Reads a run's folder. The summary of an unfinished run is empty."""
-    return _read_run(place(folder), metrics.read)
-
-
-def _read_run(folder: Place, read_records: Callable[[Place], list[dict[str, Any]]]) -> RunResults:
+    folder = place(folder)
     config = folder / CONFIG_FILE
     if not config.is_file():
         raise ValueError(
@@ -99,7 +98,9 @@ def _read_run(folder: Place, read_records: Callable[[Place], list[dict[str, Any]
 def write_report(folder: str | Path) -> Path:
     """Writes FOLDER/report.html and returns its path."""
     folder = on_disk(folder, "a run whose report is made again")
-    run = _read_run(folder, metrics._thinned)  # a plot cannot show more points, which would only take memory
+    run = read_run(
+        folder, metrics._sample_records
+    )  # a plot cannot show more points, which would only take memory
     settings = {key: value for key, value in run.config.items() if key != ABOUT}
     made_by = run.config.get(ABOUT, {})
     # The tests start hundreds of small runs, of which drawing would take a third.
@@ -174,7 +175,11 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
         )
     train_loss, speed = _format_training(summary)
     rows = [
-        ("steps", f"{summary['steps']}" + (f" ({', '.join(lost(summary))})" if lost(summary) else "")),
+        (
+            "steps",
+            f"{summary['steps']}"
+            + (f" ({', '.join(describe_skips(summary))})" if describe_skips(summary) else ""),
+        ),
         ("training loss (nats per token)", train_loss),
         *([] if before is None else [("validation loss before the first step", f"{before:.4f}")]),
         ("validation loss (nats per token)", f"{summary['validation_loss']:.4f}{change}"),

@@ -33,11 +33,11 @@ svg { width: 100%; height: auto }
 
 def table(runs: Sequence[RunResults]) -> list[tuple[str, ...]]:
     """Returns a row of COLUMNS per run, best validation loss first. Unfinished runs show their latest values."""
-    ranked = _ranked(runs)
+    ranked = _rank_runs(runs)
     return [(label, *_table_row(run)) for label, run in zip(labels(ranked), ranked, strict=True)]
 
 
-def _ranked(runs: Sequence[RunResults]) -> list[RunResults]:
+def _rank_runs(runs: Sequence[RunResults]) -> list[RunResults]:
     return [run for group in _alike(runs) for run in sorted(group, key=_rank)]
 
 

@@ -83,10 +83,10 @@ class NoWriter:
 
 def read(folder: str | Place) -> list[dict[str, Any]]:
     """Reads all metric records of a run, in order."""
-    return list(_streamed(place(folder)))
+    return list(_stream_records(place(folder)))
 
 
-def _streamed(folder: Place) -> Iterator[dict[str, Any]]:
+def _stream_records(folder: Place) -> Iterator[dict[str, Any]]:
     if (path := folder / METRICS_FILE).is_file():
         yield from (record for record, _ in _records(path))
 
@@ -109,7 +109,7 @@ def truncate_after(path: Path, step: int) -> None:
             file.truncate(end)
 
 
-def _thinned(folder: Place) -> list[dict[str, Any]]:
+def _sample_records(folder: Place) -> list[dict[str, Any]]:
     """Reads a run's records, but of a very long log only evenly spaced lines of the training loss, and the last."""
     path = folder / METRICS_FILE
     if not path.is_file():
@@ -128,7 +128,7 @@ def _copy_until(origin: Place, folder: Place, step: int) -> None:
     path = origin / METRICS_FILE
     if path.is_file():
         end = _end_of_step(path, step)
-        with _opened(path) as source:
+        with _open_log(path) as source:
             _write_part(source, end, folder / METRICS_FILE)
 
 
@@ -137,7 +137,7 @@ def _keep_later(folder: Path, aside: str, step: int) -> None:
     path = folder / METRICS_FILE
     if path.is_file() and _end_of_step(path, step) < path.stat().st_size:
         names = (folder / aside / f"metrics-{n}.jsonl" for n in itertools.count(1))
-        with _opened(path) as source:
+        with _open_log(path) as source:
             _write_part(source, path.stat().st_size, next(x for x in names if not x.exists()))
 
 
@@ -160,14 +160,14 @@ def _end_of_step(path: Place, step: int) -> int:
     return end
 
 
-def _opened(path: Place) -> BinaryIO:
+def _open_log(path: Place) -> BinaryIO:
     is_whole = isinstance(path, Path) and not path.with_name(path.name + SUFFIX).is_dir()
     return open(str(path), "rb") if is_whole else io.BytesIO(read_joined(path))
 
 
 def _lines(path: Place) -> Iterator[bytes]:
     """Yields the complete lines of a log."""
-    with _opened(path) as file:
+    with _open_log(path) as file:
         yield from (line for line in file if line.endswith(b"\n"))
 
 

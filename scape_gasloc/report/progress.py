@@ -23,7 +23,7 @@ _PATIENCE_SECS = 3.0
 
 
 @contextlib.contextmanager
-def announced(doing: str, note: Callable[[str], Any]) -> Iterator[None]:
+def announce_if_slow(doing: str, note: Callable[[str], Any]) -> Iterator[None]:
     """Says what is going on, if it takes more than a few seconds."""
     timer = threading.Timer(_PATIENCE_SECS, note, [f"{doing} ..."])
     timer.daemon = True
@@ -91,10 +91,10 @@ class Progress:
         left = self._secs_left(step)
         if left == left:  # not NaN, from the second line on
             parts.append(f"{duration(left)} left")
-        parts += lost(record)
+        parts += describe_skips(record)
         return "  ".join(parts)
 
-    def jumped(self) -> None:
+    def record_jump(self) -> None:
         """Keeps steps that others took out of the estimate of the time left."""
         self._clock = None
 
@@ -114,7 +114,7 @@ def spread(values: Sequence[float], format: str = "") -> str:
     return smallest if smallest == largest else f"{smallest} to {largest}"
 
 
-def lost(record: Mapping[str, Any]) -> list[str]:
+def describe_skips(record: Mapping[str, Any]) -> list[str]:
     """Says what was skipped for non-finite numbers: steps, and in rounds also what single workers lost."""
     if "skipped_steps" not in record:
         return [f"{record['skipped']} skipped"] if record.get("skipped") else []

@@ -4,8 +4,3 @@ from scape_gasloc.network._links import Links, Machine, Network, tcp_share
 from scape_gasloc.simulate._methods import METHODS, Exchange, Method, exchange_of
 from scape_gasloc.simulate._simulate import SOCKETS, Comparison, Prediction, compare, predict, simulate
 from scape_gasloc.simulate._timeline import Run, Segment
-
-__all__ = [
-    "METHODS", "SOCKETS", "Comparison", "Exchange", "Links", "Machine", "Method", "Network", "Prediction", "Run",
-    "Segment", "compare", "exchange_of", "predict", "simulate", "tcp_share",
-]  # fmt: skip

@@ -79,7 +79,9 @@ def _compiled_memory_stats(config: settings.Config) -> Any:
     # Devices that exist only for the compiler have no host memory, so programs that use it are lowered for CPU devices.
     config = _with_kernels(config)
     step = _build_step(config, jax.devices("cpu")[:count])
-    return gpu_compiler.compiled(_lower_step(config, step, step.mesh), count).get_compiled_memory_stats()
+    return gpu_compiler.compile_lowered(
+        _lower_step(config, step, step.mesh), count
+    ).get_compiled_memory_stats()
 
 
 def _build_step(config: settings.Config, devices: list[jax.Device]) -> Any:

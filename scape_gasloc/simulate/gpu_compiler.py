@@ -67,7 +67,7 @@ def missing() -> list[str]:
     return [str(folder() / part) for part in parts if not (folder() / part).exists()]
 
 
-def installed() -> bool:
+def is_installed() -> bool:
     """Returns whether this environment includes the compiler, through the `cuda` extra."""
     try:
         return importlib.util.find_spec("jax_plugins.xla_cuda13") is not None
@@ -98,7 +98,7 @@ def run(
     if not missing():
         paths = {"PYTHONPATH": f"{folder()}{os.pathsep}{triton_folder()}"}
         flags = (f"--xla_gpu_cuda_data_dir={folder() / 'nvidia' / 'cu13'}", *flags)
-    elif not installed():
+    elif not is_installed():
         raise ModuleNotFoundError(
             "the GPU compiler is not here: make gpu-compile fetches it (1 GB, no GPU needed)."
         )
@@ -133,7 +133,7 @@ def allow_cudnn() -> None:
     _compat.mock_cudnn_checks(_CUDNN, 9.0)
 
 
-def compiled(lowered: jax.stages.Lowered, count: int = 1) -> Any:
+def compile_lowered(lowered: jax.stages.Lowered, count: int = 1) -> Any:
     """Compiles a program that was lowered for CPU devices and the platform cuda, for `count` H100s.
 
     Devices that exist only for the compiler have no host memory, so programs that use it have to be compiled like this.

@@ -58,12 +58,6 @@ def qa_columns(names: Iterable[str]) -> list[str]:
     return chat_columns(x for x in names if bare_name(x) not in COLUMNS)
 
 
-def may_hold_documents(name: str) -> bool:
-    """Returns whether a column of this name could hold complete documents, rather than part of a chat."""
-    bare = bare_name(name)
-    return bare not in (*CONTEXTS, *ANSWERS[:-1], *EXTRAS, "rejected") and not METADATA.fullmatch(bare)
-
-
 def chat_column(record: Mapping[str, Any], column: str) -> str | None:
     """Returns where a record has a chat or an answer, unless the user asked for another column."""
     if column != DEFAULT_COLUMN:

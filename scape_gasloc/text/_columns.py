@@ -59,7 +59,9 @@ def require_columns(schema: Any, column: str, source: str) -> list[str]:
     ]  # no pictures
     if columns := columns_to_read(names, column):
         return columns
-    texts = (x.name for x in schema if "string" in str(x.type) and _chats.may_hold_documents(x.name))
+    texts = (
+        x.name for x in schema if "string" in str(x.type) and not _chats.METADATA.fullmatch(bare_name(x.name))
+    )
     raise Unreadable(
         f"{source} has no column {column!r}. Its columns are {', '.join(schema.names)}. "
         + _chats.ADVICE.format(next(texts, "NAME"))

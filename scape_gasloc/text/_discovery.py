@@ -154,10 +154,6 @@ def is_records(name: str) -> bool:
     return _FORMATS.get(suffixes(name)[0], "text") != "text"
 
 
-def is_source_code(name: str) -> bool:
-    return suffixes(name)[0] in _CODE
-
-
 def is_code_or_docs(name: str) -> bool:
     """Returns whether a name is that of source code or of a page of a manual, in which "test" is just a word."""
     return suffixes(name)[0] in (*_CODE, *_PROSE)
@@ -165,4 +161,6 @@ def is_code_or_docs(name: str) -> bool:
 
 def is_auxiliary(name: str) -> bool:
     """Returns whether a file merely accompanies data: a script, readme, config or tokenizer file."""
-    return is_source_code(name) or suffixes(name) == (".json", "") or bool(_ACCESSORY.search(name.lower()))
+    return (
+        suffixes(name)[0] in _CODE or suffixes(name) == (".json", "") or bool(_ACCESSORY.search(name.lower()))
+    )

@@ -5,17 +5,3 @@ from scape_gasloc.train._setup import Setup, build
 from scape_gasloc.train._sharing import prepare_for
 from scape_gasloc.train._state import State, abstract_state, restore, save, start
 from scape_gasloc.train._train import NOT_WRITTEN, train
-
-__all__ = [
-    "NOT_WRITTEN",
-    "Outcome",
-    "Setup",
-    "State",
-    "abstract_state",
-    "build",
-    "prepare_for",
-    "restore",
-    "save",
-    "start",
-    "train",
-]

@@ -10,7 +10,7 @@ import numpy as np
 
 import gasloc_jax
 from scape_gasloc.config._outer_section import OuterConfig
-from scape_gasloc.distributed._host_collectives import gathered
+from scape_gasloc.distributed._host_collectives import all_gather
 
 # Rounds between two choices of local steps. Each choice makes all workers wait, so while nothing changes they get rarer.
 ADAPT_EVERY, MAX_EVERY = 5, 40
@@ -138,5 +138,5 @@ class Pace:
         """Gathers each worker's measurements from its first process, as (W, *shape)."""
         if not recent.size:
             return np.zeros((self._workers, *recent.shape), recent.dtype)
-        of_processes = gathered(recent[None])
+        of_processes = all_gather(recent[None])
         return of_processes[np.arange(self._workers) * len(of_processes) // self._workers]

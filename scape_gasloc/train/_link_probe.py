@@ -11,7 +11,7 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from scape_gasloc import models
-from scape_gasloc.distributed._host_collectives import gathered
+from scape_gasloc.distributed._host_collectives import all_gather
 from scape_gasloc.train._setup import Setup
 from scape_jax._core import collectives
 
@@ -72,7 +72,7 @@ def _time_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> float:
         began = time.perf_counter()
         jax.block_until_ready(program())
         secs.append(time.perf_counter() - began)
-    return float(gathered(np.array([statistics.median(secs[1:])], np.float32)).mean())
+    return float(all_gather(np.array([statistics.median(secs[1:])], np.float32)).mean())
 
 
 def _compile_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> Callable[[], jax.Array]:

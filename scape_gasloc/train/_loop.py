@@ -12,7 +12,7 @@ from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.distributed._host_collectives import is_first
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
-from scape_gasloc.report.progress import announced
+from scape_gasloc.report.progress import announce_if_slow
 from scape_gasloc.train import _last_good
 from scape_gasloc.train._communication_share import CommunicationShare
 from scape_gasloc.train._hardware import mfu_per_token, peak_memory
@@ -46,7 +46,7 @@ class Loop:
             tokens_per_step=self._config.tokens_per_step,
             schedule=run.setup.schedule,
             start_step=state.step,
-            skipped=self._method.skipped(state.opt_state) if state.step else 0,
+            skipped=self._method.skipped_steps(state.opt_state) if state.step else 0,
             in_flight=self._method.in_flight,
             collect=self._method.collect,
             clock=self._make_link_clock(),
@@ -97,7 +97,7 @@ class Loop:
                 with self._log.pause():
                     # While steps are skipped, a new checkpoint would replace one from before the streak.
                     if not self._log.skipped_in_row and self._skip_streak() is None:
-                        with announced("saving", self._run.progress.note):
+                        with announce_if_slow("saving", self._run.progress.note):
                             self._save_checkpoint()
                         save_is_due = False
             if state.step < total and not self._run.stop.should_stop():
@@ -105,7 +105,7 @@ class Loop:
                 caught_up = self._method.between_advances(state.params, state.opt_state, state.step)
                 state.params, state.opt_state, state.step = caught_up
                 if state.step > before:
-                    self._run.progress.jumped()
+                    self._run.progress.record_jump()
                 save_is_due |= _is_due(config.checkpoint.every, before, state.step)
         self._log.flush()
         return self._skip_streak()
@@ -119,7 +119,7 @@ class Loop:
         state.params, state.opt_state, measured = method.advance(state.params, state.opt_state, batch, steps)
         self._run.stop.nothing_to_save(False)
         state.step += steps
-        sent = method.sent(state.step, steps)
+        sent = method.bytes_sent(state.step, steps)
         self._log.add(state.step, measured, sent.total_bytes)
         return sent
 
@@ -144,7 +144,7 @@ class Loop:
             return run.stop.should_stop()
 
         run.watchdog.begin_phase("evaluation")
-        with announced("evaluating", self._run.progress.note):
+        with announce_if_slow("evaluating", self._run.progress.note):
             result = validate(run.setup, self._state, batches, should_stop)
             by_source = validate_sources(run.setup, self._state, batches, should_stop) if result else {}
         if result is not None:
@@ -219,7 +219,7 @@ class Loop:
             state.params, state.opt_state = self._method.finish(state.params, state.opt_state)
         else:
             self._method.leave()  # so that nobody waits for it while it saves
-        with announced("saving", self._run.progress.note):
+        with announce_if_slow("saving", self._run.progress.note):
             with self._log.pause():
                 self._save_checkpoint()
             self._checkpoints.wait()  # the messages below promise that the checkpoint is on disk

@@ -13,7 +13,7 @@ from scape_gasloc.distributed import peers
 from scape_gasloc.distributed._shutdown import StopCoordinator
 from scape_gasloc.distributed._signals import StopSignals
 from scape_gasloc.distributed._watchdog import HangReporter, Watchdog
-from scape_gasloc.report.progress import Progress, announced
+from scape_gasloc.report.progress import Progress, announce_if_slow
 from scape_gasloc.train._link_probe import Link, measure_link
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.summary import resume_hint
@@ -33,7 +33,7 @@ class Run:
     @functools.cached_property
     def link(self) -> Link | None:
         """Measures the link when the steps are about to begin. All processes must ask at the same point."""
-        with announced("measuring the link", self.progress.note):
+        with announce_if_slow("measuring the link", self.progress.note):
             return measure_link(self.setup)
 
     def note(self, text: str) -> None:

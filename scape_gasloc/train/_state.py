@@ -11,7 +11,7 @@ from scape_gasloc import models
 from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import Checkpoints, Restored, runs
 from scape_gasloc.checkpoint._common_step import identity_of
-from scape_gasloc.checkpoint._leaves import changed
+from scape_gasloc.checkpoint._leaves import describe_changes
 from scape_gasloc.config import dotted, update
 from scape_gasloc.data._loader import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
@@ -70,7 +70,7 @@ def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
       ValueError: the workers' parameters differ, or the data do not fit.
     """
     config, loader, method = setup.config, _make_loader(setup), make_method(setup)
-    method.check(0, note)
+    method.start_at(0, note)
     if config.checkpoint.parameters_from:
         params, source = _load_pretrained(place(config.checkpoint.parameters_from), setup)
     else:
@@ -143,7 +143,7 @@ def restore(
     method = make_method(setup)
     step = checkpoints.newest_whole(note, None if back is None else back.first_step, only=rewind_to)
     saved = _read_checkpoint(setup, method, checkpoints, step)
-    method.check(saved.step, note)
+    method.start_at(saved.step, note)
     loader = _make_loader(setup)
     if back is None:
         _seek_data(setup, loader, saved, checkpoints.folder.parent)
@@ -161,7 +161,7 @@ def restore(
     if back is None:
         is_same_text = saved.data_state["data"]["checksum"] == setup.data.train.checksum
         paths = ("data.cache", *["data.source"] * is_same_text)  # which may only have moved
-        changes = changed(dotted(saved.config), dotted(setup.config), _OF_THE_RESULT, paths)
+        changes = describe_changes(dotted(saved.config), dotted(setup.config), _OF_THE_RESULT, paths)
         listed = f"changed after step {saved.step}: {'; '.join(changes)}" * bool(changes)
         notes = (listed, saved.told, change_of_rate(saved.config, setup.config, saved.step))
         text = "\n".join(filter(None, notes))

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from scape_gasloc._shell_commands import here, install, quoted
+from scape_gasloc._shell_commands import here, install, quote_path
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config.presets import _TEXTS
 from scape_gasloc.train._memory import fits_with_checkpoint
@@ -23,7 +23,7 @@ def commands(config: Config, arguments: Sequence[str]) -> str:
         text, tokenizer = _TEXTS[source]
         command = here(f"scape-gasloc prepare --source {text} --tokenizer {tokenizer} --out {source}")
         if not all(map(importlib.util.find_spec, ("datasets", "tokenizers"))):
-            command = f"{quoted(sys.executable)} -m {install('data')} && {command}"
+            command = f"{quote_path(sys.executable)} -m {install('data')} && {command}"
         lines.append("To prepare the data, which downloads the text and takes an hour or more:")
         lines.append(f"    {command}")
     trials = _trial_settings(config, source is None)

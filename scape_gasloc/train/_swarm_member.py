@@ -108,9 +108,9 @@ class MemberRounds(Rounds):
         self.on_wait()
         return split(self._round.finish(opt_state._replace(params=params)))
 
-    def sent(self, step: int, steps: int) -> Sent:
+    def bytes_sent(self, step: int, steps: int) -> Sent:
         """Returns the bytes that this member sent since the last call, including models for joining members."""
-        ordinary, me = super().sent(step, steps), self._swarm.status
+        ordinary, me = super().bytes_sent(step, steps), self._swarm.status
         total = 0 if me is None else me.bytes_sent
         sent, self._reported_bytes = total - self._reported_bytes, total
         members = len(self._swarm.members()) or 1

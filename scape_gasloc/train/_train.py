@@ -17,7 +17,7 @@ from typing import Any, TextIO
 
 from scape_gasloc import _json, report
 from scape_gasloc._files import Place, place, write_whole
-from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished, runs
+from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished_steps, runs
 from scape_gasloc.checkpoint._branch import require_step
 from scape_gasloc.checkpoint._common_step import require_first_is_newest
 from scape_gasloc.checkpoint._writer import NotWritten, explain_save_error
@@ -25,7 +25,7 @@ from scape_gasloc.config import dotted
 from scape_gasloc.distributed._host_collectives import NotSame, from_first, is_first, of_all
 from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
-from scape_gasloc.report.progress import announced
+from scape_gasloc.report.progress import announce_if_slow
 from scape_gasloc.train._host_folders import copy_tokenizer, set_up_folders
 from scape_gasloc.train._loop import Loop, try_write_report
 from scape_gasloc.train._run_context import Outcome, Run, begin_run
@@ -36,7 +36,14 @@ from scape_gasloc.train.summary import BEFORE, summarise
 NOT_WRITTEN = 74  # exit code: EX_IOERR of sysexits.h
 
 
-def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | None = None) -> Outcome:
+def train(
+    setup: Setup,
+    folder: Place,
+    *,
+    resume: bool = False,
+    out: TextIO | None = None,
+    rewind_to: int | None = None,
+) -> Outcome:
     """Takes the remaining steps, and leaves metrics, checkpoints, summary.json and report.html in `folder`.
 
     The first Ctrl-C or SIGTERM ends the run after the current step or round, with a checkpoint. The second one ends the
@@ -49,20 +56,17 @@ def train(setup: Setup, folder: Place, *, resume: bool = False, out: TextIO | No
     After config.run.most_skipped skipped steps in a row the run ends too. If config.run.rollbacks allows it, it instead
     rolls back to the last checkpoint before them, and resumes with the data after them.
     """
-    return _train(setup, place(folder), resume, out)
-
-
-def _train(
-    setup: Setup, folder: Place, resume: bool, out: TextIO | None = None, rewind_to: int | None = None
-) -> Outcome:
+    folder = place(folder)
     with contextlib.ExitStack() as stack:
         if not is_first():
             out = stack.enter_context(open(os.devnull, "w"))
         try:
-            held = stack.enter_context(runs.held(folder))
+            held = stack.enter_context(runs.lock_run(folder))
             held.disks = set_up_folders(setup, folder, resume, stack)
         except OSError as error:
-            return _write_failure_outcome(folder, finished(folder) if isinstance(folder, Path) else (), error)
+            return _write_failure_outcome(
+                folder, finished_steps(folder) if isinstance(folder, Path) else (), error
+            )
         with contextlib.ExitStack() as training:
             run = begin_run(setup, folder, held, out, training)
             try:
@@ -86,7 +90,7 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
         if isinstance(result, Outcome):
             try_write_report(files)
         else:
-            summary = summarise(run.setup, *result, metrics._streamed(files))
+            summary = summarise(run.setup, *result, metrics._stream_records(files))
             outcome = dataclasses.replace(outcome, summary=summary)
             write_whole(files / report.SUMMARY_FILE, (_json.dumps(outcome.summary, indent=2) + "\n").encode())
             report.write_report(files)
@@ -153,7 +157,7 @@ def _attempt(
             note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
             checkpoints.set_aside(-1, note)  # another disk may have committed its part of the first
         is_new = not resume and not checkpoints.steps
-        with _discard_if_refused(run, is_new), announced("setting up the parameters", note):
+        with _discard_if_refused(run, is_new), announce_if_slow("setting up the parameters", note):
             is_stored = resume and checkpoints.steps
             state = (
                 restore(setup, checkpoints, run.note, back, rewind_to)

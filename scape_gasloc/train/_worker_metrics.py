@@ -11,7 +11,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from scape_gasloc.config import WORKER_AXIS
-from scape_gasloc.distributed._host_collectives import gathered
+from scape_gasloc.distributed._host_collectives import all_gather
 from scape_jax._core.exchange import step_stats
 
 
@@ -40,7 +40,7 @@ class WorkerFigures:
         """
         names, dtypes = zip(*((name, x.dtype) for name, x in window[0].items()), strict=True)
         local = np.array([[own_bits(metrics[name]) for name in names] for metrics in window], np.int32)
-        bits = gathered(np.ascontiguousarray(local.transpose(2, 0, 1)))
+        bits = all_gather(np.ascontiguousarray(local.transpose(2, 0, 1)))
         # An island may span several processes, which all report it.
         bits = bits[:: len(bits) // len(window[0]["loss"])]  # (W, rounds, metrics)
         records: list[dict[str, Any]] = []

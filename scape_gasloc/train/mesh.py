@@ -103,7 +103,7 @@ def idle_gpus() -> str | None:
     None if there are no GPUs, if JAX is installed without support for them, or if they were excluded on purpose.
     """
     models = gpu_models()
-    if not models or left_out() or not has_cuda_plugin():
+    if not models or are_gpus_hidden() or not has_cuda_plugin():
         return None
     return (
         f"This machine has GPUs ({', '.join(sorted(models))}), but JAX could not start them, as it said above. CUDA 13 "
@@ -111,7 +111,7 @@ def idle_gpus() -> str | None:
     )
 
 
-def left_out() -> bool:
+def are_gpus_hidden() -> bool:
     """Returns whether the environment or JAX's settings hide the GPUs from this process."""
     return os.environ.get("CUDA_VISIBLE_DEVICES", "0") in ("", "-1") or jax.config.jax_platforms == "cpu"
 

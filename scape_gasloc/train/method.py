@@ -18,7 +18,6 @@ from scape_gasloc.data._loader import BatchLoader
 from scape_gasloc.evaluate import place
 from scape_gasloc.train._overlap import overlap_start
 from scape_gasloc.train._setup import Setup
-from scape_gasloc.train.optimizers import density_warmup_steps
 from scape_jax._core.exchange import step_stats
 
 _LONG_WARM_UP = 50  # steps, which take about as long as a compilation
@@ -48,8 +47,8 @@ class Method(Protocol):
     logs_first: bool = False
     """Whether the first advance gets a line of metrics, since it may be the only one."""
 
-    def check(self, step: int, note: Callable[[str], Any]) -> None:
-        """Raises ValueError if a run cannot resume from `step`. From now on `note` gets messages for the user."""
+    def start_at(self, step: int, note: Callable[[str], Any]) -> None:
+        """Prepares to train from `step`, or raises ValueError. From now on `note` gets messages for the user."""
 
     def begin(self, params: Params) -> tuple[Any, Any]:
         """Returns (params, opt_state) before the first step, from the parameters of one model."""
@@ -83,13 +82,13 @@ class Method(Protocol):
         All processes call it for the same advances.
         """
 
-    def sent(self, step: int, steps: int) -> Sent:
+    def bytes_sent(self, step: int, steps: int) -> Sent:
         """Returns the bytes sent in the `steps` steps up to `step`. Call it once per advance, since it may keep totals."""
 
     def sent_per_step(self, step: int) -> Sent:
         """Returns the bytes sent in step `step`, or that step's share of its round."""
 
-    def skipped(self, opt_state: OptState) -> int:
+    def skipped_steps(self, opt_state: OptState) -> int:
         """Returns the number of steps that all workers skipped together, or 0 if they count locally."""
 
     def failure(self, step: int, opt_state: OptState) -> str | None:
@@ -150,7 +149,7 @@ class DataParallel(Method):
         self._steps_until_overlap = 0
         self._resumes_at_end = False
 
-    def check(self, step: int, note: Callable[[str], Any]) -> None:
+    def start_at(self, step: int, note: Callable[[str], Any]) -> None:
         self._note, self._steps_to_compile_for = note, self._setup.config.run.steps - step
         self._steps_until_overlap = overlap_start(self._setup.config) - step
         self._resumes_at_end = step == self._setup.config.run.steps
@@ -204,7 +203,7 @@ class DataParallel(Method):
     def _can_defer_compile(self, left: int) -> bool:
         """Returns whether the final-density program can compile after the first step. It would stall other processes."""
         config = self._setup.config
-        warm_up = density_warmup_steps(config) - (config.run.steps - left)
+        warm_up = config._density_warmup_steps - (config.run.steps - left)
         return jax.process_count() == 1 and _LONG_WARM_UP <= warm_up < left
 
     def _precompile_final_step(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> bool:
@@ -217,19 +216,19 @@ class DataParallel(Method):
     def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
         return jax.device_get(window)
 
-    def sent(self, step: int, steps: int) -> Sent:
+    def bytes_sent(self, step: int, steps: int) -> Sent:
         wire = self._setup.step.wire_bytes(step)
         line = {"wire_bytes": wire.total_bytes, "density": wire.density}
         return Sent(wire.total_bytes, wire.dense_total_bytes, line)
 
     def sent_per_step(self, step: int) -> Sent:
-        return self.sent(step, 1)
+        return self.bytes_sent(step, 1)
 
-    def skipped(self, opt_state: OptState) -> int:
+    def skipped_steps(self, opt_state: OptState) -> int:
         return int(step_stats(opt_state).skipped)
 
     def failure(self, step: int, opt_state: OptState) -> str | None:
-        if self.skipped(opt_state) < step:
+        if self.skipped_steps(opt_state) < step:
             return None
         return (
             f"all {step} steps were skipped: no gradient was finite on all workers. Use a smaller --schedule.learning_rate, "

@@ -18,11 +18,6 @@ from scape_gasloc.train.schedules import Schedule
 from scape_jax._core.chain import chain_with_metadata
 
 
-def density_warmup_steps(config: Config) -> int:
-    """Returns the number of steps in which the density falls from 1 to its final value."""
-    return config._density_warmup_steps
-
-
 def make_optimizer(
     config: Config, schedule: Schedule, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
@@ -68,7 +63,7 @@ def _build_base_optimizer(config: Config, schedule: Schedule, axis_name: str | N
         skip_spike=o.skip_spike or None,
         payload_dtype=jnp.dtype(o.payload_dtype),
         dense=path_predicate(o.dense),
-        density_warmup_steps=density_warmup_steps(config),
+        density_warmup_steps=config._density_warmup_steps,
         implementation=None if o.implementation == "auto" else o.implementation,
     )
     kind = OPTIMIZERS[o.name]

@@ -16,7 +16,7 @@ import numpy as np
 from pallas_kernels import _gram, _whiten, decoder, dense_pass, masked, one_bit
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability
 from scape_gasloc._files import place
-from scape_gasloc._shell_commands import here, quoted
+from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.config import Config
 from scape_gasloc.config._optimizers import OPTIMIZERS, names_taking
 from scape_gasloc.data._downloads import tokens_here
@@ -26,8 +26,8 @@ from scape_gasloc.data._tokenizer_comparison import are_alike
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import tokenizer_of
-from scape_gasloc.distributed._consistency import numbered
-from scape_gasloc.distributed._host_collectives import gathered, is_first, of_all
+from scape_gasloc.distributed._consistency import format_ranks
+from scape_gasloc.distributed._host_collectives import all_gather, is_first, of_all
 from scape_gasloc.report import trackers
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train.optimizers import make_optimizer
@@ -68,14 +68,14 @@ def missing_data(config: Config) -> str | None:
         return None
     folder, missing, vocabulary = place(source), _missing_files(source), config.model.build().vocab_size
     if isinstance(folder, Path) and (others := _unprepared_files(folder)):
-        command = f"scape-gasloc prepare --source {quoted(folder)} --out {quoted(f'{folder}-tokens')}"
+        command = f"scape-gasloc prepare --source {quote_path(folder)} --out {quote_path(f'{folder}-tokens')}"
         return (
             f"--data.source must be a folder that scape-gasloc prepare made, but {folder} has {', '.join(others[:3])}"
             f"{', ...' * (len(others) > 3)}.\n    Convert text, or the token files of nanoGPT, llm.c or Megatron, "
             f"with a --tokenizer of at most {vocabulary} ids, and then name the result:\n    {here(command)}"
         )
     is_local = isinstance(folder, Path)
-    out, copy = (quoted(folder), "") if is_local else ("FOLDER", f" Then copy FOLDER to {folder}.")
+    out, copy = (quote_path(folder), "") if is_local else ("FOLDER", f" Then copy FOLDER to {folder}.")
     command = here(f"scape-gasloc prepare --source TEXT --out {out}")
     return (
         f"there is no {' and no '.join(missing)} in {folder}, which --data.source names.\n    "
@@ -115,11 +115,11 @@ def agree_on_kernels(config: Config) -> None:
     """Lets no process use CPU kernels unless all have the same, since one compiles the programs of all."""
     if jax.process_count() > 1:
         libraries = [x.LIBRARY for x in (_gram, _whiten, decoder, dense_pass, masked, one_bit)]
-        found = gathered(np.array([x.is_available() for x in libraries], np.int32)[None])
+        found = all_gather(np.array([x.is_available() for x in libraries], np.int32)[None])
         if (found != found[0]).any():
             os.environ["SCAPE_NATIVE"] = "0"
             if is_first():
-                lacking = numbered(np.flatnonzero((found < found.max(axis=0)).any(axis=1)))
+                lacking = format_ranks(np.flatnonzero((found < found.max(axis=0)).any(axis=1)))
                 print(
                     f"all use plain JAX: the faster CPU kernels are missing in {lacking} (no C compiler, or no AVX2)"
                 )
@@ -142,8 +142,8 @@ def require_same_tokens(config: Config, data: Data) -> None:
             "scape-gasloc prepare --source stdlib --out FOLDER, and give every host that folder by --data.source."
         )
     raise ValueError(
-        f"the token files must be the same in all processes, but differ in {numbered(others)}: process 0 has {found[0]}, "
-        f"process {others[0]} has {found[others[0]]}. {advice}"
+        f"the token files must be the same in all processes, but differ in {format_ranks(others)}: process 0 has "
+        f"{found[0]}, process {others[0]} has {found[others[0]]}. {advice}"
     )
 
 

@@ -25,7 +25,7 @@ from scape_gasloc import models
 from scape_gasloc.checkpoint import Restored
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
 from scape_gasloc.data._loader import BatchLoader
-from scape_gasloc.distributed._host_collectives import gathered
+from scape_gasloc.distributed._host_collectives import all_gather
 from scape_gasloc.evaluate import evaluate_each
 from scape_gasloc.train._adaptive_steps import Pace
 from scape_gasloc.train._run_clock import CLOCK, spread_steps
@@ -56,7 +56,7 @@ class Rounds(Method):
         self._pace = Pace(self._outer, pool, self._local_slice)
         self._metrics = WorkerFigures(setup.mesh)
         self._note: Callable[[str], Any] = lambda text: None
-        self._compiles = False  # from `check` to the first round
+        self._compiles = False  # from `start_at` to the first round
         self._counts: list[int] = []  # local steps of each worker in the round that was read last
         self._step = 0  # of the run, before the round that is read next
         self._is_clocked = self._outer.adapt or len(set(self.local_steps)) > 1  # see _run_clock.py
@@ -75,8 +75,11 @@ class Rounds(Method):
         """Returns each worker's number of local steps in a full round."""
         return self._pace.local_steps
 
-    def check(self, step: int, note: Callable[[str], Any]) -> None:
+    def start_at(self, step: int, note: Callable[[str], Any]) -> None:
+        self._check_workers_and_last_round(step)
         self._note, self._compiles = note, True
+
+    def _check_workers_and_last_round(self, step: int) -> None:
         processes = jax.process_count()
         if self._workers % processes and processes % self._workers:
             raise ValueError(
@@ -178,12 +181,12 @@ class Rounds(Method):
         known = [{name: x for name, x in measured.items() if name != "figures"} for measured in window]
         return [record | more for record, more in zip(records, known, strict=True)]
 
-    def skipped(self, opt_state: OptState) -> int:
+    def skipped_steps(self, opt_state: OptState) -> int:
         return 0  # Each worker keeps a local count, which `collect` adds up.
 
     def failure(self, step: int, opt_state: OptState) -> str | None:
         counts = (opt_state.round, opt_state.skipped, opt_state.steps, skipped_steps(opt_state))
-        rounds, dropped, steps, skipped = gathered(np.stack([own_bits(x) for x in counts], axis=1)).T
+        rounds, dropped, steps, skipped = all_gather(np.stack([own_bits(x) for x in counts], axis=1)).T
         if np.any((dropped < rounds) & (skipped < steps)):
             return None
         return (
@@ -191,7 +194,7 @@ class Rounds(Method):
             "gradients and parameters. Use a smaller --schedule.learning_rate, and look at the data."
         )
 
-    def sent(self, step: int, steps: int) -> Sent:
+    def bytes_sent(self, step: int, steps: int) -> Sent:
         line: dict[str, Any] = {"wire_bytes": self._round_bytes}
         if self._config.mesh.data > 1:
             self._island_bytes += sum(
@@ -265,7 +268,7 @@ class Rounds(Method):
         before, now = ((x.local_steps, x.adapt, x.fewest_steps) for x in (saved.config.outer, self._outer))
         if before != now:
             self._pace = Pace(self._outer, pool, self._local_slice)
-        self._is_clocked |= bool(np.any(gathered(own_bits(state.steps)) != saved.step))
+        self._is_clocked |= bool(np.any(all_gather(own_bits(state.steps)) != saved.step))
         if pool.all_reduce and outer.mixer.averages and not make_outer(saved.config).mixer.averages:
             # Averaging pseudo-gradients would never remove the disagreement that SPICE has left.
             leader, learned = Leader(self._round.mesh), (state.params, state.anchor, state.outer.outer)

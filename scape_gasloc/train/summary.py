@@ -12,7 +12,7 @@ import jax
 
 from scape_gasloc import models
 from scape_gasloc._files import Place
-from scape_gasloc._shell_commands import here, quoted
+from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.config import Config, SwarmConfig
 from scape_gasloc.config._tuned_defaults import outer_step
 from scape_gasloc.config._unmatched_patterns import idle_words
@@ -67,7 +67,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     if not config.swarm.is_on and config.swarm != SwarmConfig():
         warnings.append("this run is in no swarm: the settings of one need swarm.join or swarm.listen.")
     rows += [("WARNING", warning) for warning in (*warnings, flat_mesh_warning(setup)) if warning]
-    tensorboard = f", tensorboard --logdir {quoted(folder)}" if config.log.tensorboard else ""
+    tensorboard = f", tensorboard --logdir {quote_path(folder)}" if config.log.tensorboard else ""
     rows += [
         ("batch", f"{config.tokens_per_step:,} tokens per step, {config.run.steps:,} steps"),
         *([("rate", f"{config.schedule.learning_rate:g} at its peak")] if start else []),
@@ -138,7 +138,7 @@ def worse_warning(summary: dict[str, Any], config: Config) -> str | None:
 def resume_hint(folder: Place) -> str:
     """Returns the command that resumes the run with this interpreter."""
     count = jax.process_count()
-    command = here(f"scape-gasloc train --resume {quoted(folder)}")
+    command = here(f"scape-gasloc train --resume {quote_path(folder)}")
     if count == 1:
         return f"to resume: {command}"
     how, flags = how_to_rejoin()

@@ -19,11 +19,12 @@ import numpy as np
 import optax
 from jax import lax
 
+from _scape_common.checks import check_integer
 from _scape_common.mesh.shared_mesh import largest_divisor
 from _scape_common.typing import Params, PyTree
 from pallas_kernels.bits import num_words, pack, unpack
 from scape_jax._core import collectives
-from scape_jax._core.checks import check_density, check_integer
+from scape_jax._core.checks import check_density
 from scape_jax._core.exchange import Exchange
 from scape_jax._core.layout import leaf_layouts, num_kept_entries
 from scape_jax._core.local_rule import make_local_rule

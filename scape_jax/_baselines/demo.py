@@ -19,10 +19,11 @@ import optax
 from jax import lax
 from jax.typing import DTypeLike
 
+from _scape_common.checks import check_number
 from _scape_common.typing import LeafMask, Params
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
-from scape_jax._core.checks import check_number, check_payload_dtype, check_rates, clamp_decay
+from scape_jax._core.checks import check_payload_dtype, check_rates, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats
 from scape_jax._core.layout import BLOCK_SIZE
 from scape_jax._core.varying import AxisName

@@ -16,10 +16,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from _scape_common.checks import check_number
 from _scape_common.typing import LeafMask, Params
 from scape_jax._baselines.vote import majority_vote, vote_bytes
 from scape_jax._core.chain import Optimizer
-from scape_jax._core.checks import check_number, clamp_decay
+from scape_jax._core.checks import clamp_decay
 from scape_jax._core.exchange import StepStats
 from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import WireBytes, num_entries, register_wire_bytes, scatter_gather_method_bytes

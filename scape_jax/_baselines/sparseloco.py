@@ -17,18 +17,13 @@ import optax
 from jax import lax
 
 from _scape_common.arrays.resize import resize_worker_axis
+from _scape_common.checks import check_number
 from _scape_common.typing import LeafMask, Params
 from pallas_kernels.apply_pass import usable_eps
 from pallas_kernels.compact import materialize
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
-from scape_jax._core.checks import (
-    check_hyperparameters,
-    check_number,
-    check_rates,
-    clamp_decay,
-    has_weight_decay,
-)
+from scape_jax._core.checks import check_hyperparameters, check_rates, clamp_decay, has_weight_decay
 from scape_jax._core.exchange import Exchange, StepStats
 from scape_jax._core.layout import BLOCK_SIZE
 from scape_jax._core.varying import AxisName
@@ -55,7 +50,7 @@ class SparseLoCoState(NamedTuple):
     residual: Any
     stats: StepStats
 
-    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+    def _resize(self, num_workers: int, block_size: int | None) -> Any:
         # Workers keep their own moments, new ones start at the mean. Corrected like residuals, v could become negative.
         m, v = jax.tree.map(
             lambda x: resize_worker_axis(x, max(num_workers, len(x)))[:num_workers], (self.m, self.v)

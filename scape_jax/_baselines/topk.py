@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.checks import check_integer, check_one_of
 from _scape_common.typing import LeafMask, Params
 from pallas_kernels.apply_pass import usable_eps
 from pallas_kernels.bits import pack
@@ -17,13 +18,7 @@ from pallas_kernels.select import select
 from scape_jax._core import collectives
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
 from scape_jax._core.chain import make_optimizer, upcast_float16
-from scape_jax._core.checks import (
-    check_density,
-    check_hyperparameters,
-    check_integer,
-    check_one_of,
-    clamp_decay,
-)
+from scape_jax._core.checks import check_density, check_hyperparameters, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._core.layout import BLOCK_SIZE, DENSITY, leaf_layouts, num_kept_entries
 from scape_jax._core.state_layout import convert_state, match_leaves
@@ -44,7 +39,7 @@ class TopKState(NamedTuple):
     residual: Any
     stats: StepStats
 
-    def _converted(self, like: Any) -> Any:
+    def _convert(self, like: Any) -> Any:
         return match_leaves(self, like, ("residual",))
 
 

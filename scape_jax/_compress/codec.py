@@ -111,7 +111,7 @@ def reduce_factors(received: PyTree) -> tuple[Any, Any]:
         total = _sum_over_workers(dequantize_factor, rows, jnp.zeros_like(dequantize_factor(rows)[0]))
         mean = quantize_factor(total / len(rows.codes))
         results = *mean, total - len(rows.codes) * dequantize_factor(mean)
-        pieces = [lax.split(x, [*map(math.prod, shapes.values())]) for x in codes.unfused(results)]
+        pieces = [lax.split(x, [*map(math.prod, shapes.values())]) for x in codes.prevent_fusion(results)]
         for n, (i, shape) in enumerate(shapes.items()):
             *fields, errors[i] = (x[n].reshape(*shape, x[n].shape[-1]) for x in pieces)
             means[i] = Factor(*fields)
@@ -140,8 +140,8 @@ class Codec:
         a = self._restore_a(dequantize_factor(sent_a))
         b = lax.collapse((xu - dot(v, dot(a.mT, u))) / self.u.scales, 0, 2)
         sent_b = quantize_factor(shard_rows(b, self.blocks.workers))
-        b, left = dequantize_factor(sent_b), self._left(a)
-        owned, rows, columns, *fields = self._run(passes.encode, x, left, self._right(b), self.worker)
+        b, left = dequantize_factor(sent_b), self._left_factor(a)
+        owned, rows, columns, *fields = self._run(passes.encode, x, left, self._right_factor(b), self.worker)
         remainder = Quantized(*fields)
         local = Local(x, left, b, remainder, owned)
         return Message(sent_a, sent_b, remainder), Flags(rows, columns, *nonfinite), local, squares
@@ -153,7 +153,7 @@ class Codec:
         blocks, workers = self.blocks, self.blocks.workers
         received = jax.tree.map(lambda x: x.reshape(workers, len(x) // workers, *x.shape[1:]), received)
         # A worker owns the same rows of A and of the remainder, so the remainder can correct A again.
-        matrices = (self.worker * blocks.owned + jnp.arange(blocks.owned)) // blocks.per_matrix
+        matrices = (self.worker * blocks.num_owned + jnp.arange(blocks.num_owned)) // blocks.per_matrix
         correction = blocks.product(
             error_a, jnp.take(self.v.vectors * self.v.scales, matrices, axis=0, mode="clip")
         )
@@ -168,12 +168,14 @@ class Codec:
     def decode(self, result: Message, flags: Lines) -> tuple[jax.Array, jax.Array, jax.Array]:
         """Returns the mean gradient and its factors A and B."""
         a, b = self._restore_a(dequantize_factor(result.a)), dequantize_factor(result.b)
-        mean = self._run(passes.decode, self._left(a), self._right(b), *flags, *result.remainder)
+        mean = self._run(
+            passes.decode, self._left_factor(a), self._right_factor(b), *flags, *result.remainder
+        )
         return mean, a, self._restore_b(b)
 
     def residual(self, local: Local, flags: Lines, keep: jax.Array) -> jax.Array:
         """Returns what the mean lacks of this worker's gradient, or zeros if `keep` is false."""
-        sent = local.left, self._right(local.b), *flags, *local.remainder
+        sent = local.left, self._right_factor(local.b), *flags, *local.remainder
         return self._run(passes.subtract_sent, local.x, local.owned, self.worker, keep, *sent)
 
     def _run(self, function: Any, *arrays: jax.Array) -> Any:
@@ -186,8 +188,8 @@ class Codec:
         count, short = self.blocks.matrices, self.blocks.short
         return lax.collapse(shards, 0, 2)[: count * short].reshape(count, short, -1) * self.u.scales
 
-    def _left(self, a: jax.Array) -> jax.Array:
+    def _left_factor(self, a: jax.Array) -> jax.Array:
         return jnp.concatenate([a, self.u.vectors], axis=2)
 
-    def _right(self, shards: jax.Array) -> jax.Array:
+    def _right_factor(self, shards: jax.Array) -> jax.Array:
         return jnp.concatenate([self.v.vectors, self._restore_b(shards)], axis=2)

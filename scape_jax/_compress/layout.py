@@ -68,7 +68,7 @@ class Stack(NamedTuple):
         """Returns the size of one worker's shard of both factors and the remainder, with their scales."""
         a, b = (rank and rank * FACTOR_BITS // 8 + 1 for rank in self.ranks)
         block = blocks.rows * (a + blocks.row_bytes + 1) + self.short
-        return blocks.owned * block + -(-self.count * self.short // blocks.workers) * b
+        return blocks.num_owned * block + -(-self.count * self.short // blocks.workers) * b
 
 
 class Group(NamedTuple):

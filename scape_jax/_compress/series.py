@@ -28,7 +28,7 @@ class Series(NamedTuple):
         return self.groups[0].stack
 
     @property
-    def joined(self) -> Group:
+    def joint_group(self) -> Group:
         return Group({i: x for group in self.groups for i, x in group.members.items()})
 
     def split(self, tree: PyTree) -> Any:

@@ -10,7 +10,7 @@ import numpy as np
 from jax import lax
 
 from pallas_kernels._compress.blocks import Lines, Quantized
-from pallas_kernels._compress.codes import unfused
+from pallas_kernels._compress.codes import prevent_fusion
 from scape_jax._compress import subspace
 from scape_jax._compress.all_reduce import Payload, all_reduce
 from scape_jax._compress.codec import Codec, Local, Message, reduce_factors
@@ -48,7 +48,7 @@ def exchange_leaves(
     series, exact = find_series(group_by_shape(stacks)), [i for i, stack in enumerate(stacks) if not stack]
     copies = gradients.parts.copies if gradients.parts else [1] * len(grads)
 
-    sketches = [subspace.unpack_sketches(x.joined.stack_memories(old.memories), x.stack) for x in series]
+    sketches = [subspace.unpack_sketches(x.joint_group.stack_memories(old.memories), x.stack) for x in series]
     bases = iter(subspace.orthonormalize(jax.tree.leaves(sketches), implementation))
     worker = collectives.worker_index(axis_name)
 
@@ -64,7 +64,9 @@ def exchange_leaves(
         messages.append(_by_owner(message, workers))
         local_flags.append(flags)
         kept.append(local)
-        replicas = np.repeat(np.array([copies[i] for i in x.joined.members], np.float32), x.joined.counts)
+        replicas = np.repeat(
+            np.array([copies[i] for i in x.joint_group.members], np.float32), x.joint_group.counts
+        )
         squares += jnp.sum(norms.reshape(-1) / replicas)
     squares, control = reduce_within_worker(squares, gradients.control, gradients.parts)
 
@@ -91,7 +93,7 @@ def exchange_leaves(
     all_nan = (nonfinite > 0) & jnp.isfinite(squares)
     means = {i: jnp.where(all_nan, jnp.nan, x) for i, x in result.exact.items()}
     new = Buffers({i: jnp.zeros_like(old.residuals[i]) for i in exact}, dict(old.memories), peak_norm)
-    keep, line_flags = unfused((keep, [x.to_bytes(all_nan) for x in result.flags]))
+    keep, line_flags = prevent_fusion((keep, [x.to_bytes(all_nan) for x in result.flags]))
     decode = functools.partial(_decode, keep, subspace.is_refresh_step(count))
     for n, x in enumerate(series):
         small = codecs[n], _by_group(result.quantized[n]), line_flags[n], x.split(sketches[n])
@@ -100,7 +102,7 @@ def exchange_leaves(
             means |= group.unstack_matrices(mean, grads)
             new.residuals.update(group.unstack_matrices(residual, grads))
         memories = subspace.pack_sketches([lax.collapse(y, 0, 2) for y in refreshed], x.stack)
-        new.memories.update(x.joined.unstack_memories(memories))
+        new.memories.update(x.joint_group.unstack_memories(memories))
     return means, new, result.control
 
 

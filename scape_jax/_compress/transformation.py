@@ -44,7 +44,7 @@ class CompressState(NamedTuple):
     per_worker = ("residual",)  # type: ignore[misc]
     hands_on = True  # type: ignore[misc]
 
-    def _converted(self, like: Any) -> Any:
+    def _convert(self, like: Any) -> Any:
         return match_leaves(
             self, like, ("memory",)
         )  # version 0.2 had none for matrices with "norm" in their path

@@ -4,8 +4,6 @@ Traced values, which optax.inject_hyperparams makes, pass without a check.
 """
 
 import math
-import numbers
-from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -13,39 +11,16 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
+from _scape_common.checks import check_number, check_static_number
 from _scape_common.typing import Scalar
 
 PAYLOAD_DTYPES = (jnp.dtype(jnp.float32), jnp.dtype(jnp.bfloat16))
-
-
-def check_number(name: str, value: Any, must: str, holds: Callable[[Any], bool], hint: str) -> None:
-    """Raises ValueError unless `value` is a plain real number for which `holds` returns True; arrays pass."""
-    if isinstance(value, jax.Array):
-        return
-    if isinstance(value, bool) or not isinstance(value, numbers.Real) or not holds(value):
-        raise ValueError(f"{name} must be {must}, got {value!r}. {hint}")
-
-
-def check_static_number(name: str, value: Any) -> None:
-    """Raises TypeError for an array: these numbers fix shapes, so they cannot be traced."""
-    if isinstance(value, jax.Array):
-        raise TypeError(
-            f"{name} fixes the shapes of the exchange and must be a plain Python number, got {value!r}. "
-            f"With optax.inject_hyperparams name it in static_args, as in static_args=({name!r},)."
-        )
 
 
 def check_density(density: Any) -> None:
     """Raises ValueError unless the density is in (0, 1]."""
     check_static_number("density", density)
     check_number("density", density, "in (0, 1]", lambda d: 0 < d <= 1, "Use 1.0 for a dense exchange.")
-
-
-def check_integer(name: str, value: Any, minimum: int, hint: str) -> None:
-    """Raises ValueError unless `value` is an int >= minimum."""
-    check_static_number(name, value)
-    if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
-        raise ValueError(f"{name} must be a whole number >= {minimum}, got {value!r}. {hint}")
 
 
 def check_positive_or_none(name: str, value: Any, hint: str) -> None:
@@ -62,12 +37,6 @@ def check_payload_dtype(dtype: DTypeLike | None, name: str = "payload_dtype") ->
         pass  # no dtype at all: the error shows it as it is
     if dtype not in PAYLOAD_DTYPES:
         raise ValueError(f"{name} must be jnp.float32 or jnp.bfloat16, got {dtype!r}. Use one of these.")
-
-
-def check_one_of(name: str, value: object, allowed: tuple[Any, ...]) -> None:
-    """Raises ValueError unless `value` is one of the allowed ones."""
-    if value not in allowed:
-        raise ValueError(f"{name} must be one of {allowed}, got {value!r}. Use {allowed[0]!r} if in doubt.")
 
 
 def check_hyperparameters(b1: Scalar, b2: Scalar, eps: Scalar) -> None:

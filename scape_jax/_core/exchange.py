@@ -50,7 +50,7 @@ class StepStats(NamedTuple):
     skipped: jax.Array
     usual_loss: jax.Array | None = None
 
-    def _converted(self, like: "StepStats") -> "StepStats":
+    def _convert(self, like: "StepStats") -> "StepStats":
         return match_leaves(self, like, ("usual_loss",))
 
 

@@ -110,7 +110,7 @@ class LeafLayout:
     def owned_entries(self) -> int:
         return self.owned_rows * self.row
 
-    def kept(self, density: float) -> tuple[int, int, int]:
+    def count_kept(self, density: float) -> tuple[int, int, int]:
         """Returns (k of a full row, k of the last row, total kept entries) at this density."""
         k, last = num_kept_entries(self.row, density), num_kept_entries(self.last_row, density)
         if self.rows == 1:

@@ -37,7 +37,7 @@ class LeafMask:
     at: Any = None  # int32 (kept,), positions in the flat leaf; None if all entries are kept
     starts: Any = None  # int32 (words,), rank of each word's first entry among the kept ones
 
-    def packed(self, layout: LeafLayout) -> Any:
+    def to_words(self, layout: LeafLayout) -> Any:
         """Returns the mask as packed uint32 words, or None for a dense leaf."""
         if self.words is None and self.at is not None:
             return mask_from_indices(self.at, layout.mask_words)
@@ -76,7 +76,7 @@ class LeafMask:
 def flat_positions(columns: jax.Array, layout: LeafLayout, density: float) -> jax.Array:
     """Converts the kept entries' column indices (>= R, k) to indices into the flattened leaf."""
     start = jnp.arange(layout.rows, dtype=jnp.int32)[:, None] * layout.row
-    return (columns[: layout.rows] + start).reshape(-1)[: layout.kept(density)[2]]
+    return (columns[: layout.rows] + start).reshape(-1)[: layout.count_kept(density)[2]]
 
 
 def split_rows(x: jax.Array, counts: Sequence[int], axis: int = 0) -> list[jax.Array]:
@@ -95,7 +95,7 @@ def materialize_indices(
             positions = functools.partial(_indices_and_offsets, group_layouts, density)
             at, starts = in_turn(turn, positions, group_masks)
             new = [LeafMask(mask.words, *x) for mask, *x in zip(group_masks, at, starts, strict=True)]
-        elif all(is_scattered(lay.kept(density)[2], lay.size) for lay in group_layouts):
+        elif all(is_scattered(lay.count_kept(density)[2], lay.size) for lay in group_layouts):
             continue  # few entries are written by their positions alone
         else:
             starts = in_turn(turn, functools.partial(_word_offsets, group_layouts, density), group_masks)
@@ -108,7 +108,7 @@ def materialize_indices(
 def _concatenate_mask_rows(masks: Sequence[LeafMask], layouts: Sequence[LeafLayout]) -> jax.Array:
     """Concatenates the packed masks of several leaves into uint32 (rows of all leaves, words per row)."""
     rows = [
-        jnp.pad(kept.packed(lay), (0, lay.rows * lay.row_words - lay.mask_words)).reshape(lay.rows, -1)
+        jnp.pad(kept.to_words(lay), (0, lay.rows * lay.row_words - lay.mask_words)).reshape(lay.rows, -1)
         for kept, lay in zip(masks, layouts, strict=True)
     ]
     return jnp.concatenate(rows)
@@ -118,7 +118,7 @@ def _word_offsets(
     layouts: Sequence[LeafLayout], density: float, masks: Sequence[LeafMask]
 ) -> list[jax.Array]:
     """Returns, for each leaf, the number of kept entries before each word of its mask."""
-    k = layouts[0].kept(density)[0]
+    k = layouts[0].count_kept(density)[0]
     return _split_offsets_by_leaf(layouts, k, word_starts(_concatenate_mask_rows(masks, layouts), k))
 
 
@@ -134,7 +134,7 @@ def _indices_and_offsets(
     layouts: Sequence[LeafLayout], density: float, masks: Sequence[LeafMask]
 ) -> tuple[list[jax.Array], list[jax.Array]]:
     """Returns, for each leaf, the flat indices of its kept entries and the number of them before each mask word."""
-    k, words = layouts[0].kept(density)[0], _concatenate_mask_rows(masks, layouts)
+    k, words = layouts[0].count_kept(density)[0], _concatenate_mask_rows(masks, layouts)
     starts = word_starts(words, k)
     columns = split_rows(row_indices(words, k, starts), [lay.rows for lay in layouts])
     at = [flat_positions(x, lay, density) for x, lay in zip(columns, layouts, strict=True)]
@@ -146,7 +146,7 @@ def delay_mask(turn: jax.Array, kept: LeafMask, layout: LeafLayout) -> LeafMask:
     if kept.at is None:
         return kept
     later = dataclasses.replace(kept, at=jnp.where(turn, kept.at, 0))
-    return dataclasses.replace(later, words=later.packed(layout))
+    return dataclasses.replace(later, words=later.to_words(layout))
 
 
 def depend_on(results: PyTree, ok: jax.Array) -> jax.Array:

@@ -7,7 +7,7 @@ From W to W' workers:
     W' < W    e^n + (mean of all W - mean of the first W') for n <= W'
 
 This is done to every field that a state's type lists as `per_worker`. A type that needs something else has a method
-`_resized(num_workers, block_size)`, with None for a block size where each owner has one row of a leaf.
+`_resize(num_workers, block_size)`, with None for a block size where each owner has one row of a leaf.
 """
 
 from typing import Any, Literal
@@ -18,8 +18,8 @@ import numpy as np
 
 from _scape_common.arrays.resize import resize_worker_axis
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.checks import check_integer, check_one_of
 from _scape_common.typing import OptState, PyTree
-from scape_jax._core.checks import check_integer, check_one_of
 from scape_jax._core.exchange import is_communicating_state, is_preprocessor_state
 from scape_jax._core.flax_boxes import unbox
 from scape_jax._core.layout import BLOCK_SIZE
@@ -72,8 +72,8 @@ def resize_workers(
         ):
             return node
         _check_global(node)
-        if hasattr(node, "_resized"):
-            return node._resized(num_workers, rows)
+        if hasattr(node, "_resize"):
+            return node._resize(num_workers, rows)
         per_worker = {name: getattr(node, name) for name in node.per_worker}
         return node._replace(**jax.tree.map(lambda x: resize_worker_axis(x, num_workers), per_worker))
 

@@ -91,16 +91,16 @@ def convert_state(state: OptState, like: PyTree) -> OptState:
     """Adds and drops the buffers that a state has only for some leaves or settings, so that it has those of `like`.
 
     They differ if a leaf was sent densely and is now compressed, or the reverse, by a change of settings or of the release.
-    Flax and Orbax restore None for what was not stored. State types take part by a method `_converted(like)`.
+    Flax and Orbax restore None for what was not stored. State types take part by a method `_convert(like)`.
     """
 
     def is_convertible(node: object) -> bool:
-        return hasattr(type(node), "_converted")
+        return hasattr(type(node), "_convert")
 
     def convert(node: Any, wanted: Any) -> Any:
         if not is_convertible(node) or type(node) is not type(wanted):
             return node
-        return type(node)(*map(convert_state, node, wanted))._converted(wanted)
+        return type(node)(*map(convert_state, node, wanted))._convert(wanted)
 
     nodes, treedef = jax.tree.flatten(state, is_leaf=is_convertible)
     expected = jax.tree.leaves(like, is_leaf=is_convertible)

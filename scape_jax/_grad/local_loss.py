@@ -80,7 +80,7 @@ class LossTrace:
         )
 
     @functools.cached_property
-    def doubled(self) -> "LossTrace":
+    def double_batch_trace(self) -> "LossTrace":
         """Returns the trace of the same call at twice the batch size."""
         return LossTrace(
             self.call, self.arrays._replace(batch=[jnp.concatenate([x, x]) for x in self.arrays.batch])
@@ -90,7 +90,7 @@ class LossTrace:
     def doubled_flow(self) -> Dataflow | None:
         """Returns the dataflow at twice the batch size, or None if the function supports only this batch size."""
         try:
-            return self.doubled.flow
+            return self.double_batch_trace.flow
         except Exception:
             return None
 
@@ -129,7 +129,7 @@ class LossTrace:
         x = self.like[0][i]
         if not x.ndim and jnp.issubdtype(x.dtype, jnp.number) and not self.reads_batch(i):
             return "grown"
-        doubled = self.doubled.like[0][i] if x.ndim else x
+        doubled = self.double_batch_trace.like[0][i] if x.ndim else x
         if x.shape == doubled.shape:
             if extreme := self.extremum_kind(i):
                 return extreme
@@ -239,7 +239,7 @@ class LocalLoss:
         aux = [x if is_key(x) else jnp.asarray(x) for x in aux]
         if "grown" in self.kinds:
             # A scalar that follows from shapes, such as the number of targets, is extrapolated to the global batch.
-            twice, rows = self.trace.doubled, [jnp.concatenate([x, x]) for x in batch]
+            twice, rows = self.trace.double_batch_trace, [jnp.concatenate([x, x]) for x in batch]
             # XLA drops what only the other results need.
             doubled = jax.core.eval_jaxpr(twice.jaxpr, twice.consts(index), *model, *rows)
             for i in (i for i, kind in enumerate(self.kinds) if kind == "grown"):

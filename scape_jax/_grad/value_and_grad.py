@@ -4,8 +4,8 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from _scape_common.checks import check_integer
 from _scape_common.mesh.user_mesh import is_bound
-from scape_jax._core.checks import check_integer
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._grad.check import check
 from scape_jax._grad.data_parallel import differentiate_on_workers

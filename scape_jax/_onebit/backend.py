@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.mesh.shared_map import is_shared
-from pallas_kernels import IMPLEMENTATIONS, divided_by_xla, one_bit, touched
+from pallas_kernels import IMPLEMENTATIONS, one_bit, partitioning_obstacle, touched
 from pallas_kernels._dispatch import on_gpu
 from pallas_kernels.one_bit import gpu, reference
 from scape_jax._core.exchange import Exchange
@@ -73,7 +73,7 @@ def select_passes(implementation: str | None, row: int, exchange: Exchange) -> P
 def _can_use_gpu_kernels(row: int) -> bool:
     if not on_gpu():
         return False
-    if reason := gpu.no_kernel(row) or (None if is_shared() else divided_by_xla()):
+    if reason := gpu.no_kernel(row) or (None if is_shared() else partitioning_obstacle()):
         _log_fallback(reason)
     return reason is None
 

@@ -3,9 +3,10 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from _scape_common.checks import check_integer
 from _scape_common.typing import Params, PyTree
 from pallas_kernels import touched
-from scape_jax._core.checks import check_density, check_integer
+from scape_jax._core.checks import check_density
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.layout import BLOCK_SIZE, LeafLayout, leaf_layouts
 from scape_jax._core.wire import WireBytes, register_wire_bytes, scatter_gather_method_bytes

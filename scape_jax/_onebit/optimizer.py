@@ -38,18 +38,14 @@ import optax
 from jax import lax
 
 from _scape_common.arrays.finite import any_nonfinite
+from _scape_common.checks import check_integer, check_number
 from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import LeafMask
 from pallas_kernels import touched
 from pallas_kernels.apply_pass import usable_eps
 from scape_jax._core import collectives
 from scape_jax._core.chain import Optimizer, make_optimizer
-from scape_jax._core.checks import (
-    check_hyperparameters,
-    check_integer,
-    check_number,
-    clamp_decay,
-)
+from scape_jax._core.checks import check_hyperparameters, clamp_decay
 from scape_jax._core.exchange import Exchange, Implementation
 from scape_jax._core.layout import BLOCK_SIZE, warn_if_dense_by_name
 from scape_jax._core.varying import AxisName, mark_replicated, mark_varying

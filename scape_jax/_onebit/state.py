@@ -32,7 +32,7 @@ class OneBitState(NamedTuple):
     adam: Any
     stats: StepStats
 
-    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+    def _resize(self, num_workers: int, block_size: int | None) -> Any:
         return _resize_state(self, num_workers)
 
 
@@ -57,7 +57,7 @@ class LingeringOneBitState(NamedTuple):
     stats: StepStats
     steps_left: jax.Array
 
-    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+    def _resize(self, num_workers: int, block_size: int | None) -> Any:
         # What moves for one worker moves on all.
         steps_left = jnp.tile(self.steps_left.max(axis=0), (num_workers, 1))
         return _resize_state(self._replace(steps_left=steps_left), num_workers)

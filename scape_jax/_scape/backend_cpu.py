@@ -76,7 +76,7 @@ def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[An
 
 def leaf_rows(step: Step, index: int, leaf: Leaf) -> Rows:
     """Returns a leaf's row geometry and top-k counts at a density level."""
-    return Rows(leaf.layout.size, leaf.layout.row, *leaf.layout.kept(step.densities.levels[index])[:2])
+    return Rows(leaf.layout.size, leaf.layout.row, *leaf.layout.count_kept(step.densities.levels[index])[:2])
 
 
 def _gather_kept(step: Step, index: int, leaf: Leaf, words: Any) -> tuple[jax.Array, jax.Array, jax.Array]:

@@ -18,7 +18,7 @@ from jax import lax
 
 from _scape_common.arrays.finite import nonfinite_flag
 from _scape_common.mesh.shared_map import is_shared
-from pallas_kernels import divided_by_xla
+from pallas_kernels import partitioning_obstacle
 from pallas_kernels._dispatch import on_gpu
 from pallas_kernels.apply_pass import MAX_AGE, Scalars, apply_pass, coefficients
 from pallas_kernels.compact import index_rows, mask_rows
@@ -59,7 +59,7 @@ def use_gpu_kernels(opts: ScapeOptions) -> bool:
         return opts.implementation != "xla"
     if not on_gpu():
         return False
-    if reason := opts.no_kernel() or divided_by_xla():
+    if reason := opts.no_kernel() or partitioning_obstacle():
         _log_fallback(reason)
         return False
     return True
@@ -77,7 +77,7 @@ def _as_varying(step: Step, *arrays: Any) -> tuple[Any, ...]:
 
 def _kernel_row_options(step: Step, leaf: Leaf, index: int) -> dict[str, Any]:
     """Returns a kernel's keyword arguments for a leaf's block size and top-k counts at a density level."""
-    k, k_last, _ = leaf.layout.kept(step.densities.levels[index])
+    k, k_last, _ = leaf.layout.count_kept(step.densities.levels[index])
     implementation = step.opts.implementation
     return {"k": k, "k_last": k_last, "block": leaf.layout.row, "implementation": implementation}
 
@@ -121,7 +121,7 @@ def make_passes(
 ) -> Passes:
     """Builds the exchange and write passes. With `fuse_select`, the write also selects the next masks."""
     opts = step.opts
-    kept = [leaf.layout.kept(step.densities.levels[index])[2] for leaf in step.sparse]
+    kept = [leaf.layout.count_kept(step.densities.levels[index])[2] for leaf in step.sparse]
     starts = [0, *itertools.accumulate(kept)]
     if index > 0 and starts[-1] > MAX_KEPT:
         _log_fallback(

@@ -79,7 +79,7 @@ def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], se
         layouts, density = [leaf.layout for leaf in step.sparse], step.densities.levels[index]
         masks = materialize_indices(masks, layouts, density, is_computed(step.count))
         columns = selected_columns(
-            with_owned_masks(step, masks), [layout.kept(density)[0] for layout in layouts]
+            with_owned_masks(step, masks), [layout.count_kept(density)[0] for layout in layouts]
         )
     corrected, turn = [], is_computed(step.count)
     for leaf, kept in zip(step.sparse, masks, strict=True):
@@ -99,7 +99,7 @@ def with_owned_masks(step: Step, masks: list[LeafMask]) -> Step:
     worker, sparse_masks = collectives.worker_index(step.opts.axis_name), iter(masks)
 
     def with_owned(leaf: Leaf) -> Leaf:
-        words = next(sparse_masks).packed(leaf.layout)
+        words = next(sparse_masks).to_words(leaf.layout)
         return dataclasses.replace(leaf, next_mask=owned_shard(words, leaf.layout, worker, 32)[None])
 
     return dataclasses.replace(step, leaves=[with_owned(x) if x.layout.sparse else x for x in step.leaves])
@@ -179,7 +179,7 @@ def owned_entries(step: Step, index: int, columns: list[Any]) -> list[OwnedEntri
     owned, density, worker = [], step.densities.levels[index], collectives.worker_index(step.opts.axis_name)
     for leaf, at in zip(step.sparse, columns, strict=True):
         lay = leaf.layout
-        k, k_last, _ = lay.kept(density)
+        k, k_last, _ = lay.count_kept(density)
         _, counts = owned_rows(lay, jnp.array([k, k_last], jnp.int32), worker)
         exists = jnp.arange(k, dtype=jnp.int32)[None] < counts[:, None]
         if at is not None:
@@ -250,7 +250,7 @@ def _write_sparse_leaf(
     """Applies the gathered values to a sparse leaf, and returns (result, new residual, packed mask)."""
     opts, leaf = step.opts, step.leaves[i]
     num_kept = kept.count(leaf.layout)
-    kept = dataclasses.replace(kept, words=kept.packed(leaf.layout))
+    kept = dataclasses.replace(kept, words=kept.to_words(leaf.layout))
     new = materialize(gathered.reshape(-1)[:num_kept])
     if leaf.master is None:
         out = step.emit.leaf(i, kept, new.astype(jnp.float32), write)

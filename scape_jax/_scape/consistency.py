@@ -77,7 +77,7 @@ def _row_sizes(
         return jnp.where(row < last, full, jnp.where(row == last, short, 0))
 
     # One row of the table for each level of the warm-up.
-    table = np.array([[lay.kept(d)[:2] for lay in layouts] for d in step.densities.levels], np.int32)
+    table = np.array([[lay.count_kept(d)[:2] for lay in layouts] for d in step.densities.levels], np.int32)
     keeps = jnp.asarray(table)[step.densities.index_after(step.count)][per_row(range(len(layouts)))]
     return choose(keeps[:, 0], keeps[:, 1]), choose(layouts[0].row, per_row([x.last_row for x in layouts]))
 

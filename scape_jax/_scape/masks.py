@@ -36,7 +36,7 @@ def local_mask_bytes(layouts: Sequence[LeafLayout], codec: str, density: float) 
     if codec == "bitmap":
         return sum(lay.owned_rows * lay.row_words * 4 for lay in sparse)
     width = jnp.dtype(index_dtype(layouts)).itemsize
-    return sum(lay.owned_rows * lay.kept(density)[0] * width for lay in sparse)
+    return sum(lay.owned_rows * lay.count_kept(density)[0] * width for lay in sparse)
 
 
 def resolve_codec(opts: ScapeOptions, layouts: Sequence[LeafLayout]) -> str:
@@ -79,7 +79,9 @@ def _gather_if_fresh(
     """All-gathers the masks if the last step selected new ones, and otherwise takes the packed masks `otherwise()`."""
 
     def gather_packed() -> list[jax.Array]:
-        return [kept.packed(leaf.layout) for kept, leaf in zip(gather(step, codec), step.sparse, strict=True)]
+        return [
+            kept.to_words(leaf.layout) for kept, leaf in zip(gather(step, codec), step.sparse, strict=True)
+        ]
 
     is_fresh = (step.count - 1) % step.opts.mask_every == 0
     return [LeafMask(words) for words in lax.cond(is_fresh, gather_packed, otherwise)]
@@ -88,7 +90,7 @@ def _gather_if_fresh(
 def gather_masks(step: Step, codec: str) -> list[LeafMask]:
     """Gathers the mask rows of all leaves from their owners in a single all-gather."""
     density = step.densities.levels[-1]
-    keep = [leaf.layout.kept(density)[0] for leaf in step.sparse]
+    keep = [leaf.layout.count_kept(density)[0] for leaf in step.sparse]
     if codec == "bitmap":
         local = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
     else:
@@ -128,7 +130,7 @@ def gather_packed(
     encode: Callable[..., Any], decode: Callable[..., Any], step: Step, codec: str
 ) -> list[LeafMask]:
     """All-gathers the current masks as packed bits. `encode` and `decode` act like `index_rows` and `mask_rows`."""
-    keep = [leaf.layout.kept(step.densities.levels[-1])[0] for leaf in step.sparse]
+    keep = [leaf.layout.count_kept(step.densities.levels[-1])[0] for leaf in step.sparse]
     local = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
     encode, decode = share_trace(encode), share_trace(decode)
     if codec == "index":

@@ -7,6 +7,7 @@ from typing import Any, Literal, get_args, get_origin
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common.checks import check_integer, check_number, check_one_of, check_static_number
 from _scape_common.typing import PyTree
 from pallas_kernels import MAX_KERNEL_BLOCK
 from scape_jax._core import checks as check
@@ -88,20 +89,20 @@ class ScapeOptions(Exchange):
         check.check_hyperparameters(self.b1, self.b2, self.eps)
         for field in dataclasses.fields(self):
             if get_origin(field.type) is Literal:
-                check.check_one_of(field.name, getattr(self, field.name), get_args(field.type))
+                check_one_of(field.name, getattr(self, field.name), get_args(field.type))
         if isinstance(self.skip_nonfinite, str):
-            check.check_one_of("skip_nonfinite", self.skip_nonfinite, (True, False, "kept"))
-        check.check_integer("block_size", self.block_size, 32, "Typical: 4096.")
+            check_one_of("skip_nonfinite", self.skip_nonfinite, (True, False, "kept"))
+        check_integer("block_size", self.block_size, 32, "Typical: 4096.")
         if self.block_size % 32:
             raise ValueError(f"block_size must be a multiple of 32, got {self.block_size}. Typical: 4096.")
-        check.check_integer("mask_every", self.mask_every, 1, "Use 1 for a new mask in every step.")
-        check.check_integer("density_warmup_steps", self.density_warmup_steps, 0, "0 disables the warm-up.")
+        check_integer("mask_every", self.mask_every, 1, "Use 1 for a new mask in every step.")
+        check_integer("density_warmup_steps", self.density_warmup_steps, 0, "0 disables the warm-up.")
         if self.density_warmup_steps >= 1 << 24:
             raise ValueError(
                 f"density_warmup_steps must be below 2**24, got {self.density_warmup_steps}. Use fewer."
             )
-        check.check_static_number("staleness_power", self.staleness_power)
-        check.check_number(
+        check_static_number("staleness_power", self.staleness_power)
+        check_number(
             "staleness_power", self.staleness_power, "in [0, 4]", lambda p: 0 <= p <= 4, "0 disables it."
         )
         check.check_payload_dtype(self.payload_dtype)

@@ -59,7 +59,7 @@ def next_masks(
     index = step.densities.index_after(step.count + 1)
     # Leaves with equal counts share one array, and so the kernels that read it.
     at_level = functools.cache(lambda table: jnp.array(table, jnp.int32)[index])
-    keeps = [at_level(tuple(leaf.layout.kept(d)[:2] for d in levels)) for leaf in step.sparse]
+    keeps = [at_level(tuple(leaf.layout.count_kept(d)[:2] for d in levels)) for leaf in step.sparse]
 
     def select_new() -> list[jax.Array]:
         return select_rows(step, keeps, worker)

@@ -38,10 +38,10 @@ class ScaleByScapeState(NamedTuple):
     age: Any
     stats: StepStats
 
-    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+    def _resize(self, num_workers: int, block_size: int | None) -> Any:
         return resize_scape_state(self, num_workers, block_size, owners_hold_m=False)
 
-    def _converted(self, like: Any) -> Any:
+    def _convert(self, like: Any) -> Any:
         return convert_scape_state(self, like)
 
 
@@ -78,10 +78,10 @@ class ShardedScapeState(NamedTuple):
     scale: jax.Array
     stats: StepStats
 
-    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+    def _resize(self, num_workers: int, block_size: int | None) -> Any:
         return resize_scape_state(self, num_workers, block_size, owners_hold_m=True)
 
-    def _converted(self, like: Any) -> Any:
+    def _convert(self, like: Any) -> Any:
         return convert_scape_state(self, like)
 
 
@@ -103,10 +103,10 @@ class CompensatedState(NamedTuple):
     stats: StepStats
     rotation: jax.Array
 
-    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+    def _resize(self, num_workers: int, block_size: int | None) -> Any:
         return resize_scape_state(self, num_workers, block_size, owners_hold_m=False)
 
-    def _converted(self, like: Any) -> Any:
+    def _convert(self, like: Any) -> Any:
         return convert_scape_state(self, like)
 
 
@@ -125,10 +125,10 @@ class ShardedCompensatedState(NamedTuple):
     stats: StepStats
     rotation: jax.Array
 
-    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+    def _resize(self, num_workers: int, block_size: int | None) -> Any:
         return resize_scape_state(self, num_workers, block_size, owners_hold_m=True)
 
-    def _converted(self, like: Any) -> Any:
+    def _convert(self, like: Any) -> Any:
         return convert_scape_state(self, like)
 
 

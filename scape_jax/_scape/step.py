@@ -24,7 +24,6 @@ from scape_jax._scape import warm_up_cpu
 from scape_jax._scape.backend_cpu import CPU_BACKEND, use_cpu_kernels
 from scape_jax._scape.backend_gpu import gpu_backend, use_gpu_kernels
 from scape_jax._scape.backend_sharded import sharded_backend
-from scape_jax._scape.backend_sharded_cpu import sharded_cpu_backend
 from scape_jax._scape.backend_xla import XLA_BACKEND, sequence_after
 from scape_jax._scape.clipping import clip_locally, decide_step
 from scape_jax._scape.consistency import compare_checksums, with_checksum, with_fitted_masks
@@ -58,22 +57,12 @@ def take_step(
     layouts, treedef = opts.layouts(updates)
     grads = jax.tree.leaves(updates)
     backend, has_kernels = _select_backend(opts, emit, layouts, grads, scale)
-    if opts.shards_moments or not has_kernels:
+    if not has_kernels:
         grads = [g.astype(jnp.float32) for g in grads]
     given = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
     control = clip_locally(opts, grads, given, parts) if opts.compensates else given
 
-    buffers = {name: getattr(state, name) for name in Leaf.__dataclass_fields__ if name in state._fields}
-    columns = {}
-    for name, tree in buffers.items():
-        if name in state.per_worker:
-            # Also if init ran in the same shard_map, which types the zeros that it made as equal on all workers.
-            tree = jax.tree.map(lambda x: mark_varying(x, opts.axis_name), tree)
-        columns[name] = [None] * len(layouts) if tree is None else treedef.flatten_up_to(tree)
-    leaves = [
-        Leaf(layout, g, **dict(zip(columns, fields, strict=True)))
-        for layout, g, *fields in zip(layouts, grads, *columns.values(), strict=True)
-    ]
+    leaves = _split_by_leaf(opts, state, layouts, grads, treedef)
     rotation = state.rotation if opts.compensates else None
     step = Step(
         opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"), rotation
@@ -83,11 +72,7 @@ def take_step(
         step = dataclasses.replace(step, control=step.checked_control())
     written, stats, ok = _run_backend(backend, step, extra_args.get("level"))
 
-    leaves = [dataclasses.replace(leaf, **new) for leaf, (_, new) in zip(leaves, written, strict=True)]
-    new = {
-        name: None if tree is None else treedef.unflatten([getattr(leaf, name) for leaf in leaves])
-        for name, tree in buffers.items()
-    }
+    new = _join_leaves(state, leaves, written, treedef)
     if scale is not None:
         new["scale"] = jnp.where(ok, scale, state.scale)
     if rotation is not None:
@@ -96,15 +81,49 @@ def take_step(
     return treedef.unflatten([out for out, _ in written]), state._replace(count=count, stats=stats, **new)
 
 
+def _buffers(state: OptState) -> dict[str, Any]:
+    """Returns the fields of the state that hold an array for each leaf. Those that the settings do not use are None."""
+    return {name: getattr(state, name) for name in Leaf.__dataclass_fields__ if name in state._fields}
+
+
+def _split_by_leaf(
+    opts: ScapeOptions, state: OptState, layouts: list[LeafLayout], grads: list[jax.Array], treedef: Any
+) -> list[Leaf]:
+    """Returns each leaf's layout, gradient and buffers."""
+    columns = {}
+    for name, tree in _buffers(state).items():
+        if name in state.per_worker:
+            # Also if init ran in the same shard_map, which types the zeros that it made as equal on all workers.
+            tree = jax.tree.map(lambda x: mark_varying(x, opts.axis_name), tree)
+        columns[name] = [None] * len(layouts) if tree is None else treedef.flatten_up_to(tree)
+    return [
+        Leaf(layout, g, **dict(zip(columns, fields, strict=True)))
+        for layout, g, *fields in zip(layouts, grads, *columns.values(), strict=True)
+    ]
+
+
+def _join_leaves(
+    state: OptState, leaves: list[Leaf], written: list[LeafResult], treedef: Any
+) -> dict[str, Any]:
+    """Returns the buffers of the new state, as pytrees."""
+    leaves = [dataclasses.replace(leaf, **new) for leaf, (_, new) in zip(leaves, written, strict=True)]
+    return {
+        name: None if tree is None else treedef.unflatten([getattr(leaf, name) for leaf in leaves])
+        for name, tree in _buffers(state).items()
+    }
+
+
 def _select_backend(
     opts: ScapeOptions, emit: OutputSpec, layouts: list[LeafLayout], grads: list[jax.Array], scale: Scalar
 ) -> tuple[Backend, bool]:
     """Returns the backend for these settings and devices, and whether it uses kernels."""
-    if not opts.shards_moments and use_gpu_kernels(opts):
+    if opts.shards_moments:
+        return sharded_backend(scale), False
+    if use_gpu_kernels(opts):
         return gpu_backend(opts), True
     if use_cpu_kernels(opts, emit, layouts, grads):
-        return sharded_cpu_backend(scale) if opts.shards_moments else CPU_BACKEND, True
-    return sharded_backend(scale) if opts.shards_moments else XLA_BACKEND, False
+        return CPU_BACKEND, True
+    return XLA_BACKEND, False
 
 
 def _run_backend(backend: Backend, step: Step, level: Level) -> tuple[list[LeafResult], StepStats, jax.Array]:

@@ -36,7 +36,7 @@ def scape_bytes(
     index = densities.last if step is None else densities.index_after(step - 1)
     density, sparse = densities.levels[index], [lay for lay in layouts if lay.sparse]
     dense = sum(lay.size for lay in layouts if not lay.sparse)
-    kept = sum(lay.size if index == 0 else lay.kept(density)[2] for lay in sparse)
+    kept = sum(lay.size if index == 0 else lay.count_kept(density)[2] for lay in sparse)
     masks = 0
     # Between refreshes the old mask is used again.
     if sparse and (step is None or (step - 2) % opts.mask_every == 0):
@@ -62,7 +62,7 @@ def scape_bytes(
             dense_bytes=ring_all_reduce_bytes(reduced, num_workers) - values,
         )
     # The kept entries are reduce-scattered, and new values or updates all-gathered. All shards are padded to one size.
-    slots = sum(lay.owned_rows * lay.kept(density)[0] for lay in sparse)
+    slots = sum(lay.owned_rows * lay.count_kept(density)[0] for lay in sparse)
     sums = num_workers * slots * width
     values = slots * jnp.dtype(opts.copy_dtype if opts.sharded else opts.payload_dtype).itemsize
     reduced = dense * width + scalars + 4  # and the squared norm of an owner's rows

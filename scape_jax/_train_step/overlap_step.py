@@ -41,7 +41,7 @@ class OverlappedStep(TrainStep):
     def flush(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
         trained, rest = partition_model(params, self._wrt)
         layout, opt_state = self._validate_against_layout(trained, opt_state)
-        trained, opt_state = self._overlapped.flush(
+        trained, opt_state = self._overlap_programs.flush(
             *self._donatable((layout.place(trained), opt_state), rest)
         )
         return rest.write(params, trained), opt_state
@@ -52,19 +52,19 @@ class OverlappedStep(TrainStep):
     @property
     def passes_secs(self) -> float:
         """Returns how long the last step computed gradients beside its exchange, or 0 unless a thread did so."""
-        return self._overlapped.passes_secs
+        return self._overlap_programs.passes_secs
 
     def _run(self, *arguments: Any) -> Any:
-        params, opt_state, changes, metrics = self._overlapped.run(*arguments)
+        params, opt_state, changes, metrics = self._overlap_programs.run(*arguments)
         if self._with_telemetry:
             metrics |= self.telemetry(opt_state) | {"wire_bytes": self.wire_bytes().total_bytes}
         return params, opt_state, changes, metrics
 
     def _build_program(self, level: Level) -> Any:
-        return self._overlapped.fused[True]
+        return self._overlap_programs.fused[True]
 
     @functools.cached_property
-    def _overlapped(self) -> OverlapPrograms:
+    def _overlap_programs(self) -> OverlapPrograms:
         layout = self._require_layout("the step")
         specs = state_specs(self._like, self.axis_name, layout.replica)
         return OverlapPrograms(Stages(self._loss_fn, layout, specs, self.accumulate, self._has_aux))

@@ -15,10 +15,10 @@ from _scape_common.adapters.initial_params import copy_aliased_buffers, place_pa
 from _scape_common.adapters.model_state import unwrap_keys
 from _scape_common.adapters.partition import Rest, apply_changes, partition_model
 from _scape_common.arrays.trees import describe_mismatch
+from _scape_common.checks import check_integer
 from _scape_common.memory.host_memory import has_host_memory
 from _scape_common.mesh.shared_mesh import Workers, check_unshared, device_mesh, resolve_mesh
 from _scape_common.typing import Batch, Filter, OptState, Params, PyTree, Shaped, Specs
-from scape_jax._core.checks import check_integer
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.varying import AxisName, axis_tuple

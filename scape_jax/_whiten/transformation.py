@@ -28,12 +28,12 @@ from jax import lax
 
 from _scape_common.arrays.resize import tile_worker_axis
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.checks import check_integer, check_number
 from _scape_common.typing import Params, Scalar
 from pallas_kernels import _whiten as kernel
 from pallas_kernels._cpu_dispatch import run_on_own_device
 from pallas_kernels._gram import gram
 from scape_jax._compat import warn
-from scape_jax._core.checks import check_integer, check_number
 from scape_jax._core.layout import goes_by_name, warn_if_dense_by_name
 from scape_jax._core.matrices import Matrices, leaf_matrices
 from scape_jax._core.state_layout import check_local_state, match_leaves
@@ -65,12 +65,12 @@ class WhitenState(NamedTuple):
     root: Any
     columns: Any
 
-    def _resized(self, num_workers: int, block_size: int | None) -> Any:
+    def _resize(self, num_workers: int, block_size: int | None) -> Any:
         # Worker i continues as worker i mod W. Keeping the mean by a shift, as residuals do, could make a factor indefinite.
         buffers = {name: getattr(self, name) for name in ("factor", "root", "columns")}
         return self._replace(**jax.tree.map(lambda x: tile_worker_axis(x, num_workers), buffers))
 
-    def _converted(self, like: Any) -> Any:
+    def _convert(self, like: Any) -> Any:
         def identities(shape: tuple[int, ...], dtype: Any) -> np.ndarray:
             return np.broadcast_to(np.eye(shape[-1], dtype=dtype), shape)
 

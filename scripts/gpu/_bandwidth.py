@@ -26,7 +26,7 @@ from scripts.gpu._run import (
     Row,
     absent,
     brief,
-    compiled,
+    compile_function,
     form,
     memory_limit,
     quick_shape,
@@ -88,7 +88,7 @@ class Repeated:
         self.follows = tuple(op.follows(call))
         run = form(op, call, implementation, quick and implementation != REFERENCE)
         shapes = several(op, call, call.arrays, self.times)
-        self.program = compiled(in_a_row(op, call, run, self.times), *shapes, donate=self.follows)
+        self.program = compile_function(in_a_row(op, call, run, self.times), *shapes, donate=self.follows)
         self.arrays = list(several(op, call, draw(make_key(1)), self.times))
         self.secs()
 
@@ -114,7 +114,7 @@ class Copy:
                 x = jax.lax.optimization_barrier(x + 1.0)
             return x
 
-        self.program = compiled(program, self.x, donate=(0,))
+        self.program = compile_function(program, self.x, donate=(0,))
         self.bytes_per_sec()
 
     def bytes_per_sec(self) -> float:
@@ -137,14 +137,16 @@ def bandwidth(name: str, limits: Limits) -> Iterator[Row]:
                 yield row | OUT_OF_TIME
                 continue
             try:
-                yield row | _timed(Repeated(op, call, implementation, limits.quick, draw), copy, limits)
+                yield row | _time_against_copy(
+                    Repeated(op, call, implementation, limits.quick, draw), copy, limits
+                )
             except NotImplementedError as error:
                 yield from absent(row, error)
             except Exception as error:
                 yield row | {"status": "error", "detail": brief(error)}
 
 
-def _timed(run: Repeated, copy: Copy, limits: Limits) -> Row:
+def _time_against_copy(run: Repeated, copy: Copy, limits: Limits) -> Row:
     secs, copies = [], []
     for i in range(limits.repeats):
         if i >= 3 and limits.over:

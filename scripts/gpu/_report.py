@@ -17,7 +17,7 @@ def anything_checked(result: Row) -> bool:
     return any(row["status"] in ("equal", "wrong") for row in result["checks"])
 
 
-def unchecked(result: Row) -> list[str]:
+def unchecked_operations(result: Row) -> list[str]:
     """Lists the requested operations of which no kernel was compared, except those that have none for this device."""
 
     def is_settled(op: str) -> bool:
@@ -30,11 +30,11 @@ def unchecked(result: Row) -> list[str]:
     return [op for op in result["settings"]["ops"] if not is_settled(op)]
 
 
-def failed(result: Row) -> bool:
+def has_failed(result: Row) -> bool:
     """Whether something was wrong or failed, or an operation stayed unchecked."""
     rows = [result["device"] or {}, *result["checks"], *result["update"], *result["bandwidth"]]
     broken = any(row.get("status") in ("wrong", "error") for row in rows)
-    return bool(result["errors"] or unchecked(result)) or broken or not anything_checked(result)
+    return bool(result["errors"] or unchecked_operations(result)) or broken or not anything_checked(result)
 
 
 def lowest_share(rows: Sequence[Row], op: str, kernel: str) -> tuple[float | None, bool]:

@@ -58,7 +58,7 @@ def brief(error: BaseException) -> str:
     return f"{type(error).__name__}: {' '.join(str(error).split())}"[:600]
 
 
-def compiled(function: Callable[..., Any], *shapes: Any, donate: tuple[int, ...] = ()) -> Any:
+def compile_function(function: Callable[..., Any], *shapes: Any, donate: tuple[int, ...] = ()) -> Any:
     """Compiles a function for these shapes."""
     return jax.jit(function, donate_argnums=donate).lower(*shapes).compile()
 

@@ -21,7 +21,7 @@ from scripts.gpu._run import (
     Row,
     absent,
     brief,
-    compiled,
+    compile_function,
     form,
     key_like,
     quick_shape,
@@ -95,10 +95,12 @@ def check(name: str, limits: Limits, rest: bool = False) -> Iterator[Row]:
     with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
         programs: dict[tuple[str, str], Future[Any]] = {}
         for spec, call in chosen.items():
-            programs[spec, "inputs"] = pool.submit(compiled, functools.partial(op.inputs, call), key_like())
+            programs[spec, "inputs"] = pool.submit(
+                compile_function, functools.partial(op.inputs, call), key_like()
+            )
             for implementation in (REFERENCE, *KERNELS):
                 run = form(op, call, implementation, limits.quick)
-                programs[spec, implementation] = pool.submit(compiled, run, *call.arrays)
+                programs[spec, implementation] = pool.submit(compile_function, run, *call.arrays)
         for spec in chosen:
             if limits.over:
                 pool.shutdown(wait=False, cancel_futures=True)

@@ -182,7 +182,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
     def write() -> OSError | None:
         result["secs"] = round(time.time() - began, 1)
         result["goals"] = _report.goals(result)
-        result["unchecked"] = _report.unchecked(result)
+        result["unchecked"] = _report.unchecked_operations(result)
         try:
             settings.out.parent.mkdir(parents=True, exist_ok=True)
             settings.out.write_text(_json.dumps(result, indent=2) + "\n")
@@ -248,7 +248,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         print(f"{settings.out} could not be written: {unwritten}", file=sys.stderr)
     if result["interrupted"]:
         return INTERRUPTED, result
-    return int(_report.failed(result) or unwritten is not None), result
+    return int(_report.has_failed(result) or unwritten is not None), result
 
 
 if __name__ == "__main__":

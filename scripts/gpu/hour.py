@@ -40,7 +40,7 @@ from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.report import read_run
 from scape_gasloc.report.progress import duration
 from scape_gasloc.train._memory import estimate_memory
-from scape_gasloc.train.mesh import idle_gpus, left_out
+from scape_gasloc.train.mesh import are_gpus_hidden, idle_gpus
 from scripts.bench._lib.common import save
 from scripts.gpu import _hour_plan
 from scripts.gpu import _hour_report as report
@@ -78,7 +78,7 @@ def find_device() -> dict[str, Any]:
     if done.returncode:
         raise ValueError("JAX could not start its devices, as it said above.")
     device = json.loads(done.stdout.splitlines()[-1])
-    if device["platform"] == "cpu" and gpu_models() and not left_out():
+    if device["platform"] == "cpu" and gpu_models() and not are_gpus_hidden():
         no_cuda = 'This machine has a GPU, but JAX lacks CUDA: pip install -c constraints.txt ".[cuda]".'
         raise ValueError(f"{idle_gpus() or no_cuda} JAX_PLATFORMS=cpu runs in small on the CPU.")
     return device
@@ -158,17 +158,19 @@ def train(trial: Trial, common: dict[str, Any], work: Path, until: float) -> dic
     points = [record for record in run.records if "validation_loss" in record]
     keys = {"step": "step", "loss": "validation_loss", "simulated_secs": "simulated_secs"}
     figures = ("parameters", "simulated_secs", "tokens_per_sec", "secs", "skipped")
-    curve = {name: [_rounded(point.get(key, math.nan)) for point in points] for name, key in keys.items()}
+    curve = {
+        name: [_round_metric(point.get(key, math.nan)) for point in points] for name, key in keys.items()
+    }
     return about | {
-        "loss": _rounded(run.summary["validation_loss"]),
+        "loss": _round_metric(run.summary["validation_loss"]),
         "bytes_sent": round(run.summary["bytes_sent_total"]),
-        **{key: _rounded(run.summary[key]) for key in figures},
+        **{key: _round_metric(run.summary[key]) for key in figures},
         "memory_bytes": max(record.get("memory_bytes", 0) for record in run.records),
         "curve": curve,
     }
 
 
-def _rounded(number: float) -> float | None:
+def _round_metric(number: float) -> float | None:
     return round(number, 4) if math.isfinite(number) else None
 
 
@@ -176,7 +178,7 @@ def _last_words(log: Path) -> str:
     return " ".join(" ".join(log.read_text(errors="replace").splitlines()[-4:]).split())[-500:]
 
 
-def earlier(path: Path, task: dict[str, Any]) -> dict[str, Any]:
+def load_results(path: Path, task: dict[str, Any]) -> dict[str, Any]:
     """The results of earlier calls; raises ValueError if they are of another task."""
     if not path.exists():
         return {"task": task, "calls": [], "kernels": None, "runs": {}}
@@ -256,8 +258,8 @@ def main(settings: Settings) -> int:
     jax.config.update("jax_platforms", "cpu")  # This process leaves the card to those that it starts.
     # The text is that of the running Python's library.
     task = {"device": device["device"], "bandwidth": settings.bandwidth, "python": call["python"]}
-    with runs.held(out / "work"):
-        result = earlier(out / "gpu_hour.json", task)
+    with runs.lock_run(out / "work"):
+        result = load_results(out / "gpu_hour.json", task)
         result["calls"].append(call | device | {"minutes": settings.minutes})
         print(f"{WORKERS} workers on one {device['device']}; logs are in {out / 'work'}", flush=True)
         is_done = False

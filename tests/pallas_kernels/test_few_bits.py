@@ -4,7 +4,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from pallas_kernels.few_bits import STEPS, from_bits, hadamard, rotated, to_bits
+from pallas_kernels.few_bits import STEPS, from_bits, hadamard, hadamard_transform, to_bits
 from tests.quick_compile import quickest_compile  # noqa: F401
 
 
@@ -55,6 +55,6 @@ def test_zero_quantizes_to_zero(bits):
 @pytest.mark.parametrize("size", [32, 64, 2048])
 def test_rotation_is_the_hadamard_product_and_self_inverse(size):
     x = np.random.default_rng(1).standard_normal((3, size)).astype(np.float32)
-    there = rotated(jnp.asarray(x))
+    there = hadamard_transform(jnp.asarray(x))
     np.testing.assert_allclose(there, x.astype(np.float64) @ hadamard(size) / size**0.5, atol=2e-5)
-    np.testing.assert_allclose(rotated(there), x, atol=2e-5)
+    np.testing.assert_allclose(hadamard_transform(there), x, atol=2e-5)

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from pallas_kernels.few_bits import from_bits, hadamard, rotated, to_bits
+from pallas_kernels.few_bits import from_bits, hadamard, hadamard_transform, to_bits
 from pallas_kernels.one_bit import gpu
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.test_one_bit import COUNTS, WORKERS, numbers, scalars
@@ -87,7 +87,7 @@ def test_the_rotation_has_the_precision_of_float32():
     left, message = gpu.encode(0 * g, g, 1, 0, 0, True, k=1024, implementation="triton", interpret=True)
     exact = np.float64(g) @ hadamard(1024) / 32
     found = np.float64(left) + np.float64(from_bits(message))
-    assert np.abs(found - exact).max() <= 2 * np.abs(np.float64(rotated(g)) - exact).max()
+    assert np.abs(found - exact).max() <= 2 * np.abs(np.float64(hadamard_transform(g)) - exact).max()
 
 
 @long

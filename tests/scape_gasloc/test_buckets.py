@@ -12,7 +12,7 @@ import pytest
 from scape_gasloc import _buckets
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import names_below, place, write_whole
-from scape_gasloc.checkpoint import Checkpoints, NotWritten, _run_lock, _stores, _writer, finished, runs
+from scape_gasloc.checkpoint import Checkpoints, NotWritten, _run_lock, _stores, _writer, finished_steps, runs
 from scape_gasloc.commands import compare, export_hf, generate, pretrain
 from scape_gasloc.config import Config, update
 from scape_gasloc.data import _downloads
@@ -128,7 +128,7 @@ def test_a_damaged_checkpoint_is_set_aside(bucket, byte_corpus):
     assert trained.load(bucket).told == f"step 6 of {bucket}"  # which needs the parameters alone
     _, told = run_in(bucket, byte_corpus, resume=True, **{"run.steps": 8})
     assert f"step 6 is damaged: {file} has" in told and "resuming from step 4" in told
-    assert finished(bucket) == [6, 8] and (bucket / "damaged/6-1/meta/metadata").is_file()
+    assert finished_steps(bucket) == [6, 8] and (bucket / "damaged/6-1/meta/metadata").is_file()
 
 
 @long
@@ -180,7 +180,7 @@ def test_a_bucket_that_is_away_for_a_minute_costs_no_run(away, server, bucket, b
         tiny(byte_corpus), CHANGES | {"run.folder": str(bucket), "run.steps": 400, "checkpoint.every": 20}
     )
     with Group(tmp_path, tuple(options(config)), 2, environment()) as group:
-        group.wait_until(lambda: bool(finished(bucket)), 300)
+        group.wait_until(lambda: bool(finished_steps(bucket)), 300)
         with getattr(server, away)():
             time.sleep(60)
             assert group.codes(0) == [None, None]
@@ -208,7 +208,7 @@ def test_a_bucket_that_stays_away_is_no_damage_and_one_clear_error(server, bucke
             checkpoints.wait()
     checkpoints.close()
     monkeypatch.setattr(_buckets, "PATIENCE_SECS", 120.0)
-    assert finished(bucket) == [1]
+    assert finished_steps(bucket) == [1]
 
 
 @long
@@ -217,7 +217,7 @@ def test_second_run_in_a_bucket_is_refused(bucket, monkeypatch):
     monkeypatch.setattr(_run_lock, "_STALE_SECS", 2.0)
     (bucket / ".lock").write_bytes(b"process 1 on a host that is gone\n")
     refusal = r"process \d+ on .* is training in s3"
-    with runs.held(bucket), pytest.raises(ValueError, match=refusal), runs.held(bucket):
+    with runs.lock_run(bucket), pytest.raises(ValueError, match=refusal), runs.lock_run(bucket):
         pass
     assert bucket.names() == []
 
@@ -228,9 +228,9 @@ def test_a_run_that_was_taken_over_writes_nothing_more(has_ended, bucket, monkey
     """It was cut off or suspended, and another one went on from its last checkpoint."""
     monkeypatch.setattr(_run_lock, "_HEARTBEAT_SECS", 1000.0)
     monkeypatch.setattr(_run_lock, "_STALE_SECS", 0.0)
-    with runs.held(bucket) as old, contextlib.ExitStack() as stack:
+    with runs.lock_run(bucket) as old, contextlib.ExitStack() as stack:
         earlier = Checkpoints(bucket, own=True, held=old)
-        with Checkpoints(bucket, own=True, held=stack.enter_context(runs.held(bucket))) as later:
+        with Checkpoints(bucket, own=True, held=stack.enter_context(runs.lock_run(bucket))) as later:
             save(later, 2)
         if has_ended:
             stack.close()
@@ -248,7 +248,7 @@ def test_a_run_that_was_taken_over_writes_nothing_more(has_ended, bucket, monkey
 @long
 def test_what_else_lies_in_the_folder_is_left_alone(bucket):
     (bucket / "big.tar").write_bytes(b"mine")
-    with runs.held(bucket) as held:
+    with runs.lock_run(bucket) as held:
         assert not list(held.files.iterdir())
     (bucket / "checkpoints/5000/model.pt").write_bytes(b"of another trainer")
     with pytest.raises(ValueError, match="already has a folder checkpoints/"):
@@ -290,7 +290,7 @@ def test_a_log_is_uploaded_in_segments_and_survives_a_rollback_a_crash_and_a_cop
                 held.publish()
                 assert losses(bucket) == losses(held.files)
 
-    with runs.held(bucket) as held:
+    with runs.lock_run(bucket) as held:
         log(held, 0, 20, 1.0)
         assert max(sizes) < 200
         copy(bucket, tmp_path / "copied")  # these segments stay there, though they are rolled back
@@ -300,7 +300,7 @@ def test_a_log_is_uploaded_in_segments_and_survives_a_rollback_a_crash_and_a_cop
     metrics.truncate_after(tmp_path / "copied/metrics.jsonl", 12)
     assert list(losses(tmp_path / "copied").values()) == [1.0] * 7 + [2.0] * 5
     (bucket / "summary.json").write_bytes(b"{}")
-    with runs.held(bucket) as held:
+    with runs.lock_run(bucket) as held:
         held.remove("summary.json")
         log(held, 14, 18, 3.0)
         held.publish(final=True)
@@ -335,9 +335,9 @@ def test_two_hosts_with_only_a_bucket_between_them_lose_one_and_their_disks(buck
         assert group.codes(600) == [0, 0], group.told(0)
     config = update(config, {"run.folder": str(run), "data.source": str(bucket / "tokens")})
     with start_new_hosts("killed", *options(config)) as group:
-        group.wait_until(lambda: bool(finished(run)), 600)
+        group.wait_until(lambda: bool(finished_steps(run)), 600)
         group.processes[1].kill()
-        assert group.codes(600)[0] == 75 and 0 < finished(run)[-1] < 400
+        assert group.codes(600)[0] == 75 and 0 < finished_steps(run)[-1] < 400
     with start_new_hosts("resumed", "--resume", str(run)) as group:
         assert group.codes(600) == [0, 0], group.told(0) + group.told(1)
     found, expected = (json.loads((x / "summary.json").read_bytes())["validation_loss"] for x in (run, calm))
@@ -354,5 +354,5 @@ def test_a_run_branches_into_a_bucket_rewinds_there_and_branches_back(bucket, co
         ["--resume", f"{bucket}/checkpoints/2", "--run.folder", "back"],
     ):
         assert pretrain.main(arguments) == 0
-    assert finished(bucket) == [2, 4] and (bucket / "rewound/4-1/meta/metadata").is_file()
+    assert finished_steps(bucket) == [2, 4] and (bucket / "rewound/4-1/meta/metadata").is_file()
     assert losses(tmp_path / "back") == losses(tmp_path / "run")

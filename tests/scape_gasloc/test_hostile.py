@@ -17,7 +17,7 @@ import yaml
 
 from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import runs
-from scape_gasloc.checkpoint._integrity import FILE, damaged, seal
+from scape_gasloc.checkpoint._integrity import FILE, find_damage, seal
 from scape_gasloc.commands import pretrain as script
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
@@ -238,7 +238,7 @@ def test_checksummed_path_outside_the_checkpoint_counts_as_missing(name, tmp_pat
     (tmp_path / "7").mkdir()
     sums = {name.format(tmp_path): [4, zlib.crc32(b"1234")]}
     (tmp_path / "7" / FILE).write_text(json.dumps(sums))
-    assert "secret is missing" in damaged(tmp_path / "7")
+    assert "secret is missing" in find_damage(tmp_path / "7")
 
 
 def test_writes_do_not_follow_symlinks(checkpoint, tmp_path):
@@ -256,7 +256,7 @@ def test_lock_does_not_follow_symlinks(checkpoint, tmp_path):
     outside.write_text("kept")
     (folder / runs.LOCK_FILE).unlink(missing_ok=True)
     (folder / runs.LOCK_FILE).symlink_to(outside)
-    with contextlib.suppress(ValueError, OSError), runs.held(folder):
+    with contextlib.suppress(ValueError, OSError), runs.lock_run(folder):
         pass
     assert outside.read_text() == "kept"
 

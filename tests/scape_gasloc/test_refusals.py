@@ -9,7 +9,7 @@ import re
 
 import pytest
 
-from scape_gasloc.checkpoint import finished
+from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.data.tokenizer import ByteTokenizer
 from tests.helpers import long
 from tests.services import printed_with
@@ -101,12 +101,12 @@ def test_a_folder_that_may_not_be_read_is_not_without_checkpoints(tmp_path, monk
     def refuse(path):  # root may read everything
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
-    assert finished(tmp_path) == []
+    assert finished_steps(tmp_path) == []
     (tmp_path / "checkpoints" / "40").mkdir(parents=True)
     with monkeypatch.context() as patch, pytest.raises(PermissionError):
         patch.setattr(os, "listdir", refuse)
         patch.setattr(os, "scandir", refuse)
-        finished(tmp_path)
+        finished_steps(tmp_path)
 
 
 @long

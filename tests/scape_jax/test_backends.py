@@ -108,13 +108,11 @@ BACKENDS: dict[str, dict[str, Any]] = {
     # The GPU's step with the plain forms of its kernels, which a card gets if a kernel fails its verification.
     "gpu fallback": dict(implementation=None),
     "sharded xla": dict(sharded=True, implementation="xla"),
-    "sharded cpu": dict(sharded=True, implementation=None),
 }
 # Slow cells whose code other quick cells run.
 LEFT_TO_LONG = {
     "triton": ["bfloat16"],
     "gpu fallback": ["rates and ages", "warm-up", "bfloat16"],
-    "sharded xla": ["one worker", "whole leaves", "float32 copy", "replay", "replay_adam"],
 }
 NEEDS = {"pallas": [needs_pallas], "gpu fallback": [needs_pallas], "triton": [needs_triton]}
 
@@ -142,9 +140,7 @@ def refusal(backend, options, form="apply"):
 def falls_back(backend, options):
     """Returns whether the backend leaves these options to plain JAX."""
     is_automatic = BACKENDS[backend]["implementation"] is None
-    return is_automatic and (
-        not fits_kernels(options) or (backend == "gpu fallback" and shards_moments(options))
-    )
+    return is_automatic and (not fits_kernels(options) or shards_moments(options))
 
 
 def cells():
@@ -269,9 +265,7 @@ def check_kernels(backend, options, traced, lowered):
         assert not found
     elif "cpu" in backend:
         assert set(found) == {"c"} and found["c"] >= {"masked_take", "masked_put", "masked_select"}
-        # Without master weights, only the warm-up's shared update calls this one.
-        has_warm_up = bool(options.get("density_warmup_steps")) and not shards_moments(options)
-        assert ("masked_replace" in found["c"]) == (has_warm_up or "sharded" in options)
+        assert ("masked_replace" in found["c"]) == bool(options.get("density_warmup_steps"))
     elif backend == "gpu fallback":
         assert not found and "pallas_kernels_note" in str(traced.jaxpr)
     else:

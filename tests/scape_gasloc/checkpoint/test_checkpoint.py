@@ -88,7 +88,7 @@ def test_without_room_for_a_copy_the_state_is_written_from_where_it_lies(tmp_pat
     state = make_state(mesh)
     with Checkpoints(tmp_path) as checkpoints:
         checkpoints.save(1, *state, config=CONFIG, data_state={}, totals={})
-        assert not checkpoints.is_writing()
+        assert not checkpoints._writer.is_busy
         for array in jax.tree.leaves(state):
             array.delete()
         found = checkpoints.restore(*make_state(mesh, seed=1), CONFIG)

@@ -11,7 +11,7 @@ import pytest
 from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.checkpoint._common_step import require_first_is_newest
-from scape_gasloc.checkpoint._integrity import _CHUNK_BYTES, FILE, damaged, seal
+from scape_gasloc.checkpoint._integrity import _CHUNK_BYTES, FILE, find_damage, seal
 from scape_gasloc.train import build
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import tiny, train_in
@@ -29,11 +29,11 @@ def folder(tmp_path):
 
 
 def test_intact_checkpoint_passes_verification(folder):
-    assert damaged(folder) is None
+    assert find_damage(folder) is None
     seal(folder)  # again
-    assert damaged(folder) is None
+    assert find_damage(folder) is None
     (folder / FILE).unlink()  # one whose run ended before it was summed up
-    assert damaged(folder) is None
+    assert find_damage(folder) is None
 
 
 def test_every_flipped_bit_is_found(folder):
@@ -43,14 +43,14 @@ def test_every_flipped_bit_is_found(folder):
         content = bytearray(whole)
         content[random.Random(bit).randrange(100)] ^= 1 << bit
         path.write_bytes(content)
-        assert damaged(folder) == f"{path} fails its checksum"
+        assert find_damage(folder) == f"{path} fails its checksum"
 
 
 def test_damage_is_found_in_the_first_chunk_of_a_large_file(folder):
     (folder / "large").write_bytes(b"0" + bytes(_CHUNK_BYTES))
     seal(folder)
     (folder / "large").write_bytes(b"1" + bytes(_CHUNK_BYTES))
-    assert damaged(folder) == f"{folder / 'large'} fails its checksum"
+    assert find_damage(folder) == f"{folder / 'large'} fails its checksum"
 
 
 def test_a_disk_that_is_ahead_of_the_first_is_refused(tmp_path):
@@ -62,11 +62,11 @@ def test_a_disk_that_is_ahead_of_the_first_is_refused(tmp_path):
 
 def test_missing_and_short_files_are_found_and_new_ones_are_no_harm(folder):
     (folder / "new").write_text("n")
-    assert damaged(folder) is None
+    assert find_damage(folder) is None
     (folder / "b" / "c").write_bytes(b"x" * 99)
-    assert damaged(folder) == f"{folder / 'b' / 'c'} has 99 bytes of 100"
+    assert find_damage(folder) == f"{folder / 'b' / 'c'} has 99 bytes of 100"
     (folder / "b" / "c").unlink()
-    assert damaged(folder) == f"{folder / 'b/c'} is missing"
+    assert find_damage(folder) == f"{folder / 'b/c'} is missing"
 
 
 def test_missing_checkpoint_gets_no_checksums(folder):
@@ -79,7 +79,7 @@ def test_missing_checkpoint_gets_no_checksums(folder):
 @pytest.mark.parametrize("text", ["", "[1, 2]", '{"a": 4}', '{"a": ["x", 1]}', "{" * 2000, "\0\0"])
 def test_sums_that_are_damaged_or_hostile_load_nothing(folder, text):
     (folder / FILE).write_text(text)
-    told = damaged(folder)
+    told = find_damage(folder)
     assert told is not None and str(folder) in told
     assert "cannot be read" in told
 
@@ -127,7 +127,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_taken(finished, tmp_pa
     )
     with Checkpoints(folder) as checkpoints:
         assert checkpoints.newest_whole(print) == 8
-        assert damaged(folder / "checkpoints" / "6") is None
+        assert find_damage(folder / "checkpoints" / "6") is None
     assert (folder / "checkpoints" / "4" / FILE).exists()
 
 
@@ -155,13 +155,13 @@ def test_two_runs_in_one_folder_are_refused(finished, tmp_path):
     folder = tmp_path / "run"
     shutil.copytree(finished[1], folder)
     with (
-        runs.held(folder),
+        runs.lock_run(folder),
         pytest.raises(ValueError, match=r"process \d+ on .* is training in"),
     ):
         train_in(build(settings.update(config, {"run.steps": 8})), folder, resume=True)
-    with runs.held(folder), pytest.raises(ValueError), runs.held(folder):
+    with runs.lock_run(folder), pytest.raises(ValueError), runs.lock_run(folder):
         pass
-    with runs.held(folder):  # let go
+    with runs.lock_run(folder):  # let go
         pass
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from scape_gasloc import config as settings
-from scape_gasloc.checkpoint import Checkpoints, _branch, _stores, finished, runs
+from scape_gasloc.checkpoint import Checkpoints, _branch, _stores, finished_steps, runs
 from scape_gasloc.commands import pretrain
 from scape_gasloc.data._loader import make_loader
 from scape_gasloc.data._mixture import mixture
@@ -70,9 +70,9 @@ def test_a_rewind_skips_batches_and_deletes_nothing(run):
     before = series(run)
     train("--resume", run / "checkpoints/3", code=2)
     train("--resume", run / "checkpoints/4", "--run.steps", 3, code=2)
-    assert finished(run) == [2, 4, 6]
+    assert finished_steps(run) == [2, 4, 6]
     train("--resume", run / "checkpoints/2", "--data.skip_batches", 3, "--run.steps", 4)
-    assert finished(run) == [2, 4] and meta(run, 4)["data"]["step"] == 7
+    assert finished_steps(run) == [2, 4] and meta(run, 4)["data"]["step"] == 7
     assert {x.name for x in (run / "rewound").iterdir()} == {"4-1", "6-1", "metrics-1.jsonl"}
     assert series(run)[2] == before[2] and series(run)[3] != before[3]
     assert "data.skip_batches: 0 -> 3" in series(run, "changes")[3]
@@ -91,7 +91,7 @@ def test_a_branch_that_was_killed_is_no_run_and_is_made_again(run, tmp_path, mon
         _branch.branch(run, 4, config).__enter__()
     assert not (new / "config.json").exists()
     with _branch.branch(run, 2, config):
-        assert finished(new) == [2]
+        assert finished_steps(new) == [2]
 
 
 KILLED = """
@@ -169,7 +169,7 @@ def test_any_setting_takes_effect_at_a_resume_or_is_refused_before_anything_is_w
     if code:
         assert code == 2 and files(run) | {run / ".lock": b""} == before | {run / ".lock": b""}
     else:
-        assert meta(run, finished(run)[-1])["config"][key] == value
+        assert meta(run, finished_steps(run)[-1])["config"][key] == value
 
 
 def test_no_sequence_of_a_source_is_repeated_or_skipped_whatever_changes(tmp_path):
@@ -232,7 +232,7 @@ def test_the_first_checkpoint_from_each_multiple_of_keep_every_stays(tmp_path):
                 data_state={},
                 totals={},
             )
-    assert finished(tmp_path) == [12, 21, 30, 39]
+    assert finished_steps(tmp_path) == [12, 21, 30, 39]
 
 
 def test_a_later_stage_computes_the_same_model_and_a_longer_run_has_the_same_density_warm_up(run):
@@ -262,5 +262,5 @@ def test_a_log_of_a_million_lines_takes_little_memory(run, corpus):
     outcome = _train._write_results(ending, (state, Evaluation(1.0, 1)))  # and the report
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert peak < 150e6 and metrics._thinned(run)[-1]["step"] == 1_000_000
+    assert peak < 150e6 and metrics._sample_records(run)[-1]["step"] == 1_000_000
     assert outcome.summary["train_loss"] == 975_000.5  # the mean of every one of the last 50,000 lines

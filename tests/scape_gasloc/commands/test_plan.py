@@ -335,7 +335,7 @@ def test_the_estimate_is_just_above_what_xla_planned(run):
 @pytest.mark.long
 def test_memory_is_compiled_on_request(capsys, monkeypatch, tmp_path):
     """Without the compiler one line says how to get it; with it XLA's figures are shown."""
-    monkeypatch.setattr(gpu_compiler, "installed", lambda: False)
+    monkeypatch.setattr(gpu_compiler, "is_installed", lambda: False)
     arguments = "--config demo --workers 2 --bandwidth 1gbit --compile --data.global_batch 8".split()
     with monkeypatch.context() as without:
         without.setenv("GPU_COMPILE_DIR", str(tmp_path))

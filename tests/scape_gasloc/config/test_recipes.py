@@ -10,7 +10,6 @@ from scape_gasloc import config as settings
 from scape_gasloc.commands.pretrain import parse
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.train import build
-from scape_gasloc.train.optimizers import density_warmup_steps
 from scape_gasloc.train.schedules import make_schedule
 from scape_jax._scape.options import COMPENSATED_WARMUP_STEPS
 from tests.helpers import long
@@ -121,4 +120,4 @@ def test_the_recipe_trains(name, corpus, tmp_path):
 def test_every_configuration_takes_the_compensated_rule_with_a_short_warm_up(name):
     config, _ = parse(["--config", name, "--optimizer.rule", "compensated"])
     assert (config.optimizer.name, config.optimizer.density) == ("scape", 0.1)
-    assert density_warmup_steps(config) == min(COMPENSATED_WARMUP_STEPS, config.run.steps // 2)
+    assert config._density_warmup_steps == min(COMPENSATED_WARMUP_STEPS, config.run.steps // 2)

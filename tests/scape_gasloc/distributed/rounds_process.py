@@ -62,7 +62,7 @@ def main(port: str, index: int, corpus: str, out: str) -> None:
     setup, told, rounds, read = slow_in_process_1(build(settings_of(corpus))), [], [], {}
     state = start(setup)
     method = state.method
-    method.check(0, told.append)
+    method.start_at(0, told.append)
     while state.step < STEPS:
         steps = method.steps_ahead(state.step)
         batch = method.read(state.loader, steps)

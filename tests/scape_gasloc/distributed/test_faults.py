@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from scape_gasloc.checkpoint import finished
+from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.config import update
 from scripts.bench._chaos.group import sealed_steps
 from scripts.bench._lib.processes import Group, last_step
@@ -65,7 +65,7 @@ def test_the_others_end_when_one_is_killed_and_the_run_continues(corpus, start, 
     told = run.told(other)
     assert f"error: process {lost} (" in told and "was lost" in told and "--resume" in told
     assert "Traceback" not in told
-    saved = finished(run.folder)[-1]
+    saved = finished_steps(run.folder)[-1]
     again = start("--resume", "run", "--run.steps", str(saved + 4))
     assert again.codes(SECS) == [0, 0], again.told(0) + again.told(1)
     assert f"resuming from step {saved}" in again.told(0)
@@ -91,7 +91,7 @@ def test_a_signal_to_one_process_ends_all_after_the_same_step(corpus, start, whe
     run.wait(lambda: run.steps() >= 6)
     run.processes[1].send_signal(signal.SIGTERM)
     assert run.codes(60) == [143, 143], run.told(0) + run.told(1)
-    saved, told = finished(run.folder), run.told(0)
+    saved, told = finished_steps(run.folder), run.told(0)
     assert f"saved step {saved[-1]}; to resume, in all 2 processes" in told
     assert saved == ([saved[-1]] if where["checkpoint.every"] == 0 else list(range(1, saved[-1] + 1)))
     assert len(set(re.findall(r"validation loss .* \((.*) tokens\)", told))) == int("eval.every" in where)
@@ -104,7 +104,7 @@ def test_a_signal_while_the_first_step_is_compiled_ends_all_at_once(corpus, star
     run.wait(lambda: "compiling" in run.told(0))
     run.processes[1].send_signal(signal.SIGTERM)
     assert run.codes(10) == [143, 143] and "first step after" not in run.told(0)
-    assert "nothing is lost by that" in run.told(0) and not finished(run.folder)
+    assert "nothing is lost by that" in run.told(0) and not finished_steps(run.folder)
     assert not any(
         line.startswith(("error:", "Traceback")) for i in range(2) for line in run.told(i).splitlines()
     )

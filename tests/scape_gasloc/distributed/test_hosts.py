@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from scape_gasloc.checkpoint import finished
+from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.config import update
 from scripts.bench._lib import hosts as _hosts
 from scripts.bench._lib.hosts import Host
@@ -100,7 +100,7 @@ def test_methods_train_and_resume_across_hosts(name, corpus, tmp_path):
     run = tmp_path / "run"
     trained(tmp_path, arguments_of(corpus, METHODS[name]), two(tmp_path))
     found = losses(run)
-    assert found[6] < found[min(found)] and finished(run) == [4, 6]
+    assert found[6] < found[min(found)] and finished_steps(run) == [4, 6]
     shutil.rmtree(run / "checkpoints" / "6")
     (run / "summary.json").unlink()
     assert "resuming from step 4" in trained(tmp_path, ["--resume", "run"], two(tmp_path))[0]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from scape_gasloc import models
-from scape_gasloc.checkpoint import Checkpoints, finished, runs
+from scape_gasloc.checkpoint import Checkpoints, finished_steps, runs
 from scape_gasloc.commands import export_hf
 from scape_gasloc.config import OptimizerConfig, update
 from scape_gasloc.report import read_run
@@ -68,7 +68,7 @@ def expected(undisturbed, tmp_path):
 
 def test_each_disk_is_pruned_and_has_the_whole_model(undisturbed):
     first, second = undisturbed / "a/run", undisturbed / "b/run"
-    assert finished(first) == finished(second) == [4, 6]
+    assert finished_steps(first) == finished_steps(second) == [4, 6]
     np.testing.assert_equal(parameters(first), parameters(second))
 
 
@@ -104,7 +104,7 @@ def test_a_kill_between_the_commits_loses_nothing(victim, step, corpus, expected
     arguments = arguments_of(corpus, BITS | {"checkpoint.keep": 1})
     train(tmp_path, arguments, codes=[75, -9] if victim else [-9, 75], **site)
     assert ("resuming from step 2" if step == 4 else "from the beginning") in train(tmp_path, RESUME)
-    assert losses(tmp_path / "a/run") == expected and finished(tmp_path / "b/run") == [6]
+    assert losses(tmp_path / "a/run") == expected and finished_steps(tmp_path / "b/run") == [6]
 
 
 def test_hosts_that_swap_ranks_exchange_their_shards(expected, tmp_path):
@@ -134,7 +134,7 @@ def test_another_run_on_a_disk_is_neither_overwritten_nor_mixed_in(corpus, expec
 
 
 def test_the_folder_is_locked_on_every_disk(expected, tmp_path):
-    with runs.held(tmp_path / "b/run"):
+    with runs.lock_run(tmp_path / "b/run"):
         assert re.search("process 1 on host1: .* is training in", train(tmp_path, RESUME, codes=[2, 2]))
 
 
@@ -185,10 +185,10 @@ def test_a_model_that_no_disk_would_hold_is_refused(corpus, tmp_path):
 def test_a_first_host_that_is_behind_is_refused_and_the_advice_works(went_on, expected, tmp_path):
     longer = [*RESUME, "--run.steps", "8" if went_on == "b" else "10", "--checkpoint.keep", "4"]
     train(tmp_path, longer, went_on)
-    kept = finished(tmp_path / "b/run")
+    kept = finished_steps(tmp_path / "b/run")
     assert f"process 1 has a checkpoint of step {kept[-1]}" in train(tmp_path, longer, codes=[2, 2])
     assert f"is finished at step {kept[-1]}" in train(tmp_path, longer, "ba")
-    assert finished(tmp_path / "b/run") == kept
+    assert finished_steps(tmp_path / "b/run") == kept
 
 
 def test_a_rollback_on_one_disk_is_refused_and_the_advice_works(expected, tmp_path):
@@ -206,7 +206,7 @@ def test_a_new_run_takes_a_number_that_is_free_on_all_disks(corpus, tmp_path):
     for taken in ("a/runs/tiny-1", "b/runs/tiny-2"):
         (tmp_path / taken).mkdir(parents=True)
     train(tmp_path, arguments_of(corpus, ADAMS | {"run.folder": "", "run.steps": 1}))
-    assert finished(tmp_path / "a/runs/tiny-3") == finished(tmp_path / "b/runs/tiny-3") == [1]
+    assert finished_steps(tmp_path / "a/runs/tiny-3") == finished_steps(tmp_path / "b/runs/tiny-3") == [1]
 
 
 def test_unlike_pretrained_weights_are_refused_and_like_ones_are_not_sent(corpus, tmp_path):
@@ -250,7 +250,7 @@ def test_the_life_of_a_long_run(byte_corpus, tmp_path, method):
     corpus, method = byte_corpus, method | {"model.vocab_size": 257}
     run, branch = tmp_path / "a/run", tmp_path / "a/cooldown"
     train(tmp_path, arguments_of(corpus, method | {"checkpoint.keep": 9, "schedule.name": "constant"}))
-    first, last = finished(run)[0], finished(run)[-1]
+    first, last = finished_steps(run)[0], finished_steps(run)[-1]
     other = write_corpus(tmp_path / "other", tokens=9000, vocab_size=257, tokenizer="byte")
     # After a spike it goes back with the guard on, past the batches, and with a second source.
     remedies = f"--data.skip_batches 2 --optimizer.skip_spike 5 --data.source {corpus} {other}"
@@ -265,7 +265,10 @@ def test_the_life_of_a_long_run(byte_corpus, tmp_path, method):
         tmp_path, ["--resume", f"run/checkpoints/{last}", *cooldown.split()]
     )
     assert before == {x: x.read_bytes() for x in tmp_path.glob("[ab]/run/**/*") if x.is_file()}
-    assert finished(branch) == finished(tmp_path / "b/cooldown") and finished(branch)[-1] == 2 * last
+    assert (
+        finished_steps(branch) == finished_steps(tmp_path / "b/cooldown")
+        and finished_steps(branch)[-1] == 2 * last
+    )
     assert read_run(branch).summary["validation_loss"] < read_run(run).summary["validation_loss"]
     worker = 0 if "outer.name" in method else None
     export_hf.main(export_hf.Settings(run=str(branch), out=str(tmp_path / "model"), worker=worker))

@@ -134,7 +134,7 @@ def test_who_is_done_or_failed_is_not_lost(group):
 def test_a_signal_outside_the_loop_of_one_ends_all_with_its_number(group, one):
     """As where one process compiles already, and another that gets the signal is not so far yet."""
     found = group(4)
-    assert found.peers[one].stopped(15) and not found.peers[one].stopped(15)
+    assert found.peers[one].stop_all(15) and not found.peers[one].stop_all(15)
     others = [i for i in range(4) if i != one]
     wait_for(lambda: all(found.stopped[i] for i in others))
     assert [found.stopped[i] for i in others] == [[15]] * 3 and found.lost == [[]] * 4

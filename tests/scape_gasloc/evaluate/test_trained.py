@@ -93,7 +93,7 @@ def test_a_hub_models_prompt_begins_as_with_transformers(exported, tmp_path, mon
     told = json.loads((before / "config.json").read_text())
     (before / "config.json").write_text(json.dumps(told | {"bos_token_id": 255}))
     begun = []
-    monkeypatch.setattr(generate, "written", lambda model, ids, *rest: begun.append(ids) or iter(()))
+    monkeypatch.setattr(generate, "generate_tokens", lambda model, ids, *rest: begun.append(ids) or iter(()))
     for folder in (hub, exported, before):
         assert generate.main(generate.Settings(folder=folder, prompt="a"), io.StringIO()) == "a"
     assert begun == [[256, 97], [97], [97]]

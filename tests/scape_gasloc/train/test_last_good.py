@@ -4,7 +4,7 @@ import math
 import shutil
 
 from scape_gasloc import config as settings
-from scape_gasloc.checkpoint import finished
+from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.train import _last_good, build
 from tests.helpers import long
 from tests.quick_compile import quickest_compile  # noqa: F401
@@ -40,8 +40,8 @@ def test_a_run_that_diverges_keeps_them_across_resumes_and_continues_from_them(t
 
     assert "That of step 100 is kept until the loss is back" in resumed(160, 5.0)
     resumed(200, 5.0)
-    assert finished(folder) == [80, 100, 180, 200]
+    assert finished_steps(folder) == [80, 100, 180, 200]
     for step in (180, 200):
         shutil.move(folder / "checkpoints" / str(step), tmp_path)
     assert "resuming from step 100" in resumed(140, config.schedule.learning_rate)
-    assert finished(folder) == [120, 140]
+    assert finished_steps(folder) == [120, 140]

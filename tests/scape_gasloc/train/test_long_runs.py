@@ -4,6 +4,7 @@ import shutil
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import pytest
 
 from scape_gasloc.checkpoint import Checkpoints, runs
@@ -12,6 +13,7 @@ from scape_gasloc.config import update
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import read_run
 from scape_gasloc.train import _state, _train, build
+from scape_gasloc.train._state import _make_loader
 from tests.helpers import assert_bit_equal
 from tests.scape_gasloc.runs_for_tests import tiny, train_in
 
@@ -94,3 +96,11 @@ def test_counters_schedule_and_data_are_exact_at_step_ten_million(changes, byte_
     assert summary["bytes_sent_total"] - sent == 4 * summary["bytes_per_step"] and not summary["skipped"]
     with Checkpoints(tmp_path) as checkpoints:
         assert checkpoints.read_meta()["data"]["step"] == start + 4
+
+
+def test_a_new_run_leaves_out_the_batches_that_it_is_told_to_skip(corpus):
+    with (
+        _make_loader(build(tiny(corpus))) as every,
+        _make_loader(build(tiny(corpus, **{"data.skip_batches": 3}))) as later,
+    ):
+        np.testing.assert_array_equal(next(later)["tokens"], [next(every)["tokens"] for _ in range(4)][-1])

@@ -47,7 +47,7 @@ def test_gpus_that_do_not_work_are_an_error(monkeypatch):
     prepare_devices(1)  # a GPU, and a JAX without what it needs for one
     monkeypatch.setattr(mesh, "has_cuda_plugin", lambda: True)
     prepare_devices(1)  # these tests name the CPU to JAX
-    monkeypatch.setattr(mesh, "left_out", lambda: False)
+    monkeypatch.setattr(mesh, "are_gpus_hidden", lambda: False)
     with pytest.raises(
         ValueError, match=r"has GPUs \(NVIDIA GH200\), but .* driver of version 580 .* --mesh.platform cpu"
     ):

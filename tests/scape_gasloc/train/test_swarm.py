@@ -16,7 +16,7 @@ import gasloc_jax
 from gasloc_jax.swarm._access import free_address
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.checkpoint import finished
+from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE, read_password
 from scape_gasloc.distributed._watchdog import Watchdog
@@ -251,7 +251,7 @@ def test_swarm_can_be_listed_exported_killed_and_resumed(byte_corpus, tmp_path):
         wait_for(ada, "step 20/")
         with group(tmp_path / "bob", named("bob")) as bob:
             wait_for(bob, "took the model of ada")
-            until(lambda: finished(tmp_path / "bob/run"))
+            until(lambda: finished_steps(tmp_path / "bob/run"))
             assert [line.split()[0] for line in look().stdout.splitlines()] == ["member", "ada", "bob"]
             assert "the mean of" in look("--export", "exported").stdout
             bob.signal(0, signal.SIGKILL)

@@ -19,7 +19,7 @@ import pytest
 import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.checkpoint import finished, runs
+from scape_gasloc.checkpoint import finished_steps, runs
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.config._optimizer_section import OptimizerName
 from scape_gasloc.evaluate import place
@@ -500,7 +500,7 @@ def test_rollbacks_are_limited(corpus, tmp_path):
     outcome, _, told = train_in(setup, tmp_path / "run")
     assert told.count("rolling back to step 4") == 2
     assert outcome.exit_code == 1 and "in a row were skipped" in outcome.failure
-    assert finished(tmp_path / "run")[:2] == [2, 4]  # the last good one, and the one before it
+    assert finished_steps(tmp_path / "run")[:2] == [2, 4]  # the last good one, and the one before it
 
 
 def test_a_device_that_differs_ends_the_run_and_is_not_saved(corpus, tmp_path, monkeypatch):
