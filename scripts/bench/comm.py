@@ -19,7 +19,7 @@ from typing import Any
 
 from scape_gasloc.commands import _cli
 from scape_gasloc.data.corpus import prepare_stdlib
-from scape_gasloc.launch.workers import Workers, stopped_by_hand
+from scape_gasloc.launch.workers import Workers, stop_on_signals
 from scape_gasloc.simulate import METHODS
 from scripts.bench._lib import revisions
 from scripts.bench._lib.common import make_links, provenance, require_among, save
@@ -125,7 +125,7 @@ def main(settings: Settings) -> None:
         )
     path = settings.out / "comm.json"
     task = {name: getattr(settings, name) for name in ("million", "rows", "local_steps", "workers")}
-    stored = json.loads(path.read_text()) if path.exists() else {"settings": task, "cells": []}
+    stored: Row = json.loads(path.read_text()) if path.exists() else {"settings": task, "cells": []}
     if stored["settings"] != task:
         raise ValueError(f"{path} holds cells of other settings: {stored['settings']}. Use another --out.")
     cells = {(x["method"], x["bandwidth"] / 1e6): x for x in stored["cells"] if revisions.is_current(x, path)}
@@ -147,5 +147,5 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    with stopped_by_hand():
+    with stop_on_signals():
         _cli.run(main, Settings, __doc__)

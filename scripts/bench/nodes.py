@@ -19,7 +19,7 @@ from scape_gasloc.report import SUMMARY_FILE
 from scripts.bench._lib import interface, journal
 from scripts.bench._lib.common import make_links
 from scripts.bench._lib.english import bind_to_text, shrink_flags
-from scripts.bench._lib.processes import ROOT, run_on_cluster
+from scripts.bench._lib.processes import ROOT
 from scripts.bench._lib.study import Study
 from scripts.bench._lib.tables import Row
 from scripts.bench._lib.trainer import Command
@@ -85,7 +85,9 @@ def count_bytes(text: pathlib.Path, run: Command) -> Row:
             f"--data.source={text}",
             f"--run.folder={folder}",
         ]
-        run_on_cluster(cluster, command, environment)
+        cluster.start(command, environment=environment)
+        if cluster.wait():
+            raise ChildProcessError(cluster.failure)
         # SCAPE's first steps are dense, and the last line is written when no further step is under way.
         _, first, *_, last, _ = journal.read(folder / "sent.jsonl")
         parameters = _json.loads((folder / SUMMARY_FILE).read_text())["parameters"]

@@ -20,12 +20,10 @@ import dataclasses
 import importlib.metadata
 import importlib.util
 import json
-import os
 import pathlib
-import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -33,15 +31,16 @@ import numpy as np
 from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import _json, models
 from scape_gasloc.commands import _cli
-from scape_gasloc.launch._cluster import _free_port
+from scape_gasloc.launch import Cluster
+from scape_gasloc.launch.workers import Workers
 from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib import revisions
-from scripts.bench._lib.common import provenance, save
+from scripts.bench._lib.common import make_links, provenance, save
+from scripts.bench._lib.interface import LINK
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._lib.tables import Row, markdown
-from scripts.bench._peers import hook as _hook
 from scripts.bench._peers.ours import model_of
-from scripts.bench._peers.task import MARK, Task
+from scripts.bench._peers.task import Task
 
 Part = Literal["step", "exchange", "whitening", "pretrained", "hook"]
 
@@ -99,11 +98,16 @@ CASES: dict[str, dict[str, Any]] = {
     "exchange": {"4 processes": Task(6, 384, 257, length=8, batch=1, processes=4, is_linear=True)},
     "whitening": {"11 M, 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, period=EVERY)},
     "pretrained": {
-        "SmolLM2-135M, 2 x 256 tokens": Task(
-            1, 64, 257, length=256, batch=2, pretrained="HuggingFaceTB/SmolLM2-135M"
-        )
+        "SmolLM2-135M, 2 x 256 tokens": Task(length=256, batch=2, pretrained="HuggingFaceTB/SmolLM2-135M")
     },
-    "hook": _hook.CASES,
+    "hook": {
+        "memory": Task(form="memory"),  # with shapes of its own
+        "CPU time": Task(6, 384, length=8, processes=2, is_linear=True, period=4, form="exchange"),
+        "slow link": Task(6, 384, length=128, batch=16, processes=2, form="step"),
+        "distilgpt2": Task(
+            length=64, batch=2, processes=2, pretrained="distilbert/distilgpt2", form="finetune"
+        ),
+    },
 }
 _METHODS = {"hook": ("compress",), "whitening": ("whiten",)}
 _PACKAGES = {
@@ -115,69 +119,47 @@ _PACKAGES = {
 
 
 @contextlib.contextmanager
-def start_python(arguments: list[str], environment: dict[str, str] | None) -> Iterator[Any]:
-    """Starts a Python process on the CPU, with pipes, and kills it at the end."""
-    inherited = {
-        name: x for name, x in os.environ.items() if not name.startswith(("JAX_", "XLA_", "PYTHONDONTWRITE"))
+def _start(module: str, task: Task, cluster: Cluster, variables: Mapping[str, str]) -> Iterator[Workers]:
+    """Runs a module of _peers/ in each process of the cluster, with the same initial weights on both sides."""
+    environment = {
+        "JAX_PLATFORMS": "cpu",
+        "JAX_NUM_CPU_DEVICES": "1",
+        "XLA_FLAGS": "",
+        "PYTHONPATH": str(ROOT),
     }
-    env = inherited | {"JAX_PLATFORMS": "cpu", "GLOO_SOCKET_IFNAME": "lo"} | (environment or {})
-    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen(
-        [sys.executable, "-u", *arguments], env=env, cwd=ROOT, text=True, **pipes
-    ) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+    environment |= {"GLOO_SOCKET_IFNAME": LINK if cluster.shaped else "lo", **variables}
+    with tempfile.NamedTemporaryFile(suffix=".npz") as weights:
+        np.savez(weights.name, **dict(named_leaves(models.init_params(model_of(task)))))
+        fields = dataclasses.asdict(task) | {"weights": weights.name}
+        command = [sys.executable, "-m", f"scripts.bench._peers.{module}", json.dumps(fields)]
+        with Workers(cluster, command, environment=environment, timeout_secs=3600) as workers:
+            yield workers
 
 
-def read_until(mark: str, process: Any) -> str:
-    """The rest of the next line that contains `mark`."""
-    lines = []
-    for line in process.stdout:
-        if mark in line:
-            return line.split(mark)[1]
-        lines.append(line)
-    raise SystemExit(f"{' '.join(process.args)} ended early:\n{''.join(lines[-30:])}")
-
-
-def take_turn(group: list[Any], task: Task) -> dict[str, float]:
-    for process in group:
-        print(task.period or 3, file=process.stdin, flush=True)
-    first, *_ = [json.loads(read_until(MARK, process)) for process in group]
-    return first | {"secs": first["mean" if task.period else "median"]}
+def measure_hook(task: Task, turns: int) -> dict[str, Any]:
+    """Returns the first rank's figures. Each rank has one thread, and whole steps run over links of 25 Mbit/s."""
+    cluster = make_links(2, bandwidth=25e6) if task.form == "step" else Cluster(task.processes, loopback=True)
+    with _start("torch_hooks", task, cluster, {"OMP_NUM_THREADS": "1"}) as ranks:
+        return ranks.ask(turns=turns)[0]
 
 
 def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
-        weights = f"{stack.enter_context(tempfile.TemporaryDirectory())}/weights.npz"
-        if not task.pretrained:
-            np.savez(weights, **dict(named_leaves(models.init_params(model_of(task)))))
-        groups, losses = {}, {}
-        for name, (side, form, environment, _) in contestants.items():
-            own = dataclasses.asdict(task) | {"form": form, "weights": weights, "port": _free_port()}
-            commands = [
-                ["-m", f"scripts.bench._peers.{side}", json.dumps(own | {"rank": n})]
-                for n in range(task.processes)
-            ]
-            groups[name] = [stack.enter_context(start_python(command, environment)) for command in commands]
-            losses[name] = take_turn(groups[name], task)["loss"]
+        groups = {}
+        for name, (side, form, variables, _) in contestants.items():
+            own, cluster = dataclasses.replace(task, form=form), Cluster(task.processes, loopback=True)
+            groups[name] = stack.enter_context(_start(side, own, cluster, variables or {}))
+        losses = {name: group.ask()[0]["loss"] for name, group in groups.items()}
         has_torch = any(x.side == "torch" for x in contestants.values())
         if has_torch and task.processes == 1 and not np.ptp(list(losses.values())) < 1e-2:
             raise SystemExit(
                 f"The contestants do not train the same model: after three steps they have the losses {losses}."
             )
-        timed = [{name: take_turn(group, task) for name, group in groups.items()} for _ in range(turns)]
+        timed = [{name: group.ask()[0] for name, group in groups.items()} for _ in range(turns)]
     secs = {name: np.array([turn[name]["secs"] for turn in timed]) for name in contestants}
     base = min((secs[name] for name in contestants if contestants[name].is_base), key=np.median)
     return {
-        name: {
-            "secs": spread(x),
-            "ratio": spread(x / base),
-            "loss": losses[name],
-            "peak_bytes": timed[-1][name]["peak_bytes"],
-        }
-        for name, x in secs.items()
+        name: {"secs": spread(x), "ratio": spread(x / base), "loss": losses[name]} for name, x in secs.items()
     }
 
 
@@ -190,15 +172,13 @@ def _row(name: str, figures: dict[str, Any]) -> Row:
         "contestant": name,
         "time (ms)": f"{1e3 * figures['secs'][1]:.0f}",
         "ratio": "{1:.2f} ({0:.2f} to {2:.2f})".format(*figures["ratio"]),
-        "peak memory (GB)": f"{figures['peak_bytes'] / 1e9:.1f}",
     }
 
 
 def main(settings: Settings) -> dict[str, Any]:
     names = [(part, name) for part in settings.parts for name in CASES[part]]
-    if not (
-        chosen := [(part, name) for part, name in names if any(x in name for x in settings.cases or [""])]
-    ):
+    chosen = [(part, name) for part, name in names if any(x in name for x in settings.cases or [""])]
+    if not chosen:
         raise SystemExit(
             f"--cases {settings.cases} match no case. Give parts of these names: {[x for _, x in names]}."
         )
@@ -212,7 +192,7 @@ def main(settings: Settings) -> dict[str, Any]:
     for part, name in chosen:
         print(f"{part}: {name} ...", flush=True)
         case, turns = CASES[part][name], settings.turns
-        figures = _hook.measure(case, turns) if part == "hook" else time_steps(case, CONTESTANTS[part], turns)
+        figures = measure_hook(case, turns) if part == "hook" else time_steps(case, CONTESTANTS[part], turns)
         result.setdefault(part, {})[name] = figures
         result.setdefault("code", {})[f"{part}: {name}"] = revisions.stamp(_METHODS.get(part, ()))
         print(figures if part == "hook" else markdown([_row(*x) for x in figures.items()]), flush=True)

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from scape_gasloc.commands import _cli
-from scape_gasloc.launch.workers import stopped_by_hand
+from scape_gasloc.launch.workers import stop_on_signals
 from scripts.bench._lib.common import require_among
 from scripts.bench._lib.study import Missing, Study
 from scripts.bench._lib.tables import Row
@@ -78,5 +78,5 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    with stopped_by_hand():
+    with stop_on_signals():
         _cli.run(main, Settings, __doc__)

@@ -27,7 +27,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 from scape_gasloc.commands import _cli
-from scape_gasloc.launch.workers import stopped_by_hand
+from scape_gasloc.launch.workers import stop_on_signals
 from scripts.bench._lib.study import Missing, Study, Table
 from scripts.bench._lib.tables import Row
 from scripts.bench._swarm.run import carry_out, idle_share
@@ -153,5 +153,5 @@ def main(settings: Settings) -> None:
 
 
 if __name__ == "__main__":
-    with stopped_by_hand():
+    with stop_on_signals():
         _cli.run(main, Settings, __doc__)

@@ -5,7 +5,6 @@ import importlib.util
 import pytest
 
 from scripts.bench import peers
-from scripts.bench._peers import hook
 from scripts.bench._peers.task import Task
 
 
@@ -28,7 +27,7 @@ def test_wrong_settings_start_nothing(wrong):
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs make ecosystem")
 def test_the_hooks_are_timed_over_a_slow_link():
     try:
-        secs = hook.measure(Task(1, 256, 257, length=8, batch=1, processes=2, form="step"), turns=1)
+        secs = peers.measure_hook(Task(1, 256, 257, length=8, batch=1, processes=2, form="step"), turns=1)
     except SystemExit as error:
         if "links of a known speed" not in str(error):
             raise

@@ -11,6 +11,8 @@ from scripts.bench._swarm.task import Event, Plan
 from tests.helpers import long
 from tests.scripts.benches import need_links
 
+pytestmark = pytest.mark.usefixtures("quick_processes")
+
 
 @long
 def test_members_are_killed_stopped_and_joined(tmp_path, monkeypatch):

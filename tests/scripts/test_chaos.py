@@ -7,13 +7,9 @@ import pytest
 from scripts.bench import chaos
 from scripts.bench._chaos import swarm
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import environment
 from tests.scripts.benches import need_links
 
-
-@pytest.fixture(autouse=True)
-def quick_processes(monkeypatch):
-    monkeypatch.setattr("os.environ", environment())
+pytestmark = pytest.mark.usefixtures("quick_processes")
 
 
 @long

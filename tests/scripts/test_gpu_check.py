@@ -151,7 +151,7 @@ def test_a_kernel_that_fails_its_verification_or_its_compiler_is_not_skipped(err
 
 
 def test_both_passes_together_check_every_shape_once(monkeypatch):
-    monkeypatch.setattr(_gpu_tasks, "compiled", lambda *_: lambda *_: ())
+    monkeypatch.setattr(_gpu_tasks, "compile_function", lambda *_: lambda *_: ())
     for name, op in OPS.items():
         rows = (_gpu_tasks.rows_of_task(f"check {name}{x}", Limits(False, 1, 1)) for x in ("", " rest"))
         first, rest = ([row["spec"] for row in x if row["implementation"] == "pallas"] for x in rows)

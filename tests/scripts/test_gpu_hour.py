@@ -55,7 +55,7 @@ def test_rates_follow_the_loss_and_seeds_the_best_rate():
 def test_other_results_are_not_overwritten(content, tmp_path):
     (tmp_path / "hour.json").write_text(content)
     with pytest.raises(ValueError, match="Use another --out"):
-        hour.earlier(tmp_path / "hour.json", {"device": "H100"})
+        hour.load_results(tmp_path / "hour.json", {"device": "H100"})
 
 
 def test_a_process_is_stopped_when_the_time_is_over(tmp_path):

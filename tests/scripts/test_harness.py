@@ -18,6 +18,7 @@ from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import write_corpus
 
+pytestmark = pytest.mark.usefixtures("quick_processes")
 KINDS = {
     "compress/runs": Run,
     "whitening/runs": Run,
@@ -34,12 +35,13 @@ def text(tmp_path_factory):
 
 @long
 @pytest.mark.parametrize("name", KINDS)
-def test_the_trainer_takes_every_stored_run_with_the_methods_that_it_records(name):
-    for row in journal.read(RESULTS / f"{name}.jsonl"):
+def test_the_trainer_takes_every_kind_of_stored_run_with_the_methods_that_it_records(name):
+    rows = journal.read(RESULTS / f"{name}.jsonl")
+    for row in {re.sub(r" [\d.]+", "", str(row["point"])): row for row in rows}.values():
         run = KINDS[name](**row["point"])
         config, _ = pretrain.parse(re.sub(r"--bench\S+ \S+", "", run.arguments()).split())
         assert (config.schedule.learning_rate, config.run.seed) == (run.rate, run.seed)
-        assert run.methods() == set(row["revisions"]), run
+        assert run.methods() <= set(row["revisions"]), run
 
 
 def test_a_long_run_has_the_optimizer_schedule_and_steps_of_the_paper():

@@ -11,7 +11,7 @@ import signal
 import time
 from typing import Any
 
-from scape_gasloc.checkpoint import _integrity, finished
+from scape_gasloc.checkpoint import _integrity, finished_steps
 from scripts.bench._chaos.settings import END_SECS, START_SECS, Settings
 from scripts.bench._lib.common import require_among
 from scripts.bench._lib.processes import POLL_SECS, Group, cache_variables, last_step, losses
@@ -63,7 +63,7 @@ def _start(settings: Settings, folder: pathlib.Path, steps: int) -> Group:
     """Resumes the run in a folder, or starts it anew if it has no checkpoint."""
     folder.mkdir(exist_ok=True)
     arguments = ["--resume", "run"]
-    if not finished(folder / "run"):
+    if not finished_steps(folder / "run"):
         shutil.rmtree(folder / "run", ignore_errors=True)
         flags = f"{_COMMON} {_METHODS[settings.method].format(settings.processes)} --run.seed {settings.seed}"
         arguments = [*flags.split(), f"--checkpoint.every={settings.checkpoint_every}", *settings.arguments]
@@ -88,7 +88,7 @@ def _train_into_fault(
             _continue_after_the_others(group, int(hit.split()[1]))
         codes = group.codes(max(1.0, END_SECS - (time.monotonic() - began)))
     bring_back(run_folder)
-    checkpoints = [0, *finished(run_folder)]
+    checkpoints = [0, *finished_steps(run_folder)]
     going_on = checkpoints[-2 if kind in ON_FILES else -1]
     # An interval between checkpoints, one more for a save under way, one more for damage, and a line of the log.
     most_lost = (3 if kind in ON_FILES else 2) * settings.checkpoint_every + 2
@@ -141,7 +141,7 @@ def strike(kind: str, group: Group, folder: pathlib.Path, rng: random.Random) ->
     group.codes(10.0)
     step = sealed_steps(folder)[-1]
     # Damage to a checkpoint without checksums could not be noticed, so such a newer one is removed.
-    for later in [s for s in finished(folder) if s > step]:
+    for later in [s for s in finished_steps(folder) if s > step]:
         shutil.rmtree(folder / "checkpoints" / str(later))
     newest = folder / "checkpoints" / str(step)
     files = (
@@ -160,7 +160,9 @@ def strike(kind: str, group: Group, folder: pathlib.Path, rng: random.Random) ->
 def sealed_steps(folder: pathlib.Path) -> list[int]:
     """Returns the steps of the checkpoints that have checksums."""
     return [
-        step for step in finished(folder) if (folder / "checkpoints" / str(step) / _integrity.FILE).exists()
+        step
+        for step in finished_steps(folder)
+        if (folder / "checkpoints" / str(step) / _integrity.FILE).exists()
     ]
 
 

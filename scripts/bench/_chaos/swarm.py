@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from scape_gasloc.checkpoint import finished
+from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch._network_namespaces import address
@@ -220,7 +220,7 @@ class Chaos:
         if host.number >= MEMBERS:
             host.fault, fault["as_documented"] = None, _MESSAGES[fault["kind"]] in told
             return
-        fault["saved"] = max(finished(host.folder), default=0)
+        fault["saved"] = max(finished_steps(host.folder), default=0)
         self._after(self._rng.uniform(0, 5), lambda: self._resume(host, fault))
 
     def _count(self, host: Host, told: str) -> None:

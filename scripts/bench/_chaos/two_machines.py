@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from scape_gasloc import _json, models
-from scape_gasloc.checkpoint import finished
+from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.launch._cluster import _free_port
 from scape_gasloc.report import CONFIG_FILE, SUMMARY_FILE
@@ -81,7 +81,7 @@ class Pair:
     def kill(self, kind: str, steps: int, rng: random.Random) -> dict[str, Any]:
         """Starts the hosts, and kills one or both about `steps` steps later. Returns a row of chaos.json."""
         run, began = self.runs[0], time.monotonic()
-        at, saved = last_step(run) + steps, max(finished(run), default=0)
+        at, saved = last_step(run) + steps, max(finished_steps(run), default=0)
         victims = {"kill first": [0], "kill second": [1]}.get(kind, [0, 1])
         with self.start() as group:
             has_started = lambda: "first step after" in group.told(0)  # noqa: E731
@@ -98,7 +98,7 @@ class Pair:
             killed = time.monotonic()
             codes = group.codes(END_SECS)
             has_resumed = not (saved and has_started()) or f"resuming from step {saved}\n" in group.told(0)
-        reached, going_on = last_step(run), max(finished(run), default=0)
+        reached, going_on = last_step(run), max(finished_steps(run), default=0)
         return {
             "kind": kind,
             "step": reached,

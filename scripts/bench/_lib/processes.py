@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 
 from scape_gasloc._files import Place
-from scape_gasloc.launch._cluster import Cluster, _free_port
+from scape_gasloc.launch._cluster import _free_port
 from scape_gasloc.report import metrics
 from scripts.bench._lib.hosts import Host, start_logged
 
@@ -31,15 +31,6 @@ def cache_variables(cache: pathlib.Path) -> dict[str, str]:
     folder = os.environ.get("JAX_COMPILATION_CACHE_DIR", str(cache.absolute()))
     caching = {"JAX_COMPILATION_CACHE_DIR": folder, "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0"}
     return {"JAX_PLATFORMS": "cpu"} | caching
-
-
-def run_on_cluster(cluster: Cluster, command: Sequence[str], environment: Mapping[str, str]) -> list[str]:
-    """Runs a command on all workers to its end, and returns their lines of output."""
-    lines: list[str] = []
-    cluster.start(command, environment=environment, on_line=lambda _, line: lines.append(line))
-    if cluster.wait():
-        raise RuntimeError("\n".join([cluster.failure, *lines[-40:]]))
-    return lines
 
 
 class Group:

@@ -38,7 +38,7 @@ def low_rank(params: Any, workers: int) -> scape_jax.Optimizer:
     rank = next(rank for rank in range(1, 1000) if sent_bytes(rank) >= ours)
     tx = powersgd(rank, "data")
     rival = scape_jax.Optimizer(lambda params: tx.init(unstack(params)), update)
-    rival.wire = scape_jax.make_method(_State, update, lambda *_: sent_bytes(rank)).wire
+    rival.wire = scape_jax.make_method(_State, update, lambda *_: sent_bytes(rank), axis_name="data").wire
     return rival
 
 

@@ -1,5 +1,6 @@
 """Our side of peers.py: the trainer's model and step."""
 
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -43,14 +44,12 @@ def make_step(task: Task) -> Callable[[], float]:
     if task.form != "heap returned":
         scape_jax.keep_heap()
     if task.processes > 1:
-        address = f"127.0.0.1:{task.port}"
-        jax.distributed.initialize(
-            address,
-            task.processes,
-            task.rank,
-            cluster_detection_method="deactivate",
-            coordinator_bind_address=address,
-        )
+        address = os.environ["JAX_COORDINATOR_ADDRESS"]
+        local: dict[str, Any] = {
+            "cluster_detection_method": "deactivate",
+            "coordinator_bind_address": address,
+        }
+        jax.distributed.initialize(address, task.processes, task.rank, **local)
     mesh = Mesh(np.array(jax.devices()), ("data",))
     whole, split = (NamedSharding(mesh, spec) for spec in (PartitionSpec(), PartitionSpec("data")))
     model, params = _model_and_params(task, whole)

@@ -3,6 +3,7 @@
 import argparse
 import dataclasses
 import json
+import os
 import pathlib
 import sys
 import time
@@ -10,27 +11,30 @@ from collections.abc import Callable
 
 import numpy as np
 
+from scape_gasloc.launch.workers import answer, commands
+
 LEARNING_RATE, B1, B2, WEIGHT_DECAY = 3e-4, 0.9, 0.95, 0.1
-MARK = "#turn "  # gloo prints lines of its own
 
 
 @dataclasses.dataclass(frozen=True)
 class Task:
     """A GPT, a worker's batch, and how this process trains it."""
 
-    n_layers: int
-    width: int
-    vocab_size: int
-    length: int
-    batch: int
+    n_layers: int = 1
+    width: int = 64
+    vocab_size: int = 257
+    length: int = 1
+    batch: int = 1
     processes: int = 1
     is_linear: bool = False  # the loss is the parameters times noise, whose gradient costs one pass
     period: int = 0  # steps after which their costs repeat, if they differ; a turn is then their mean
     pretrained: str = ""  # a model of the hub, in place of the GPT
     form: str = ""
-    rank: int = 0
-    port: int = 0
     weights: str = ""  # .npz with the initial parameters
+
+    @property
+    def rank(self) -> int:
+        return int(os.environ["JAX_PROCESS_ID"])
 
     @property
     def n_heads(self) -> int:
@@ -43,19 +47,13 @@ class Task:
 
 
 def serve(make_step: Callable[[Task], Callable[[], float]]) -> None:
-    """For each number on standard input takes as many steps, and prints their median and mean time and the last loss."""
-    step = make_step(Task(**json.loads(sys.argv[1])))
-
-    def time_step() -> tuple[float, float]:
-        began, loss = time.perf_counter(), step()
-        return time.perf_counter() - began, loss
-
-    for line in sys.stdin:
-        secs, losses = zip(*(time_step() for _ in range(int(line))), strict=True)
-        figures = {"median": np.median(secs), "mean": np.mean(secs), "loss": losses[-1]}
-        print(MARK + json.dumps(figures | {"peak_bytes": _peak_bytes()}), flush=True)
-
-
-def _peak_bytes() -> int:
-    # getrusage would count the parent's memory at the fork.
-    return 1024 * int(pathlib.Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
+    """Takes a turn for each command, and answers with the time of a step and the last loss."""
+    task = Task(**json.loads(sys.argv[1]))
+    step = make_step(task)
+    answer()
+    for _ in commands():
+        secs = []
+        for _ in range(task.period or 3):
+            began, loss = time.perf_counter(), step()
+            secs.append(time.perf_counter() - began)
+        answer(secs=float((np.mean if task.period else np.median)(secs)), loss=loss)

@@ -91,6 +91,16 @@ class Pretrained(torch.nn.Module):
         return functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
 
 
+def join_group() -> None:
+    """Joins the launcher's processes by the variables that torchrun would set, which Trainer reads too."""
+    host, port = os.environ["JAX_COORDINATOR_ADDRESS"].split(":")
+    rank, size = os.environ["JAX_PROCESS_ID"], os.environ["JAX_NUM_PROCESSES"]
+    os.environ.update(
+        MASTER_ADDR=host, MASTER_PORT=port, RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=size, LOCAL_WORLD_SIZE=size
+    )
+    torch.distributed.init_process_group("gloo")
+
+
 def make_step(task: Task) -> Callable[[], float]:
     model: Any = Pretrained(task) if task.pretrained else GPT(task)
     tokens = torch.tensor(task.tokens()).long()
@@ -99,9 +109,7 @@ def make_step(task: Task) -> Callable[[], float]:
     )
     if task.processes > 1:
         torch.set_num_threads(max(1, len(os.sched_getaffinity(0)) // task.processes))
-        torch.distributed.init_process_group(
-            "gloo", f"tcp://127.0.0.1:{task.port}", world_size=task.processes, rank=task.rank
-        )
+        join_group()
         model = nn.parallel.DistributedDataParallel(model)
     if task.form == "compiled":
         model = torch.compile(model)

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import pydoc_data.topics
 import sys
 import tempfile
@@ -17,8 +16,9 @@ import torch.distributed as dist
 from torch.utils._python_dispatch import TorchDispatchMode  # documented, but has no public path
 
 from examples.torch_hook import CompressState, average_gradients, compress_hook
-from scripts.bench._peers.task import LEARNING_RATE, MARK, Task
-from scripts.bench._peers.torch import GPT
+from scape_gasloc.launch.workers import answer, commands
+from scripts.bench._peers.task import LEARNING_RATE, Task
+from scripts.bench._peers.torch import GPT, join_group
 from scripts.bench._race.torch_worker import ddp
 
 _QWEN_SHAPES = [(151936, 896)] + 24 * ([(896, 896), (128, 896), (4864, 896)] * 2 + [(896, 4864)])
@@ -150,12 +150,10 @@ def finetune(task: Task) -> dict[str, float]:
     return figures | {"bits": round(8 * state.sent_bytes / _FINETUNE_STEPS / model.num_parameters(), 2)}
 
 
-def main(fields: dict[str, Any], turns: int) -> None:
-    task = Task(**fields | {"rank": int(os.environ["JAX_PROCESS_ID"])})
-    host, port = os.environ["JAX_COORDINATOR_ADDRESS"].split(":")
-    os.environ.update(MASTER_ADDR=host, MASTER_PORT=port, RANK=str(task.rank), LOCAL_RANK=str(task.rank))
-    os.environ["WORLD_SIZE"] = os.environ["LOCAL_WORLD_SIZE"] = str(task.processes)
-    dist.init_process_group("gloo")
+def main(task: Task) -> None:
+    join_group()
+    answer()
+    turns = next(commands())["turns"]
     measure: dict[str, Callable[[], Any]] = {
         "memory": count_memory,
         # Each of the first 16 steps refreshes the sketches.
@@ -163,12 +161,10 @@ def main(fields: dict[str, Any], turns: int) -> None:
         "step": lambda: time_steps(task, ("bfloat16", "compress"), 2, turns),
         "finetune": lambda: finetune(task),
     }
-    figures = measure[task.form]()
-    if task.rank == 0:
-        print(MARK + json.dumps(figures))
+    answer(**measure[task.form]())
     dist.barrier()
     dist.destroy_process_group()
 
 
 if __name__ == "__main__":
-    main(json.loads(sys.argv[1]), int(sys.argv[2]))
+    main(Task(**json.loads(sys.argv[1])))

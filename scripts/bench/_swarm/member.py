@@ -13,7 +13,7 @@ from scape_gasloc import models
 from scape_gasloc.config._outer_section import OuterConfig
 from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
 from scape_gasloc.distributed import join
-from scape_gasloc.distributed._host_collectives import gathered
+from scape_gasloc.distributed._host_collectives import all_gather
 from scape_gasloc.launch._network_namespaces import address
 from scape_gasloc.train._adaptive_steps import ADAPT_EVERY, Pace
 from scripts.bench._swarm import model
@@ -69,7 +69,7 @@ def train_in_group(member: Member) -> None:
     plan, own, text = member.plan, member.number, model.text(member.plan, member.number)
     run_round = model.make_round(plan, gasloc_jax.make_mesh(plan.members))
     settings = OuterConfig(name="gasloc", local_steps=plan.local_steps, adapt=plan.adapt)
-    pace = Pace(settings, run_round.outer.pool(plan.members), slice(own, own + 1))
+    pace = Pace(settings, model.graph_of(plan).build(plan.members), slice(own, own + 1))
 
     def take_round(state: Any, number: int, steps: list[int]) -> tuple[Any, dict[str, float]]:
         start = time.monotonic()
@@ -81,7 +81,7 @@ def train_in_group(member: Member) -> None:
         return state, {"start": start, "stepped": stepped, "end": time.monotonic()}
 
     # Compile everything, and connect all pairs: the exchange of times for the choice of steps, then the rounds.
-    gathered(np.zeros((1, ADAPT_EVERY, 2), np.float32))
+    all_gather(np.zeros((1, ADAPT_EVERY, 2), np.float32))
     state = run_round.init(params := models.init_params(model.MODEL, plan.seed))
     for _ in range(8):
         state, _ = take_round(state, 0, [1] * plan.members)

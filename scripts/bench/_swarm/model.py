@@ -24,15 +24,22 @@ MODEL = models.LlamaConfig(
 _READERS = 4  # of a global batch
 
 
-def make_round(plan: Plan, workers: Any) -> gasloc_jax.Round:
-    """Its AdamW has a constant rate after the warm-up, so that methods can be compared at any time."""
+def graph_of(plan: Plan) -> gasloc_jax.Topology:
+    """On the complete graph, GASLoC is DiLoCo bit for bit."""
+    return gasloc_jax.complete() if plan.system == "diloco" else gasloc_jax.random_pairs(plan.seed)
+
+
+def make_round(plan: Plan, workers: Any) -> Any:
+    """Returns the round of a swarm, a mesh or a number of workers.
+
+    Its AdamW has a constant rate after the warm-up, so that methods can be compared at any time.
+    """
     adamw = optax.adamw(optax.linear_schedule(0.0, 3e-3, 100), b2=0.95, weight_decay=0.1)
     step = gasloc_jax.make_local_step(
         models.loss_fn(MODEL), optax.chain(optax.clip_by_global_norm(1.0), adamw)
     )
-    graph = gasloc_jax.complete() if plan.system == "diloco" else gasloc_jax.random_pairs(plan.seed)
     nesterov = optax.sgd(0.7, momentum=0.9, nesterov=True)
-    outer = gasloc_jax.gasloc(nesterov, graph, WORKER_AXIS, payload_dtype=plan.payload)
+    outer = gasloc_jax.gasloc(nesterov, graph_of(plan), WORKER_AXIS, payload_dtype=plan.payload)
     return gasloc_jax.make_round(step, outer, workers)
 
 
