@@ -43,13 +43,13 @@ def listening_ports(process):
 def test_the_page_leads_to_an_export_also_after_the_first_disk_is_lost(tmp_path):
     pair = two_machines.Pair(tmp_path, ["--run.steps", "1000"], environment(), 600)
     with pair.start() as group:
-        group.wait_until(lambda: "first step after" in group.told(0), 600)
+        group.wait_until(lambda: "first step after" in group.output(0), 600)
         first, second = map(listening_ports, group.processes)
         group.signal(1, signal.SIGTERM)
         assert group.codes(120) == [143, 143]
-    assert "adamw in 2 bits" in group.told(0) and "WARNING" not in group.told(0)
+    assert "adamw in 2 bits" in group.output(0) and "WARNING" not in group.output(0)
     hint = r"train --resume runs/pair --coordinator 127.0.0.1:(\d+) --processes 2 --process 0\n"
-    coordinator = int(re.search(hint, group.told(0))[1])
+    coordinator = int(re.search(hint, group.output(0))[1])
     low, high = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     print("ports", coordinator, first, second)
     assert coordinator in first and second and all(low <= x <= high for x in (first | second) - {coordinator})
@@ -61,7 +61,7 @@ def test_the_page_leads_to_an_export_also_after_the_first_disk_is_lost(tmp_path)
     pair.hosts[0].variables["JAX_CPU_GET_LOCAL_TOPOLOGY_TIMEOUT_MINUTES"] = "1"
     pair.hosts[1].variables.update(at_start(tmp_path, SLOW_TEXT))
     assert pair.finish("--data.source", "notes") < 1
-    assert "such as residuals, restarts" in group.told(0)
+    assert "such as residuals, restarts" in group.output(0)
 
     for host in pair.hosts:
         export = [sys.executable, "-m", "scape_gasloc", "export", *two_machines.commands("export")[0]]

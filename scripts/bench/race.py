@@ -97,7 +97,7 @@ def _race(settings: Settings, track: Track, study: Study[Run], timings: Timings,
     field = _field(study, base, settings.contestants)
     if not settings.turns:
         return
-    for run, link, is_whole in timings.wanted(field, settings.turns):
+    for run, link, is_whole in timings.pending_timings(field, settings.turns):
         most_secs = math.inf if is_whole else settings.most_secs[link == plan.FREE]
         timings.add(run, link, track.time(run, [timings.mbit * x for x in plan.LINKS[link]], most_secs))
         print(

@@ -113,7 +113,7 @@ def _overview() -> Iterator[Row]:
         yield {"": name} | {method: cells[i] for method, cells in methods.items()}
 
 
-def _stored(folder: str, name: str, file: str = "tables.json") -> Callable[[], Iterable[Row]]:
+def _stored_table(folder: str, name: str, file: str = "tables.json") -> Callable[[], Iterable[Row]]:
     """Returns a table that a bench has written. It is empty while it has no runs of the present rules."""
     return lambda: read(str(pathlib.PurePath(folder, file))).get(name, [])
 
@@ -122,23 +122,23 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "overview": _overview,
     "scape_gaps": _scape_gaps,
     "scape_claims": lambda: claims.scape(read),
-    **{f"rule_{x}": _stored("scape_paper", f"rule_{x}") for x in ("methods", "options", "settings")},
+    **{f"rule_{x}": _stored_table("scape_paper", f"rule_{x}") for x in ("methods", "options", "settings")},
     "gasloc_claims": lambda: claims.gasloc(read),
-    "gasloc_uneven": _stored("gasloc_paper", "uneven"),
-    "demo": _stored("demo", "demo"),
-    "gasloc_lengths": _stored("demo", "gasloc_lengths"),
-    "compress": _stored("compress", "sizes"),
-    "compress_overlap": _stored("compress", "overlap"),
-    "whitening": _stored("whitening", "methods"),
-    "rounds": _stored("whitening", "rounds"),
-    "whitening_cost": _stored("whitening", "cost", "cost.json"),
-    "finetune": _stored("finetune", "methods"),
-    "nodes_bytes": _stored("nodes", "bytes"),
-    "curves": _stored("curves", "curves"),
+    "gasloc_uneven": _stored_table("gasloc_paper", "uneven"),
+    "demo": _stored_table("demo", "demo"),
+    "gasloc_lengths": _stored_table("demo", "gasloc_lengths"),
+    "compress": _stored_table("compress", "sizes"),
+    "compress_overlap": _stored_table("compress", "overlap"),
+    "whitening": _stored_table("whitening", "methods"),
+    "rounds": _stored_table("whitening", "rounds"),
+    "whitening_cost": _stored_table("whitening", "cost", "cost.json"),
+    "finetune": _stored_table("finetune", "methods"),
+    "nodes_bytes": _stored_table("nodes", "bytes"),
+    "curves": _stored_table("curves", "curves"),
     "race_adamw": _race_with_adamw,
     "torch_hook": _torch_hook,
     "memory": _memory,
-    "largest": _stored(".", "largest", "memory.json"),
+    "largest": _stored_table(".", "largest", "memory.json"),
 }
 
 

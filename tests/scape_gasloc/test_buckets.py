@@ -184,8 +184,8 @@ def test_a_bucket_that_is_away_for_a_minute_costs_no_run(away, server, bucket, b
         with getattr(server, away)():
             time.sleep(60)
             assert group.codes(0) == [None, None]
-        assert group.codes(600) == [0, 0], group.told(0) + group.told(1)
-        assert "does not answer, trying again" in group.told(0) and "answers again" in group.told(0)
+        assert group.codes(600) == [0, 0], group.output(0) + group.output(1)
+        assert "does not answer, trying again" in group.output(0) and "answers again" in group.output(0)
     assert sorted(losses(bucket)) == list(range(1, 401))
     with Checkpoints(bucket) as checkpoints:
         assert checkpoints.newest_whole(pytest.fail) == 400
@@ -332,14 +332,14 @@ def test_two_hosts_with_only_a_bucket_between_them_lose_one_and_their_disks(buck
 
     config = update(tiny(byte_corpus), changes)
     with Group(tmp_path, (*options(config), f"--run.folder={calm}"), 2, environment()) as group:
-        assert group.codes(600) == [0, 0], group.told(0)
+        assert group.codes(600) == [0, 0], group.output(0)
     config = update(config, {"run.folder": str(run), "data.source": str(bucket / "tokens")})
     with start_new_hosts("killed", *options(config)) as group:
         group.wait_until(lambda: bool(finished_steps(run)), 600)
         group.processes[1].kill()
         assert group.codes(600)[0] == 75 and 0 < finished_steps(run)[-1] < 400
     with start_new_hosts("resumed", "--resume", str(run)) as group:
-        assert group.codes(600) == [0, 0], group.told(0) + group.told(1)
+        assert group.codes(600) == [0, 0], group.output(0) + group.output(1)
     found, expected = (json.loads((x / "summary.json").read_bytes())["validation_loss"] for x in (run, calm))
     assert losses(run) == losses(calm) and found == expected
 

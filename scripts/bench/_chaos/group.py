@@ -115,7 +115,7 @@ def _continue_after_the_others(group: Group, stopped: int) -> None:
 
 def is_ready(group: Group, folder: pathlib.Path, step: int, kind: str) -> bool:
     """Returns whether this start of the run has reached the step of its fault."""
-    if "first step after" not in group.told(0) or last_step(folder) < step:
+    if "first step after" not in group.output(0) or last_step(folder) < step:
         return False
     # After damage to the newest checkpoint, one must be left.
     return kind not in ON_FILES or len(sealed_steps(folder)) > 1
@@ -181,7 +181,7 @@ def has_documented_codes(kind: str, hit: str, codes: list[int | None]) -> bool:
 def check_resumed_step(faults: list[dict[str, Any]], group: Group) -> None:
     """Records whether the start after the last fault resumed from the expected step."""
     if faults:
-        match = re.search(r"resuming from step (\d+)", group.told(0))
+        match = re.search(r"resuming from step (\d+)", group.output(0))
         step = int(match[1]) if match else 0
         faults[-1]["as_documented"] &= step == faults[-1]["going_on_from"]
 

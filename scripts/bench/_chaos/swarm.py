@@ -208,30 +208,30 @@ class Chaos:
                 self._signal(host, signal.SIGTERM)
 
     def _handle_exit(self, host: Host, code: int) -> None:
-        fault, told, host.output = host.fault, host.output_text(), None
+        fault, text, host.output = host.fault, host.output_text(), None
         if host.number <= GUEST:
-            self._count(host, told)
+            self._count(host, text)
         if code == 0 and (host.folder / SUMMARY_FILE).exists():  # the run is over
             if fault is not None and fault["kind"] == "join":
                 fault["as_documented"] = True
             return
         if fault is None or code != CODES.get(fault["kind"]):
-            raise RuntimeError(f"host {host.number} ended with {code} after {fault}:\n{told[-3000:]}")
+            raise RuntimeError(f"host {host.number} ended with {code} after {fault}:\n{text[-3000:]}")
         if host.number >= MEMBERS:
-            host.fault, fault["as_documented"] = None, _MESSAGES[fault["kind"]] in told
+            host.fault, fault["as_documented"] = None, _MESSAGES[fault["kind"]] in text
             return
         fault["saved"] = max(finished_steps(host.folder), default=0)
         self._after(self._rng.uniform(0, 5), lambda: self._resume(host, fault))
 
-    def _count(self, host: Host, told: str) -> None:
+    def _count(self, host: Host, text: str) -> None:
         """Adds one life of a sound member. It is told of each round that is left out, whoever found fault with it."""
         lines = [x for x in metrics.read(host.folder) if "local_steps" in x]
         before = [x for x in lines if x["step"] <= host.resumed_from][-1:]
         for sign, line in [*((1, x) for x in lines[-1:]), *((-1, x) for x in before)]:
             self.proposals["mixed"] += sign * (line["proposals_on_time"] + line["proposals_late"])
             self.proposals["limited"] += sign * line["proposals_limited"]
-        self.proposals["refused"] += told.count("this member is left out of round")
-        self.bad_checkpoints += told.count("WARNING: the training loss is")
+        self.proposals["refused"] += text.count("this member is left out of round")
+        self.bad_checkpoints += text.count("WARNING: the training loss is")
 
     def _resume(self, host: Host, fault: Row) -> None:
         self._run(host, [f"--resume={host.folder}", "--swarm.wait_for=1"])

@@ -84,7 +84,7 @@ class Pair:
         at, saved = last_step(run) + steps, max(finished_steps(run), default=0)
         victims = {"kill first": [0], "kill second": [1]}.get(kind, [0, 1])
         with self.start() as group:
-            has_started = lambda: "first step after" in group.told(0)  # noqa: E731
+            has_started = lambda: "first step after" in group.output(0)  # noqa: E731
             if kind == "kill all at the start":
                 moment = began + rng.uniform(0.5, 1) * self._start_secs  # the first half is Python's imports
                 group.wait_until(lambda: has_started() or time.monotonic() > moment, self._secs)
@@ -97,7 +97,7 @@ class Pair:
                 group.signal(index, signal.SIGKILL)
             killed = time.monotonic()
             codes = group.codes(END_SECS)
-            has_resumed = not (saved and has_started()) or f"resuming from step {saved}\n" in group.told(0)
+            has_resumed = not (saved and has_started()) or f"resuming from step {saved}\n" in group.output(0)
         reached, going_on = last_step(run), max(finished_steps(run), default=0)
         return {
             "kind": kind,

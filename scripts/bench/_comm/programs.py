@@ -153,10 +153,12 @@ def _steps_alone(local: gasloc_jax.LocalStep, params: Any, batches: Any) -> Any:
 def _on_each(fn: Callable[[Any, Any], Any], mesh: Mesh) -> Callable[[Any, Any], Any]:
     """Jits fn(parameters, a worker's part of the data) for all workers; the results get a first axis W."""
 
-    def stacked(params: Any, data: Any) -> Any:
+    def with_worker_axis(params: Any, data: Any) -> Any:
         return jax.tree.map(lambda x: x[None], fn(params, data))
 
     own = PartitionSpec(*mesh.axis_names)
     return jax.jit(
-        jax.shard_map(stacked, mesh=mesh, in_specs=(PartitionSpec(), own), out_specs=own, check_vma=False)
+        jax.shard_map(
+            with_worker_axis, mesh=mesh, in_specs=(PartitionSpec(), own), out_specs=own, check_vma=False
+        )
     )

@@ -76,8 +76,8 @@ class Group:
             )
             self.processes.append(process)
 
-    def told(self, index: int) -> str:
-        """The output of a process so far."""
+    def output(self, index: int) -> str:
+        """Returns the output of a process so far."""
         return self.files[index].read_text(errors="replace")
 
     def signal(self, index: int, number: int) -> None:
@@ -91,9 +91,9 @@ class Group:
         while not condition():
             ended = [i for i, process in enumerate(self.processes) if process.poll() is not None]
             if ended and not condition():
-                raise RuntimeError(f"process {ended[0]} ended:\n{self.told(ended[0])[-2000:]}")
+                raise RuntimeError(f"process {ended[0]} ended:\n{self.output(ended[0])[-2000:]}")
             if time.monotonic() > deadline:
-                raise TimeoutError(f"not within {secs:g} s:\n{self.told(0)[-2000:]}")
+                raise TimeoutError(f"not within {secs:g} s:\n{self.output(0)[-2000:]}")
             time.sleep(POLL_SECS)
 
     def codes(self, secs: float) -> list[int | None]:
@@ -110,7 +110,7 @@ class Group:
     def finish(self, secs: float) -> None:
         """Waits up to `secs` for all processes, and raises RuntimeError unless they succeed."""
         if set(codes := self.codes(secs)) != {0}:
-            output = "\n".join(self.told(index)[-2000:] for index in range(len(codes)))
+            output = "\n".join(self.output(index)[-2000:] for index in range(len(codes)))
             raise RuntimeError(f"the run ended with the exit codes {codes}:\n{output}")
 
     def __enter__(self) -> Group:
@@ -124,11 +124,11 @@ class Group:
 
 
 def losses(folder: Place) -> dict[int, float]:
-    """The logged loss of each step."""
+    """Returns the logged loss of each step."""
     return {r["step"]: r["loss"] for r in metrics.read(folder) if "loss" in r}
 
 
 def last_step(folder: pathlib.Path) -> int:
-    """The last logged step; 0 if there is none."""
+    """Returns the last logged step, or 0 if there is none."""
     path = folder / metrics.METRICS_FILE
     return max(losses(folder), default=0) if path.exists() else 0

@@ -70,7 +70,7 @@ def _under_jit(tx: Any, init: Callable[[int], Any], loss: Callable[..., Any], ba
             return *state, jax.jit(tx.init)(state[0])
 
     @functools.partial(jax.jit, donate_argnums=0)
-    def compiled(state: Any, x: jax.Array, y: jax.Array) -> Any:
+    def jitted_step(state: Any, x: jax.Array, y: jax.Array) -> Any:
         params, others, key, opt_state = state
         key, now = jax.random.split(key)
         (_, others), grads = grad_fn(params, others, now, x, y)
@@ -79,7 +79,7 @@ def _under_jit(tx: Any, init: Callable[[int], Any], loss: Callable[..., Any], ba
 
     def step(state: Any, x: np.ndarray, y: np.ndarray) -> Any:
         with jax.set_mesh(mesh):
-            return compiled(state, x.swapaxes(0, batch_axis), y.swapaxes(0, batch_axis))
+            return jitted_step(state, x.swapaxes(0, batch_axis), y.swapaxes(0, batch_axis))
 
     held_out = jax.jit(lambda own, *batch: loss(*own, None, *(x.swapaxes(0, batch_axis) for x in batch))[0])
     return Task(

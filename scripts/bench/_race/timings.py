@@ -26,7 +26,7 @@ def secs_at(steps: Any, run: Run, clock: Sequence[Sequence[float]]) -> np.ndarra
     return np.interp(steps, logged, secs) + pace * np.maximum(np.subtract(steps, logged[-1]), 0)
 
 
-class Wanted(NamedTuple):
+class Timing(NamedTuple):
     run: Run
     link: str
     is_whole: bool = False
@@ -72,17 +72,17 @@ class Timings:
             if entries and name != BASELINE
         }
 
-    def wanted(self, field: Field, turns: int) -> Iterator[Wanted]:
-        """What is lacking. Each timing must be added before the next is asked for, since it may change the order."""
+    def pending_timings(self, field: Field, turns: int) -> Iterator[Timing]:
+        """Yields what is lacking. Each timing must be added before the next is asked for, since it may change the order."""
         for link in (UNEVEN, EVEN):
             runs = [x.shortest for name in self.fastest(field, link) for x in field[name]]
-            yield from (Wanted(run, link) for run in runs if not self.clocks(run, link))
+            yield from (Timing(run, link) for run in runs if not self.clocks(run, link))
             while more := self.next_turn(field, link, turns):
                 yield more
         runs = [x.shortest for x in self.fastest(field, EVEN).values()]
-        yield from (Wanted(run, FREE) for run in runs if not self.clocks(run, FREE))
+        yield from (Timing(run, FREE) for run in runs if not self.clocks(run, FREE))
 
-    def next_turn(self, field: Field, link: str, turns: int) -> Wanted | None:
+    def next_turn(self, field: Field, link: str, turns: int) -> Timing | None:
         """Those close behind the best take turns, because the machine's speed drifts."""
         runs = [x.shortest for x in self.fastest(field, link).values()]
         # Beside a method with an optimizer of its own, the best of the others would be cut short.
@@ -91,4 +91,4 @@ class Timings:
         )
         close = [run for run in runs if self.median(run, link) <= limit]
         run = min(close, key=lambda run: self.endings(run, link), default=None)
-        return Wanted(run, link, True) if run and self.endings(run, link) < turns else None
+        return Timing(run, link, True) if run and self.endings(run, link) < turns else None

@@ -59,7 +59,7 @@ def test_the_printed_commands_train_one_model(tmp_path):
         tmp_path, arguments, 2, environment() | {"JAX_PLATFORMS": ""}, tmp_path / "unlike.py"
     ) as group:
         assert group.codes(120) == [2, 2]
-        commands = re.findall(r"(?m)^    (.* train .*)", group.told(1))
+        commands = re.findall(r"(?m)^    (.* train .*)", group.output(1))
     variables = environment() | {"JAX_COORDINATOR_ADDRESS": commands[1].split()[-1], "JAX_NUM_PROCESSES": "2"}
     with contextlib.ExitStack() as stack:
         members = []
@@ -71,7 +71,7 @@ def test_the_printed_commands_train_one_model(tmp_path):
             )
             stack.callback(members[-1].kill)
             # On loopback, whoever comes first listens.
-            until(lambda: "waiting until" in group.told(0), lambda: group.told(0))
-        assert [member.wait(240) for member in members] == [0, 0], group.told(0) + group.told(1)
+            until(lambda: "waiting until" in group.output(0), lambda: group.output(0))
+        assert [member.wait(240) for member in members] == [0, 0], group.output(0) + group.output(1)
     first, second = (json.loads(path.read_text()) for path in tmp_path.glob("runs/*/summary.json"))
     assert first["validation_loss"] == second["validation_loss"]

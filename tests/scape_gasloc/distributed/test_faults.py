@@ -61,14 +61,14 @@ def test_the_others_end_when_one_is_killed_and_the_run_continues(corpus, start, 
     run.wait(lambda: run.steps() >= 12)
     run.processes[lost].kill()
     other = 1 - lost
-    assert run.processes[other].wait(20) == 75, run.told(other)
-    told = run.told(other)
+    assert run.processes[other].wait(20) == 75, run.output(other)
+    told = run.output(other)
     assert f"error: process {lost} (" in told and "was lost" in told and "--resume" in told
     assert "Traceback" not in told
     saved = finished_steps(run.folder)[-1]
     again = start("--resume", "run", "--run.steps", str(saved + 4))
-    assert again.codes(SECS) == [0, 0], again.told(0) + again.told(1)
-    assert f"resuming from step {saved}" in again.told(0)
+    assert again.codes(SECS) == [0, 0], again.output(0) + again.output(1)
+    assert f"resuming from step {saved}" in again.output(0)
     assert again.steps() == saved + 4
 
 
@@ -90,8 +90,8 @@ def test_a_signal_to_one_process_ends_all_after_the_same_step(corpus, start, whe
     run = start(*options(update(tiny(corpus), STEPS | where)))
     run.wait(lambda: run.steps() >= 6)
     run.processes[1].send_signal(signal.SIGTERM)
-    assert run.codes(60) == [143, 143], run.told(0) + run.told(1)
-    saved, told = finished_steps(run.folder), run.told(0)
+    assert run.codes(60) == [143, 143], run.output(0) + run.output(1)
+    saved, told = finished_steps(run.folder), run.output(0)
     assert f"saved step {saved[-1]}; to resume, in all 2 processes" in told
     assert saved == ([saved[-1]] if where["checkpoint.every"] == 0 else list(range(1, saved[-1] + 1)))
     assert len(set(re.findall(r"validation loss .* \((.*) tokens\)", told))) == int("eval.every" in where)
@@ -101,12 +101,12 @@ def test_a_signal_to_one_process_ends_all_after_the_same_step(corpus, start, whe
 def test_a_signal_while_the_first_step_is_compiled_ends_all_at_once(corpus, start, empty_cache):
     """Case 19 (b): there is nothing to save, and a compilation may take longer than a scheduler's grace time."""
     run = start(*options(update(tiny(corpus), STEPS)))
-    run.wait(lambda: "compiling" in run.told(0))
+    run.wait(lambda: "compiling" in run.output(0))
     run.processes[1].send_signal(signal.SIGTERM)
-    assert run.codes(10) == [143, 143] and "first step after" not in run.told(0)
-    assert "nothing is lost by that" in run.told(0) and not finished_steps(run.folder)
+    assert run.codes(10) == [143, 143] and "first step after" not in run.output(0)
+    assert "nothing is lost by that" in run.output(0) and not finished_steps(run.folder)
     assert not any(
-        line.startswith(("error:", "Traceback")) for i in range(2) for line in run.told(i).splitlines()
+        line.startswith(("error:", "Traceback")) for i in range(2) for line in run.output(i).splitlines()
     )
 
 
@@ -119,15 +119,15 @@ def test_a_full_disk_ends_all_and_leaves_the_checkpoints_whole(corpus, start, fu
     run.wait(lambda: len(sealed_steps(run.folder)) > 0)
     resource.prlimit(run.processes[full].pid, resource.RLIMIT_FSIZE, (FILE_BYTES, FILE_BYTES))
     codes = run.codes(60)
-    told = run.told(full)
-    assert codes == [74, 74], run.told(0) + run.told(1)
+    told = run.output(full)
+    assert codes == [74, 74], run.output(0) + run.output(1)
     last = told.splitlines()[-1]
     assert last.startswith("error: the run's folder") and "cannot be written" in last
-    assert f"error: process {full}" in run.told(1 - full)
+    assert f"error: process {full}" in run.output(1 - full)
     saved = sealed_steps(run.folder)[-1]
     again = start("--resume", "run", "--run.steps", str(saved + 2))
-    assert again.codes(SECS) == [0, 0], again.told(0) + again.told(1)
-    assert f"resuming from step {saved}" in again.told(0)
+    assert again.codes(SECS) == [0, 0], again.output(0) + again.output(1)
+    assert f"resuming from step {saved}" in again.output(0)
     assert not list((run.folder / "checkpoints").glob("*tmp*")) and not (run.folder / "damaged").exists()
 
 
@@ -136,7 +136,7 @@ def test_full_disk_during_logging_exits_with_74(corpus, start):
     run = start(*options(update(tiny(corpus), STEPS | {"checkpoint.every": 0})))
     run.wait(lambda: run.steps() >= 3)
     resource.prlimit(run.processes[0].pid, resource.RLIMIT_FSIZE, (2048, 2048))
-    assert run.codes(60) == [74, 74], run.told(0) + run.told(1)
+    assert run.codes(60) == [74, 74], run.output(0) + run.output(1)
 
 
 @long
@@ -144,8 +144,8 @@ def test_a_folder_that_vanishes_is_one_clear_error(corpus, start):
     run = start(*options(update(tiny(corpus), STEPS)))
     run.wait(lambda: len(sealed_steps(run.folder)) > 0)
     run.folder.rename(run.folder.with_name("elsewhere"))
-    assert run.codes(60) == [74, 74], run.told(0) + run.told(1)
-    assert "cannot be written: " in run.told(0) and "Traceback" not in run.told(0) + run.told(1)
+    assert run.codes(60) == [74, 74], run.output(0) + run.output(1)
+    assert "cannot be written: " in run.output(0) and "Traceback" not in run.output(0) + run.output(1)
 
 
 @long
@@ -153,19 +153,19 @@ def test_a_process_that_stalls_is_named_and_ends_the_run(corpus, start):
     run = start(*options(update(tiny(corpus), ROUNDS | {"run.hang_secs": 2.0, "checkpoint.every": 0})))
     run.wait(lambda: run.steps() >= 140)  # of the last 50 rounds none was compiled
     run.processes[1].send_signal(signal.SIGSTOP)
-    assert run.processes[0].wait(40) == 75, run.told(0)
-    told = run.told(0)
+    assert run.processes[0].wait(40) == 75, run.output(0)
+    told = run.output(0)
     assert "error: no progress for" in told and "process 1 (" in told and "did not answer" in told
     assert "Thread 0x" in told  # all stacks
     run.processes[1].send_signal(signal.SIGCONT)
-    assert run.processes[1].wait(20) == 75, run.told(1)
+    assert run.processes[1].wait(20) == 75, run.output(1)
 
 
 @long
 def test_read_only_folder_is_handled(corpus, start, tmp_path):
     """A bind mount in a namespace of its own: a user's permissions mean nothing to root."""
     run = start(*options(update(tiny(corpus), STEPS | {"run.steps": 5})))
-    assert run.codes(SECS) == [0, 0], run.told(0)
+    assert run.codes(SECS) == [0, 0], run.output(0)
     mount = "mount --bind run run && mount -o remount,ro,bind run && exec "
     resume = shlex.join(command("--resume", "run", "--run.steps", "8"))
     found = subprocess.run(

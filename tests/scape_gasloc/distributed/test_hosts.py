@@ -47,7 +47,7 @@ def ended(folder, arguments, hosts, *, own_caches=False, **more):
         kernels = {"XDG_CACHE_HOME": os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")}
         hosts = [dataclasses.replace(host, variables=kernels | host.variables) for host in hosts]
     with Group(folder, tuple(arguments), hosts, variables, **more) as group:
-        return group.codes(SECS), [group.told(index) for index in range(len(hosts))]
+        return group.codes(SECS), [group.output(index) for index in range(len(hosts))]
 
 
 def trained(folder, arguments, hosts, **more):

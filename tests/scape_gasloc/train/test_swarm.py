@@ -198,7 +198,7 @@ def group(folder, arguments, processes=1):
 
 
 def wait_for(run, text):
-    run.wait_until(lambda: text in run.told(0), 200.0)
+    run.wait_until(lambda: text in run.output(0), 200.0)
 
 
 def last_losses(*folders):
@@ -211,7 +211,7 @@ def test_a_member_of_two_processes_exchanges_in_int4(byte_corpus, tmp_path):
     arguments = options(member(byte_corpus, run__folder="run", outer__payload_dtype="int4", **waits))
     folders = tmp_path / "ada", tmp_path / "bob"
     with group(folders[0], arguments) as ada, group(folders[1], [*arguments, "--mesh.worker=2"], 2) as bob:
-        assert ada.codes(300.0) + bob.codes(60.0) == [0, 0, 0], ada.told(0) + bob.told(0)
+        assert ada.codes(300.0) + bob.codes(60.0) == [0, 0, 0], ada.output(0) + bob.output(0)
     of_ada, of_bob = last_losses(*folders)
     assert of_ada == pytest.approx(of_bob, rel=1e-4)
     lines = [[x for x in metrics.read(folder / "run") if "loss" in x] for folder in folders]
@@ -227,9 +227,9 @@ def test_a_run_of_two_processes_joins_and_all_end_with_one_model(byte_corpus, tm
     with group(tmp_path / "ada", [*options(config), "--swarm.name=ada"]) as ada:
         wait_for(ada, "step 20/")
         with group(tmp_path / "bob", [*options(config), "--swarm.name=bob", "--mesh.worker=2"], 2) as bob:
-            assert bob.codes(500 * config.swarm.round_secs) == [0, 0], bob.told(0)
-            assert "took the model of ada" in bob.told(0)
-        assert ada.codes(60.0) == [0], ada.told(0)
+            assert bob.codes(500 * config.swarm.round_secs) == [0, 0], bob.output(0)
+            assert "took the model of ada" in bob.output(0)
+        assert ada.codes(60.0) == [0], ada.output(0)
     of_ada, of_bob = last_losses(tmp_path / "ada", tmp_path / "bob")
     assert of_ada == pytest.approx(of_bob, rel=1e-4)
     lines = [x for x in metrics.read(tmp_path / "bob/run") if "loss" in x]
@@ -263,7 +263,7 @@ def test_swarm_can_be_listed_exported_killed_and_resumed(byte_corpus, tmp_path):
     assert (nobody := look()).returncode == 2 and "no member answered" in nobody.stderr
     with group(tmp_path / "bob", ["--resume", "run"]) as bob:
         wait_for(bob, "first step after")
-        assert "resuming from step" in bob.told(0)
+        assert "resuming from step" in bob.output(0)
 
 
 def test_the_command_line_takes_one_address_or_several():
