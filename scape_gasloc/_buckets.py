@@ -88,7 +88,9 @@ class BucketPath:
         """Returns the object's generation tag, which changes with its content, or "" if it does not exist."""
         if not self.key:
             return ""
-        found = self.tried(lambda: self._kvstore().read(self.key, byte_range=slice(0, 0)).result())
+        found = self.call_with_retries(
+            lambda: self._kvstore().read(self.key, byte_range=slice(0, 0)).result()
+        )
         return found.stamp.generation.hex() if found.state == "value" else ""
 
     def is_file(self) -> bool:
@@ -102,7 +104,7 @@ class BucketPath:
 
     def names(self) -> list[str]:
         """Lists the objects below this folder recursively, by relative name."""
-        prefix, found = self._prefix, (name.decode() for name in self.tried(self._list_keys))
+        prefix, found = self._prefix, (name.decode() for name in self.call_with_retries(self._list_keys))
         # Some servers ignore the range. Web consoles make an empty object for a folder, whose name ends in a slash.
         return sorted(x[len(prefix) :] for x in found if x.startswith(prefix) and not x.endswith("/"))
 
@@ -126,7 +128,9 @@ class BucketPath:
 
     def read_bytes(self, start: int | None = None, stop: int | None = None) -> bytes:
         """Returns the object's content, or a byte range within it."""
-        found = self.tried(lambda: self._kvstore().read(self.key, byte_range=slice(start, stop)).result())
+        found = self.call_with_retries(
+            lambda: self._kvstore().read(self.key, byte_range=slice(start, stop)).result()
+        )
         if found.state != "value":
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))
         return found.value
@@ -147,7 +151,7 @@ class BucketPath:
                 self.guard(self)
             self._kvstore().write(self.key, data).result()
 
-        self.tried(attempt)
+        self.call_with_retries(attempt)
 
     def remove_all(self) -> None:
         """Removes all objects below this folder."""
@@ -175,7 +179,7 @@ class BucketPath:
     def _kvstore(self) -> Any:
         return _open_kvstore(json.dumps(self.spec() | {"path": ""}))
 
-    def tried(self, call: Callable[[], T]) -> T:
+    def call_with_retries(self, call: Callable[[], T]) -> T:
         """Runs a TensorStore call, retrying throughout an outage and once after a rejection.
 
         Raises:

@@ -1,6 +1,6 @@
-"""Turns the JSON that any release has stored into today's. No other module knows an older format.
+"""Turns the JSON that any release has stored into today's. Other modules see only that.
 
-Each function is pure, and its document's reader calls it, so nothing is rewritten on disk. To change a format, raise its
+Each function is pure, and its document's reader calls it, so the file stays as it is. To change a format, raise its
 number, and add a step for lower numbers.
 """
 

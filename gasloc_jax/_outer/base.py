@@ -44,7 +44,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
     _stability: StabilityCheck | None = None
 
     @classmethod
-    def made(cls, init: Callable, update: Callable, mixer: Mixer, **attributes: Any) -> "OuterOptimizer":
+    def build(cls, init: Callable, update: Callable, mixer: Mixer, **attributes: Any) -> "OuterOptimizer":
         """Builds an outer optimizer whose `init` warns if it is unstable, and whose `update` rejects a foreign state."""
 
         def init_with_checks(params: Params) -> OptState:
@@ -209,7 +209,9 @@ def make_outer(
         new_updates, memory, residual = rule(step, memory, params, extra_args)
         return new_updates, state_type(optax.safe_increment(count), memory, residual, skipped + bad)
 
-    return OuterOptimizer.made(init, update, mixer, trees_sent=trees_sent, _stability=stability, **attributes)
+    return OuterOptimizer.build(
+        init, update, mixer, trees_sent=trees_sent, _stability=stability, **attributes
+    )
 
 
 def stability_of(outer: OuterOptimizer) -> StabilityCheck | None:

@@ -33,7 +33,7 @@ class EditTracker:
             returned += weakref.ref(witness, lambda _: returned.clear()), jax.tree.leaves(state.params)
         return state
 
-    def rebased(self, state: RoundState) -> RoundState:
+    def rebase(self, state: RoundState) -> RoundState:
         """Returns the state, rebased if only its parameters were replaced."""
         if not self._returned or self._returned[0]() is not _first_remembered_weight(state):
             return state

@@ -116,7 +116,7 @@ class Round:
         """
         self._check_half(state, after_first=False)
         batches, steps = self._prepare_inputs(batches, local_steps)
-        state = self._edits.rebased(state)
+        state = self._edits.rebase(state)
         state, metrics = self._program("round", state)(copy_aliased_buffers(state, batches), batches, steps)
         self._payload_check.after_exchange(state)
         return self._add_wire_bytes((state, metrics))
@@ -130,7 +130,7 @@ class Round:
         """
         self._check_half(state, after_first=self.worker.delay > 0)
         batches, steps = self._prepare_inputs(batches, local_steps)
-        state = state if self.worker.delay else self._edits.rebased(state)
+        state = state if self.worker.delay else self._edits.rebase(state)
         state, arrival = (
             copy_aliased_buffers(state._replace(arrival=None), (batches, state.arrival)),
             state.arrival,
@@ -140,7 +140,7 @@ class Round:
     def exchange(self, state: RoundState) -> RoundState:
         """Runs only the exchange of a round, as a separate program like `local`."""
         self._check_half(state, after_first=self.worker.delay == 0)
-        state, anchor = self._edits.rebased(state) if self.worker.delay else state, None
+        state, anchor = self._edits.rebase(state) if self.worker.delay else state, None
         if not self.worker.keeps_anchor:
             state, anchor = state._replace(anchor=None), state.anchor
         state = self._program("exchange", state)(copy_aliased_buffers(state, anchor), anchor)

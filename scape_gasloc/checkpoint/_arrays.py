@@ -149,4 +149,4 @@ def safe_path(folder: Path) -> Iterator[Path]:
 
 def _retry(item: Place, call: Callable[[], T]) -> T:
     """Calls `call`, retrying through outages if `item` is in a bucket."""
-    return item.tried(call) if isinstance(item, BucketPath) else call()
+    return item.call_with_retries(call) if isinstance(item, BucketPath) else call()

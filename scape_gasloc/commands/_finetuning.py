@@ -121,7 +121,8 @@ def configure_resume(config: Config, folder: Place) -> Config:
         config = tokenize_sources(
             config, str(folder) if (folder / KEPT_FOLDER).is_dir() else model, known=stored
         )
-    if not stored and (source := preflight.lacking_source(config)):
+    source = preflight.lacking_source(config)
+    if source and (not stored or Path(source).parent.name == CACHE_FOLDER):  # Its text gives them again.
         raise ValueError(
             f"this host has no tokens in {source}. Add the --data.source with which the run was started."
         )

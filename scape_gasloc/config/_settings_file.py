@@ -12,8 +12,7 @@ from scape_gasloc._files import Place, place
 from scape_gasloc.migrations import StoredSettings, migrate_settings
 
 _MAX_ALIASES = 16  # Aliases of aliases multiply, so that a few lines could fill the memory.
-# YAML takes neither tabs nor the no-break spaces of web pages as an indentation or after a key.
-_BLANKS = re.compile(r"^[ \t\xa0]+|:[\t\xa0]+", re.MULTILINE)
+_NO_BREAK = re.compile(r"^[ \xa0]+|:\xa0+", re.MULTILINE)  # the spaces of web pages, where YAML needs blanks
 
 
 def read_settings(path: str | Place) -> StoredSettings:
@@ -27,7 +26,7 @@ def read_settings(path: str | Place) -> StoredSettings:
     data = path.read_bytes()
     try:
         text = data.decode(json.detect_encoding(data))
-        values = json5.loads(text, allow_duplicate_keys=False) if "json" in kind else _parse_yaml(text)
+        values = _parse_json(text) if "json" in kind else _parse_yaml(text)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} of {path} is not in UTF-8. Save the file in that encoding.") from None
@@ -41,8 +40,13 @@ def read_settings(path: str | Place) -> StoredSettings:
     return migrate_settings(values or {}, path)
 
 
+def _parse_json(text: str) -> Any:
+    # json5 leaves the two halves of an escaped emoji apart, and json joins them.
+    return json.loads(json.dumps(json5.loads(text, allow_duplicate_keys=False)))
+
+
 def _parse_yaml(text: str) -> Any:
-    text = _BLANKS.sub(lambda x: x[0].replace("\t", "  ").replace("\xa0", " "), text)
+    text = _NO_BREAK.sub(lambda x: x[0].replace("\xa0", " "), text.replace("\t", "  "))
     if sum(isinstance(x, yaml.AliasEvent) for x in yaml.parse(text)) > _MAX_ALIASES:
         raise ValueError(f"it has more than {_MAX_ALIASES} aliases (*)")
     _require_unique_keys(yaml.compose(text))
@@ -54,6 +58,7 @@ def _require_unique_keys(node: yaml.Node | None) -> None:
     lines: dict[str, int] = {}
     for key, value in node.value if isinstance(node, yaml.MappingNode) else ():
         line = key.start_mark.line + 1
-        if (first := lines.setdefault(str(key.value), line)) != line:
-            raise ValueError(f"{key.value!r} twice in one section, in lines {first} and {line}")
+        if (name := str(key.value)) in lines:
+            raise ValueError(f"{name!r} twice in one section, in lines {lines[name]} and {line}")
+        lines[name] = line
         _require_unique_keys(value)

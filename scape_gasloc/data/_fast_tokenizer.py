@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from scape_gasloc._shell_commands import install
+from scape_gasloc._shell_commands import import_extra
 from scape_gasloc.data import _hub
 from scape_gasloc.data._chat_template import ChatTemplate, Span
 from scape_gasloc.data._hub import TOOL_USE
@@ -186,13 +186,7 @@ def digest(file: bytes, end: str) -> str:
 
 
 def _import_tokenizers() -> Any:
-    try:
-        import tokenizers
-    except ImportError as error:
-        raise ImportError(
-            f"this tokenizer needs the package tokenizers, which is not installed: {install('data')}"
-        ) from error
-    return tokenizers
+    return import_extra("tokenizers", "data", "such tokenizers")
 
 
 def _parse_tokenizer_json(text: str, source: str) -> Any:

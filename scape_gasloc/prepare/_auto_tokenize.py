@@ -20,6 +20,7 @@ from scape_gasloc.prepare._prepare import Show, prepare
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text._discovery import all_names
 
+CACHE_FOLDER = "prepared"
 _REVISION = 3  # of the tokenization, so that a new run reuses no tokens from an older one
 _FRACTIONS = (0.05, 0.2, 0.5)  # for validation; few documents need the larger ones
 _VALIDATION_BYTES = 1e7  # more is of no use
@@ -57,7 +58,7 @@ def tokenize_cached(
     earlier runs can still resume. `model` is what errors call the tokenizer. `known` are the folders of a run that
     is resumed, which keeps its own, of whatever revision.
     """
-    root = on_disk(cache or default_cache_folder(), "data.cache") / "prepared"
+    root = on_disk(cache or default_cache_folder(), "data.cache") / CACHE_FOLDER
     loaded = get_tokenizer(tokenizer)
     template = getattr(loaded, "template", None)
     about = loaded.name, getattr(loaded, "beginning", ()), template and template.source

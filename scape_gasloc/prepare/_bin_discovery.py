@@ -180,13 +180,15 @@ def _open_token_files(folder: pathlib.Path, names: Sequence[str], settings: Sett
 
 
 def _assign_splits(folder: pathlib.Path, files: dict[str, BinFile]) -> BinSelection:
-    def named(words: set[str]) -> list[str]:
+    def with_split_word(words: set[str]) -> list[str]:
         return [name for name in files if _split_word(name) in words]
 
     uses = _splits.infer_splits(list(files), is_records=lambda _: True, is_code=lambda _: False)
     held_out = [name for name in files if uses[name] in ("dev", "test")]
-    held_out = named(_HELD_OUT) if named(_TRAIN) else held_out
-    validation = named(_VALIDATION) or [name for name in held_out if _split_word(name) != "test"] or held_out
+    held_out = with_split_word(_HELD_OUT) if with_split_word(_TRAIN) else held_out
+    validation = (
+        with_split_word(_VALIDATION) or [name for name in held_out if _split_word(name) != "test"] or held_out
+    )
     train = [name for name in files if name not in validation and name not in held_out]
     if not train:
         train, validation = validation, []

@@ -143,7 +143,9 @@ def _advice(settings: Settings, source: Source, notes: Notes) -> str:
         cut = f"cut the text into documents by --separator '{separator}', or " if separator else ""
         return f"To read it, {cut}use --max-document-mb above {settings.max_document_mb:g}."
     if worst in (_documents.DAMAGED, _documents.BINARY):
-        return "Download the files again, or choose others by --files '*.txt'."
+        return (
+            "Download the files again, rename one whose suffix is wrong, or choose others by --files '*.txt'."
+        )
     if worst in (_documents.BROKEN_CHAT, _documents.UNFIT, _documents.NO_ANSWER):
         return (
             'A chat is a list of turns like {"role": "user", "content": "Hi"}, in an order that the template takes, and the '

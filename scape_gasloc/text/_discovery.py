@@ -28,29 +28,31 @@ _ACCESSORY = re.compile(r"(^|/)(readme|licen[cs]e|requirements|([^/]*[_.-])?(mer
 _ABOUT = re.compile(r"(^|/)(readme|licen[sc]e|copying)[^/]*$", re.IGNORECASE)
 _JSON_KEY = re.compile(r'"([^"\n]{1,80})"\s*:\s*["\[{]')
 _OTHER_KINDS = re.compile(
-    rb"%PDF|PK\x03\x04|\xd0\xcf\x11\xe0|{\\rtf|\x1f\x8b|SQLite format|.{257}ustar", re.DOTALL
+    rb"(?s)%PDF|PK\x03\x04|\xd0\xcf\x11|{\\rtf|\x1f\x8b|\xfd7zXZ|.\xb5/\xfd|SQLite f|.{257}ustar"
 )
 _FEW_FILES = 5  # scripts and readmes, which are no corpus
 
 
 def detect_format(path: pathlib.Path, column: str, separator: str, encoding: str) -> Format:
     """Returns the format that a file's name says. A .txt file may also be a table or JSON that has the column."""
-    suffix, packing = suffixes(path.name)
-    with open(path, "rb") as file:
-        start = file.read(512)
+    suffix, start = suffixes(path.name)[0], b""
+    with contextlib.suppress(Damaged), open_text(path, encoding) as (file, _):
+        start = file.buffer.read(512)
     if is_lfs_pointer(start):
         raise Unreadable(f"{path} is only a pointer of Git LFS. Run `git lfs pull` there.")
-    if _OTHER_KINDS.match(start) and not packing:
-        raise Unreadable(f"{path} is an archive, a PDF or an office file. Save what is in it as text or CSV.")
-    named = _FORMATS.get(suffix, "text")
-    if suffix not in _VAGUE or (separator and named == "text"):
+    if _OTHER_KINDS.match(start):
+        raise Unreadable(
+            f"{path} is an archive, a PDF or an office file. Unpack it, or save it as text or CSV."
+        )
+    named = "parquet" if start.startswith(b"PAR1") else _FORMATS.get(suffix, "text")
+    if suffix not in _VAGUE or named == "parquet" or (separator and named == "text"):
         return named
     head = read_head(path, encoding)
     if columns_to_read(_json_keys(head), column):
         return "json"
     header = _tables.find_header(head.partition("\n")[0], column)
-    is_table = header is not None and len(header.names) > 1 and _tables.count_rows(head, header, 2) == 2
-    return "table" if is_table and not column.isdecimal() else named
+    fits = _tables.rows_fit(head, header) if header and header.lines and header.names[1:] else []
+    return "table" if len(fits) > 1 and all(fits) else named
 
 
 def is_lfs_pointer(head: bytes) -> bool:

@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Iterator
 from typing import Any, BinaryIO, TextIO
 
-from scape_gasloc._shell_commands import import_extra, sanitize
+from scape_gasloc._shell_commands import import_extra
 
 CHUNK_CHARACTERS = 2**16
 _ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
@@ -70,15 +70,16 @@ def open_text(path: pathlib.Path, encoding: str) -> Iterator[tuple[TextIO, Binar
     """
     with open(path, "rb") as stored:
         try:
-            file = _OPENERS.get(suffixes(path.name)[1], contextlib.nullcontext)(stored)
-            with file as data:
+            decompress = _OPENERS.get(suffixes(path.name)[1], contextlib.nullcontext)
+            with decompress(stored) as data:
                 marked = json.detect_encoding(data.peek(4))
                 codec = encoding if encoding and marked == "utf-8" else marked
                 yield io.TextIOWrapper(data, codec, "surrogateescape" if encoding else "strict"), stored
-        except UnicodeDecodeError as error:
-            around = error.object[max(0, error.start - 30) : error.end + 30].decode(error.encoding, "replace")
+        except UnicodeError as error:
+            at = getattr(error, "start", 0)
+            around = getattr(error, "object", b"")[max(0, at - 30) : at + 30]
             raise Unreadable(
-                f"{path} is not valid {error.encoding.upper()} at {sanitize(around)!r}. Name its encoding, such as "
+                f"{path} is not valid {(encoding or 'UTF-8').upper()} at {around!r}. Name its encoding, such as "
                 "--encoding cp1252 for Windows in Western Europe. If only a few bytes are wrong, --encoding utf-8 "
                 "replaces them."
             ) from None

@@ -26,9 +26,10 @@ class HubSource:
         datasets = import_extra(
             "datasets", "data", f"{name} is no file or folder here, and data sets of the hub"
         )
-        self.name, self.subset, self.split, self.column = name, subset, split, column
+        self.name, self.subset, self.split = name, subset, split
         try:
-            self.revision = "" if pathlib.Path(name).is_dir() else _resolve_commit(name, revision)
+            hub, is_local = import_extra("huggingface_hub", "data", "data sets"), pathlib.Path(name).is_dir()
+            self.revision = "" if is_local else hub.dataset_info(name, revision=revision or None).sha
             data = datasets.load_dataset(
                 name, subset or None, split=split, revision=self.revision or None, streaming=True
             )
@@ -62,9 +63,3 @@ class HubSource:
             for block in to_blocks((x, (index, n - start, n), n) for n, x in enumerate(items, row + 1)):
                 row = block.read
                 yield block
-
-
-def _resolve_commit(name: str, revision: str) -> str:
-    from huggingface_hub import HfApi
-
-    return HfApi().dataset_info(name, revision=revision or None).sha or revision

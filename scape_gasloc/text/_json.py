@@ -21,10 +21,10 @@ def has_record_per_line(file: TextIO, is_named_so: bool) -> bool:
     lines = filter(None, map(str.strip, iter(lambda: file.readline(2**24), "")))
     first = next(lines, "")
     try:
-        JSON.decode(first.rstrip(","))
-    except (ValueError, RecursionError):
-        return is_named_so and first != "{" and not first.startswith("[")
-    return next(lines, None) is not None
+        end = JSON.raw_decode(first)[1]
+    except (ValueError, RecursionError):  # The line is broken, or the beginning of a longer value.
+        return is_named_so and not first.startswith("[") and not first.endswith(("{", "[", ","))
+    return first[end:] in ("", ",") and next(lines, None) is not None
 
 
 def read_json(file: TextIO, name: str, column: str) -> Iterator[Item]:
@@ -60,7 +60,7 @@ def _parse_values(file: TextIO, name: str) -> Iterator[tuple[str, Any, bool]]:
             if not more:
                 raise Unreadable(
                     f"{name} is not valid JSON in line {lines_before + error.lineno} ({error.msg}), or has an object of "
-                    "more than 1 GB. Repair it, or save it with one record on each line."
+                    "more than 1 GB. Repair it, or save it as .jsonl with one record on each line."
                 ) from None
             text, at, lines_before = text[at:] + more, 0, lines_before + text.count("\n", 0, at)
         else:

@@ -1,5 +1,6 @@
 """Reads CSV, TSV and similar tables as people and spreadsheets save them, with the standard library's `csv`."""
 
+import collections
 import contextlib
 import csv
 import io
@@ -29,24 +30,44 @@ class Header(NamedTuple):
 def find_header(head: str, column: str) -> Header | None:
     """Returns the row at the start of a table that names `column`. Without one, a number counts the columns."""
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
-    lines, headers = io.StringIO(head).readlines(), []
-    if column.isdecimal():
-        delimiter = _NO_DELIMITER
-        with contextlib.suppress(csv.Error):
-            delimiter = csv.Sniffer().sniff("".join(lines[:_MAX_TITLE_LINES]), _DELIMITERS).delimiter
-        names = [
-            str(i) for i, _ in enumerate(next(filter(None, csv.reader(lines, delimiter=delimiter)), ()), 1)
-        ]
-        return Header(names, 0, {"delimiter": delimiter}) if column in names else None
-    for (number, line), delimiter in itertools.product(enumerate(lines[:_MAX_TITLE_LINES], 1), _DELIMITERS):
-        names = next(csv.reader([line], delimiter=delimiter))
-        if columns_to_read(names, column):
-            is_spaced = len(names) > 1 and all(x.startswith(" ") for x in names[1:])  # id, "a, b"
-            dialect = {"delimiter": delimiter if names[1:] else _NO_DELIMITER, "skipinitialspace": is_spaced}
-            headers.append(Header(next(csv.reader([line], **dialect)), number, dialect))  # type: ignore[arg-type]
+    lines = io.StringIO(head).readlines()[:_MAX_TITLE_LINES]
+    if column.isdecimal() and not re.fullmatch(
+        r"[\d,;|\s]+", "".join(lines[:1])
+    ):  # pandas names columns 0,1,2
+        return _number_columns(lines, column)
+    headers = [x for delimiter in _DELIMITERS for x in _possible_headers(lines, delimiter, column)]
     # A title may name the column too, but the rows do not fit it, or it fills only its first cell.
-    rank = lambda x: (count_rows(head, x, 5) > 0, any(x.names[1:]), len(x.names))  # noqa: E731
-    return max(headers, key=rank, default=None)
+    return max(
+        headers,
+        key=lambda x: (any(rows_fit(head, x)), any(x.names[1:]), len(x.names), -x.lines),
+        default=None,
+    )
+
+
+def _possible_headers(lines: list[str], delimiter: str, column: str) -> Iterator[Header]:
+    """Yields the lines that name the column, unless one above is as full: then that is the header, and this a row."""
+    most_filled = collections.Counter[int]()  # width of a line -> cells with text
+    for number, line in enumerate(lines, 1):
+        names = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))
+        filled = sum(map(bool, names))
+        if filled > most_filled[len(names)] and columns_to_read(names, column):
+            dialect = {"delimiter": delimiter if names[1:] else _NO_DELIMITER}
+            for skips_blanks in (f"{delimiter} " in line, True):  # id, "a, b"
+                yield Header(names, number, dialect | {"skipinitialspace": skips_blanks})
+        if not line.startswith("#"):
+            most_filled[len(names)] = max(most_filled[len(names)], filled)
+            most_filled[1] *= bool(filled)  # An empty line ends the title of a single column.
+
+
+def _number_columns(lines: list[str], column: str) -> Header | None:
+    delimiter = _NO_DELIMITER
+    with contextlib.suppress(csv.Error):  # The sniffer would prefer a sentence's comma to a tab.
+        delimiter = (
+            "\t" if "\t" in "".join(lines[:1]) else csv.Sniffer().sniff("".join(lines), _DELIMITERS).delimiter
+        )
+    first_row = next(filter(None, csv.reader(lines, delimiter=delimiter)), [])
+    names = [str(i + 1) for i in range(len(first_row))]
+    return Header(names, 0, {"delimiter": delimiter}) if column in names else None
 
 
 def require_header(head: str, column: str, name: str) -> Header:
@@ -54,14 +75,13 @@ def require_header(head: str, column: str, name: str) -> Header:
         return header
     raise Unreadable(
         f"{name} has no column {column!r}. It begins with {head[:150]!r}. {_chats.ADVICE.format('NAME')} "
-        "--column 2 is the second column of a table without names."
+        "--column 2 is the second column of a table without names. If letters are wrong, add --encoding."
     )
 
 
-def count_rows(head: str, header: Header, most: int) -> int:
-    """Returns how many of the first `most` rows have the header's width."""
-    rows = itertools.islice(_parse_rows(io.StringIO(head), header, {}), most)
-    return sum(cells is not None for _, _, cells in rows)
+def rows_fit(head: str, header: Header) -> list[bool]:
+    """Returns for each of the first rows whether it has the header's width."""
+    return [x is not None for _, _, x in itertools.islice(_parse_rows(io.StringIO(head), header, {}), 5)]
 
 
 def choose_quoting(open_file: Callable[[], Any], header: Header, header_is_quoted: bool) -> dict[str, Any]:
@@ -69,11 +89,15 @@ def choose_quoting(open_file: Callable[[], Any], header: Header, header_is_quote
     d = re.escape(header.dialect["delimiter"])
     # Tables with tabs or bars often have no quoting, and then `"Hello."` is speech. A writer quotes for a reason.
     is_tsv = header.dialect["delimiter"] in "\t|" and not header_is_quoted
-    reason = f'(?=(?:[^"]*(?:""|[,;{d}]))|")' * is_tsv
-    # Each is the options of `csv`, and what a row that was written with them cannot contain.
-    doubled: tuple[dict[str, Any], str] = {}, "(?!)"
-    escaped = {"escapechar": "\\", "doublequote": False}, rf'[^\\{d} ]"[^{d}\n]'  # MySQL, Spark
-    unquoted = {"quoting": csv.QUOTE_NONE}, f'(?:^|{d})"{reason}(?:[^"]|"")*"(?:{d}|$)'
+    quoted = '"(?:[^"]|"")*+"'
+    with_reason = f'(?="[^"]*(?:""|[,;{d}])|""){quoted}'
+    not_quoted_in_full = rf'\A(?!(?:(?:{quoted}|[^"{d}]*+)(?:{d}|$))++\n?\Z)'
+    stray_quote_or_backslash = rf'[^\\{d} ]"[^{d}\n]|(?<!\\)(?:\\\\)*\\[^"\\{d}\n]'
+    # Each is the options of `csv`, and a pattern that no row has that was written with them.
+    doubled: tuple[dict[str, Any], str] = {}, not_quoted_in_full if is_tsv else "(?!)"
+    escaped = {"escapechar": "\\", "doublequote": False}, stray_quote_or_backslash  # MySQL, Spark
+    enclosed = with_reason if is_tsv else f'(?:{quoted}|"[^"]*$)'
+    unquoted = {"quoting": csv.QUOTE_NONE}, f"(?:^|{d}){enclosed}(?:{d}|$)"
     faults: list[tuple[int, dict[str, Any]]] = []
     for quoting, pattern in (unquoted, doubled, escaped) if is_tsv else (doubled, escaped, unquoted):
         contradicts = re.compile(pattern).search
@@ -95,7 +119,7 @@ def read_table(
         if cells is None:  # A quote that is not closed takes the next rows with it.
             yield from ((f"{name}:{line}", Kind.BROKEN_ROW, "") for line in lines)
         else:
-            yield row_item(f"{name}:{lines[0]}", {x: cells[i] for x, i in wanted.items()})
+            yield row_item(f"{name}:{lines[0]}", {x: cells[i] for x, i in wanted.items() if i < len(cells)})
 
 
 def _parse_rows(
@@ -104,6 +128,7 @@ def _parse_rows(
     """Yields the line numbers, the text and the cells of each row below the header. A broken row has no cells."""
     lines, copies = itertools.tee(itertools.islice(file, header.lines, None))
     reader, width = csv.reader(lines, strict=True, **header.dialect, **quoting), len(header.names)
+    last_named = max(i for i, name in enumerate(header.names) if name)
     while True:
         before, cells = reader.line_num, None
         try:
@@ -115,6 +140,6 @@ def _parse_rows(
         text = "".join(itertools.islice(copies, reader.line_num - before))
         # Joined tables repeat the names, and spreadsheets add empty rows and cells.
         if cells is None or (any(map(str.strip, cells)) and (width == 1 or cells != header.names)):
-            fits = cells is not None and len(cells) >= width and not any(map(str.strip, cells[width:]))
+            fits = cells is not None and len(cells) > last_named and not any(map(str.strip, cells[width:]))
             numbers = range(header.lines + before + 1, header.lines + reader.line_num + 1)
             yield numbers, text, cells if fits else None

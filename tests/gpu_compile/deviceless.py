@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 _spec = importlib.util.spec_from_file_location("gpu_compiler", ROOT / "scape_gasloc/simulate/gpu_compiler.py")
 gpu_compiler = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(gpu_compiler)
-compiled, devices = gpu_compiler.compiled, gpu_compiler.devices
+compiled, devices = gpu_compiler.compile_lowered, gpu_compiler.devices
 folder, triton_folder = gpu_compiler.folder, gpu_compiler.triton_folder
 
 # Fails the compilation of a kernel that does not fit into its registers.

@@ -165,6 +165,18 @@ def test_a_resumed_run_finds_the_tokens_of_its_text_however_it_is_named(flags, m
         pretrain.main(["--resume", "run", "--data.cache", "cache", *flags])
 
 
+@long
+def test_a_run_on_text_of_an_earlier_revision_resumes_after_its_cache_is_deleted(monkeypatch, capsys):
+    with monkeypatch.context() as patch:
+        patch.setattr("scape_gasloc.prepare._auto_tokenize._REVISION", 2)
+        train("--data.source", "notes", "--run.steps", "2")
+    shutil.rmtree("cache")
+    assert pretrain.main(["--resume", "run", "--run.steps", "4"]) == 2
+    assert "Add the --data.source with which the run was started" in capsys.readouterr().err
+    assert pretrain.main(["--resume", "run", "--run.steps", "4", "--data.source", "notes"]) == 0
+    assert read("run/summary.json")["steps"] == 4
+
+
 def test_the_heap_is_prepared_before_a_model_is_fetched(monkeypatch):
     def stop():
         raise KeyError("prepared")

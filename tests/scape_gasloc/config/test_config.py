@@ -78,7 +78,10 @@ JSON = """{"run": {"name": "é"}, "schedule": {"learning_rate": 3e-4},
         "a.YAML": YAML.encode("utf-8-sig"),
         "a.Yml": YAML.replace("\n", "\r\n").encode("utf-16"),
         "utf-16.yaml": YAML.encode("utf-16-le"),
-        "tabs.yaml": YAML.replace("  ", "\t").replace("_rate: ", "_rate:\t").encode(),
+        "tabs.yaml": YAML.replace("  ", "\t")
+        .replace("_rate: ", "_rate:\t")
+        .replace("off\n", "off\t# a\n")
+        .encode(),
         "no-break.yaml": YAML.replace("rate: ", "rate:\u00a0").encode(),
         "a.Json": JSON.replace("\n", "\r\n").encode("utf-8-sig"),
         "a.JSON": JSON.encode("utf-16"),
@@ -106,6 +109,7 @@ def test_settings_files_load_in_common_encodings(name, data, tmp_path):
         ("a.json", b'{"run": {"steps": 5, "steps": 6}}', 'Duplicate key "steps"'),
         ("a.yaml", b"run:\n  steps: 5\n seed: 1", "in line 3"),
         ("a.json", b'{"run":\n {"steps": 5 "seed": 1}}', "line 2 Unexpected .* at column 14"),
+        ("a.yaml", b"run: {steps: 5, steps: 6}", "'steps' twice in one section"),
         ("a.json", b" ", "Unexpected end of input"),
     ],
 )
@@ -113,6 +117,11 @@ def test_settings_file_errors_give_the_location(name, data, message, tmp_path):
     (tmp_path / name).write_bytes(data)
     with pytest.raises(ValueError, match=message):
         settings.read_settings(tmp_path / name)
+
+
+def test_an_emoji_survives_a_saved_config(tmp_path):
+    (config := updated(data__source="data/\U0001f600")).save(tmp_path / "config.json")
+    assert settings.Config.load(tmp_path / "config.json") == config
 
 
 def test_tilde_is_expanded_in_paths(tmp_path, monkeypatch):

@@ -91,6 +91,9 @@ FORMS = {
     "a title that names the column": ("a.csv", "Text;;\nSource;text\n\n" + table(";"), {}),
     "a cell that names the column": ("a.csv", table(names=("", "text", "kind")).replace(",\r", ",text\r"), {}),
     "NaN beside the text": ("a.json", json.dumps([x | {"score": float("nan")} for x in RECORDS]), {}),
+    "columns that pandas numbered": ("a.csv", table(names=("", "0", "1")), {"column": "0"}),
+    "names with an empty one at the end": ("a.csv", table(names=("id", "text", "note", "")), {}),
+    "objects over two lines in a .jsonl": ("a.jsonl", LINES.replace(', "text"', ',\n"text"'), {}),
     "a packed table": ("a.csv.gz", gzip.compress(table().encode("utf-8-sig")), {}),
 }  # fmt: skip
 
@@ -130,8 +133,10 @@ REFUSED = {
     "a key that one record lacks": ("a.json", '{"data": [{"x": 1}, {"text": "a"}]}', "got columns x at a.json:1. Use"),
     "no JSON": ("a.json", '[\n{"text": "a"},\n{text: "b"}]', "a.json is not valid JSON in line 3"),
     "an array cut short": ("a.json", json.dumps(RECORDS)[:-1], "a.json is not valid JSON in line 1"),
+    "a row that names the column": ("a.csv", "id,kind,body\n1,text,hello\n2,image,b\n", "has no column 'text'"),
+    "a packed tar archive": ("a.tar.gz", gzip.compress(b"a" * 257 + b"ustar"), "a.tar.gz is an archive"),
     "a pointer": ("a.txt", "version of-git-lfs/spec/v1\noid 1\n", "Run `git lfs pull` there"),
-    "a PDF": ("a.txt", "%PDF-1.7", "a.txt is an archive, a PDF or an office file. Save what is in it"),
+    "a PDF": ("a.txt", "%PDF-1.7", "a.txt is an archive, a PDF or an office file. Unpack it"),
 }  # fmt: skip
 
 
@@ -148,6 +153,7 @@ def test_text_that_resembles_a_table_or_json_stays_text(tmp_path):
         "[1] Text, and more\n[2] text, too",
         "{a, text}",
         "text, id\n\nprose, it is",
+        "image, text\none, two\nthree, four\nAnd then prose.",
     ):
         assert read(tmp_path, "a.txt", text) == ([text], {})
 
@@ -165,3 +171,23 @@ def test_broken_rows_and_text_are_counted(tmp_path):
     )
     assert read(tmp_path, "a.txt.gz", PROSE) == ([], {"damaged file": 1})
     assert read(tmp_path, "a.csv.gz", gzip.compress(b"text\na")[:9]) == ([], {"damaged file": 1})
+
+
+@pytest.mark.parametrize(
+    ("data", "column", "texts", "broken"),
+    [
+        ('text\n"a, b\nc"\n"d\ne"\n"He said "hi" ok"\n', "text", ["a, b\nc", "d\ne"], 1),
+        ('id\ttext\n1\t"Hi, you."\n2\tShe said "no".\n', "text", ['"Hi, you."', 'She said "no".'], 0),
+        (
+            'id,text\n1,"\\frac, a"\n2,"\\pi, b"\n3,"He said \\"hi\\" ok"\n',
+            "text",
+            ["\\frac, a", "\\pi, b"],
+            1,
+        ),
+        ("Hello, you.\tHallo, du.\nYes, no.\tJa, nein.\n", "2", ["Hallo, du.", "Ja, nein."], 0),
+        ('id,text\n1, "a, b"\n2, "c, d"\n', "text", ["a, b", "c, d"], 0),
+        ("My notes\n\ntext\na, b\n", "text", ["a, b"], 0),
+    ],
+)
+def test_one_odd_row_does_not_change_how_the_others_are_read(tmp_path, data, column, texts, broken):
+    assert read(tmp_path, "a.csv", data, column=column) == (texts, {"broken row": broken} if broken else {})
