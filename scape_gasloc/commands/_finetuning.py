@@ -11,7 +11,7 @@ from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.config import Config, dotted, preset, to_dict, update
 from scape_gasloc.config._resolution import Resolution, changes
-from scape_gasloc.data._downloads import tokens_here
+from scape_gasloc.data._downloads import PREPARED_FOLDER, tokens_here
 from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
@@ -122,7 +122,7 @@ def configure_resume(config: Config, folder: Place) -> Config:
             config, str(folder) if (folder / KEPT_FOLDER).is_dir() else model, known=stored
         )
     source = preflight.lacking_source(config)
-    if source and (not stored or Path(source).parent.name == CACHE_FOLDER):  # Its text gives them again.
+    if source and (not stored or Path(source).parent.name == PREPARED_FOLDER):  # Its text gives them again.
         raise ValueError(
             f"this host has no tokens in {source}. Add the --data.source with which the run was started."
         )

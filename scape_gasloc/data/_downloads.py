@@ -20,6 +20,8 @@ _PIECE_BYTES = 1 << 25
 _PARALLEL_READS = 8
 _TOKEN_FILE = re.compile(r"(train|validation)\.(tokens|documents|prompts)")
 
+PREPARED_FOLDER = "prepared"  # in the cache, with the tokens of the texts that runs were given
+
 
 def default_cache_folder() -> Path:
     """Returns `$XDG_CACHE_HOME/scape-gasloc` where that is set, else `./data`."""

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 from scape_gasloc._files import on_disk, place
 from scape_gasloc._shell_commands import here, quote_path
-from scape_gasloc.data._downloads import default_cache_folder, lock_folder
+from scape_gasloc.data._downloads import PREPARED_FOLDER, default_cache_folder, lock_folder
 from scape_gasloc.data.corpus import SPLITS
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.prepare._diagnostics import EmptySplit
@@ -20,7 +20,6 @@ from scape_gasloc.prepare._prepare import Show, prepare
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text._discovery import all_names
 
-CACHE_FOLDER = "prepared"
 _REVISION = 3  # of the tokenization, so that a new run reuses no tokens from an older one
 _FRACTIONS = (0.05, 0.2, 0.5)  # for validation; few documents need the larger ones
 _VALIDATION_BYTES = 1e7  # more is of no use
@@ -58,7 +57,7 @@ def tokenize_cached(
     earlier runs can still resume. `model` is what errors call the tokenizer. `known` are the folders of a run that
     is resumed, which keeps its own, of whatever revision.
     """
-    root = on_disk(cache or default_cache_folder(), "data.cache") / CACHE_FOLDER
+    root = on_disk(cache or default_cache_folder(), "data.cache") / PREPARED_FOLDER
     loaded = get_tokenizer(tokenizer)
     template = getattr(loaded, "template", None)
     about = loaded.name, getattr(loaded, "beginning", ()), template and template.source
