@@ -52,8 +52,8 @@ def to_bits(x: jax.Array, bits: int = 1) -> tuple[jax.Array, jax.Array]:
     """
     scale = jnp.mean(jnp.abs(x), axis=1, keepdims=True)
     first, others = x[:, :1], jnp.abs(x[:, 1:])
-    is_all = jnp.square(first) > NEARLY_ALL * jnp.sum(jnp.square(x), axis=1, keepdims=True)
-    scale = _round_to_bfloat16(jnp.where(is_all, jnp.mean(others, axis=1, keepdims=True), scale))
+    first_dominates = jnp.square(first) > NEARLY_ALL * jnp.sum(jnp.square(x), axis=1, keepdims=True)
+    scale = _round_to_bfloat16(jnp.where(first_dominates, jnp.mean(others, axis=1, keepdims=True), scale))
     if bits == 1:
         planes, dequantized = [pack(x >= 0)], jnp.where(x >= 0, scale, -scale)
     else:
@@ -61,9 +61,11 @@ def to_bits(x: jax.Array, bits: int = 1) -> tuple[jax.Array, jax.Array]:
         code = jnp.clip(jnp.floor(x / step) + 2 ** (bits - 1), 0, 2**bits - 1)
         planes = [pack((code.astype(jnp.uint32) >> i & 1) != 0) for i in range(bits)]
         dequantized = _dequantize(code, scale, bits)
-    first = _round_to_bfloat16(jnp.where(is_all, first, dequantized[:, :1]))
-    last = lax.bitcast_convert_type(scale, jnp.uint32) | lax.bitcast_convert_type(first, jnp.uint32) >> 16
-    return jnp.concatenate([*planes, last], axis=1), jnp.concatenate([first, dequantized[:, 1:]], axis=1)
+    first = _round_to_bfloat16(jnp.where(first_dominates, first, dequantized[:, :1]))
+    trailer = lax.bitcast_convert_type(scale, jnp.uint32) | (
+        lax.bitcast_convert_type(first, jnp.uint32) >> 16
+    )
+    return jnp.concatenate([*planes, trailer], axis=1), jnp.concatenate([first, dequantized[:, 1:]], axis=1)
 
 
 def _round_to_bfloat16(x: jax.Array) -> jax.Array:
@@ -73,9 +75,9 @@ def _round_to_bfloat16(x: jax.Array) -> jax.Array:
 
 def from_bits(message: jax.Array, bits: int = 1) -> jax.Array:
     """Decodes a message: uint32 (..., R, bits k/32 + 1) -> float32 (..., R, k)."""
-    last = message[..., -1:]
-    first = lax.bitcast_convert_type(last << 16, jnp.float32)
-    scale = lax.bitcast_convert_type(last & np.uint32(0xFFFF0000), jnp.float32)
+    trailer = message[..., -1:]
+    first = lax.bitcast_convert_type(trailer << 16, jnp.float32)
+    scale = lax.bitcast_convert_type(trailer & np.uint32(0xFFFF0000), jnp.float32)
     planes = jnp.split(message[..., :-1], bits, axis=-1)
     code = sum(unpack(x, 32 * x.shape[-1]).astype(jnp.float32) * 2**i for i, x in enumerate(planes))
     found = _dequantize(code, scale, bits)

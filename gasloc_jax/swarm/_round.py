@@ -130,6 +130,7 @@ class SwarmRound(Round):
         taken: list[Any] = []
 
         def fetch() -> tuple[int, bool] | None:
+            """Returns the swarm's round and whether a peer's model was put into `taken`, or None if in step."""
             if (found := self._member.catch_up(MessageSpec.of(leaves))) is None:
                 return None
             message, round = found

@@ -123,11 +123,18 @@ def _transfers(
         start, stop = np.array(needed, int).reshape(-1, 2).T
         overlapping = np.flatnonzero(((starts < stop) & (start < stops)).all(axis=1))
         if parts := {_intersection(saved[i], needed): readers[saved[i]] for i in overlapping}:
-            yield from (_all_reduce if workers and len(workers) > 1 else _copy)(block, sorted(ranks), parts)
+            yield from (_all_reduce if workers and len(workers) > 1 else _plan_transfers)(
+                block, sorted(ranks), parts
+            )
 
 
-def _copy(block: Block, ranks: list[int], parts: Mapping[Block, Sequence[int]]) -> Iterator[_Transfer]:
-    """Fills the replicas that can read all parts, or else the first one, and broadcasts to the others."""
+def _plan_transfers(
+    block: Block, ranks: list[int], parts: Mapping[Block, Sequence[int]]
+) -> Iterator[_Transfer]:
+    """Plans how `ranks` get a block, of which `parts` says who can read each part.
+
+    Those that can read all parts assemble it, or else the first rank, and it is broadcast to the others.
+    """
     roots = sorted(set(ranks).intersection(*parts.values())) or ranks[:1]
     for part, sources in parts.items():
         yield from (_Transfer(_source_for(rank, sources), rank, part, block) for rank in roots)

@@ -212,7 +212,7 @@ def _join(
     config = _resolver.resolve(request).config if request else None
     if config:
         keep_heap_for(config)  # before the threads that join the processes
-    processes = join(flags=cluster, settings=_must_agree(config, resumed, arguments), timeout_secs=secs)
+    processes = join(flags=cluster, settings=_facts_to_compare(config, resumed, arguments), timeout_secs=secs)
     if resumed and processes > 1:
         config_of_first = _new_host.settings_of_first(config)  # All processes take part.
         if config is None:
@@ -224,15 +224,17 @@ def _join(
     return request, processes
 
 
-def _must_agree(
+def _facts_to_compare(
     config: settings.Config | None, resumed: Place | None, arguments: _Arguments
 ) -> dict[str, object]:
-    """Returns what this process compares with the others when it joins them."""
+    """Returns what this process compares with the others when it joins them. A host without the run has no `config`."""
     step = trained._run_and_step(arguments.resume)[1] if arguments.resume else None
     resume: dict[str, object] = {"--resume": resumed is not None, "the step of --resume": step}
     if config:
         return settings.dotted(config) | resume
-    is_branch = any(flag.startswith("--run.folder") for flag in arguments.flags)
+    is_branch = any(
+        flag.startswith("--run.folder") for flag in arguments.flags
+    )  # then it is not the resumed one
     return {NO_SETTINGS: True, **({} if is_branch else {"run.folder": resumed}), **resume}
 
 

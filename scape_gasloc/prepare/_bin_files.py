@@ -166,8 +166,11 @@ def _open_headerless(path: pathlib.Path, dtype: np.dtype | None) -> FileArray:
 
 def _guess_dtype(head: bytes) -> np.dtype:
     """Guesses a headerless file's dtype: uint16, unless every second value looks like the high bits of a wider id."""
-    for wide, half in (("<i8", "<u4"), ("<u4", "<u2")):
-        low, high = np.frombuffer(head[: len(head) // 8 * 8], half).reshape(-1, 2).max(axis=0, initial=0)
-        if len(head) >= 64 and low and (high == 0 or (half == "<u2" and high < 16 and low >= 256)):
-            return np.dtype(wide)
-    return np.dtype("<u2")
+    if len(head) < 64:  # too few ids to tell
+        return np.dtype("<u2")
+    low, high = np.frombuffer(head[: len(head) // 8 * 8], "<u4").reshape(-1, 2).max(axis=0)
+    if low and not high:
+        return np.dtype("<i8")
+    low, high = np.frombuffer(head[: len(head) // 8 * 8], "<u2").reshape(-1, 2).max(axis=0)
+    is_large_vocabulary = high < 16 and low >= 256  # of up to 2**20 ids, whose low halves take any value
+    return np.dtype("<u4" if low and (not high or is_large_vocabulary) else "<u2")

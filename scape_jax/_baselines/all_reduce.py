@@ -66,7 +66,7 @@ def all_reduce_gradients(
     def update(updates, state, params=None, **extra_args):
         gradients = exchange.gradients(updates, state, init, extra_args)
         means, control = gradients.float32, gradients.control
-        # With overlap, the local gradient stands for the mean in a call that predicts, and nothing is sent.
+        # An overlapped step calls this twice. Once it only predicts the update from the local gradient, and sends nothing.
         if not gradients.overlap.predicts:
             means, control = all_reduce_mean(
                 means, control, axis_name, payload_dtype, until=gradients.overlap.end

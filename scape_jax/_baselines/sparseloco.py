@@ -84,11 +84,12 @@ def _two_bit_codec(exchange: ChunkExchange) -> Codec:
         ]
 
     def decode(numbers):
-        levels = lax.bitcast_convert_type(numbers[1], jnp.float32)
+        all_codes, level_bits = numbers
+        levels = lax.bitcast_convert_type(level_bits, jnp.float32)  # two magnitudes for each leaf
         values = []
-        for i, codes in enumerate(exchange.split_by_leaf(numbers[0])):
+        for i, codes in enumerate(exchange.split_by_leaf(all_codes)):
             low, high = levels[:, 2 * i, None], levels[:, 2 * i + 1, None]
-            size = jnp.where(codes & 1 > 0, high, low)
+            size = jnp.where(codes & 1 > 0, high, low)  # Bit 0 selects the magnitude, and bit 1 is the sign.
             values.append(jnp.where(codes & 2 > 0, -size, size))
         return jnp.concatenate(values, axis=1)
 

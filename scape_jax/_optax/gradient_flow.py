@@ -118,5 +118,6 @@ class GradientFlow:
             return operands[1] is not Kind.GRADIENT
         if primitive in ("add", "add_any", "sub", "select_n"):
             # With a worker axis, noise in the gradient's shape is drawn for each worker, and averages out.
-            return not self.has_worker_axis or Kind.OTHER not in operands[primitive == "select_n" :]
+            values = operands[1:] if primitive == "select_n" else operands  # without the predicate
+            return not self.has_worker_axis or Kind.OTHER not in values
         return primitive in UNARY_LINEAR

@@ -108,21 +108,28 @@ def with_owned_masks(step: Step, masks: list[LeafMask]) -> Step:
 def reduce_to_owners(
     step: Step, owned: list[OwnedEntries], corrected: list[jax.Array]
 ) -> tuple[Any, jax.Array, StepControl]:
-    """Reduce-scatters the error-corrected gradients on the masks, and all-reduces the dense leaves and the norm."""
+    """Reduce-scatters the error-corrected gradients on the masks, and all-reduces the dense leaves and the norm.
+
+    Returns four lists, the squared norm and the control. For each sparse leaf, the first three have the mean gradient and
+    the previous moment at this worker's kept entries, and the last mask in its rows. The fourth has the dense leaves' means.
+    """
     opts, num_workers = step.opts, collectives.axis_size(step.opts.axis_name)
     worker = collectives.worker_index(opts.axis_name)
     means = _reduce_scatter_means(step, corrected, owned)
     # M_{t-2} in the rows of this worker.
-    had_ms = [
+    last_masks = [
         unpack(owned_shard(leaf.mask, leaf.layout, worker, 32), leaf.moment.size) for leaf in step.sparse
     ]
     ghats, m_prevs = [], []
-    for had_m, leaf, entries, mean in zip(had_ms, step.sparse, owned, means, strict=True):
-        kept_m, q = entries.take(had_m), entries.take(leaf.moment)
+    for last_mask, leaf, entries, mean in zip(last_masks, step.sparse, owned, means, strict=True):
+        was_kept, moment = entries.take(last_mask), entries.take(leaf.moment)
         if not opts.replays:  # off the last mask there is only what an earlier moment left behind
-            mean, q = mean + jnp.where(kept_m, 0.0, q) / (1 - opts.b1), jnp.where(kept_m, q, 0.0)
+            mean, moment = (
+                mean + jnp.where(was_kept, 0.0, moment) / (1 - opts.b1),
+                jnp.where(was_kept, moment, 0.0),
+            )
         ghats.append(jnp.where(entries.exists, mean, 0.0))
-        m_prevs.append(q)
+        m_prevs.append(moment)
 
     # Clipping needs the norm of all rows, so one all-reduce follows. The dense leaves are sent in it.
     dense = [step.clip(leaf.g).astype(opts.payload_dtype) for leaf in step.leaves if not leaf.layout.sparse]
@@ -131,7 +138,7 @@ def reduce_to_owners(
     dense, scalars = collectives.all_reduce_sum((dense, scalars), opts.axis_name)
     dense = [x.astype(jnp.float32) / num_workers for x in dense]
     squares = scalars[len(step.control)] + sum_of_squares(dense, _replica_counts(step, sparse=False))
-    return (ghats, m_prevs, had_ms, dense), squares, unpack_control(step.control, scalars, num_workers)
+    return (ghats, m_prevs, last_masks, dense), squares, unpack_control(step.control, scalars, num_workers)
 
 
 def update_and_gather(

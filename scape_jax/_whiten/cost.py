@@ -29,11 +29,15 @@ class Cost(NamedTuple):
 def whitening_cost(params: Params) -> Cost:
     """Estimates the cost of whitening for the arrays or ShapeDtypeStructs that one device holds."""
     kinds = [kind for kind in leaf_matrices(params) if kind]
-    state = sum(k.count * (6 * k.short**2 + (0 if k.is_embedding else 4 * k.long)) for k in kinds)
+    squares = [k.count * k.short**2 for k in kinds]  # entries of each leaf's factors, and of their roots
+    lengths = sum(k.count * k.long for k in kinds if not k.is_embedding)
+    state = (4 + 2) * sum(squares) + 4 * lengths  # Roots are in bfloat16, and all else in float32.
+    # A product takes 2 operations for each term. A step has two products, and an iteration of a root three.
+    one_iteration = sum(3 * 2.0 * k.count * k.short**3 for k in kinds)
     return Cost(
         state_bytes=state,
-        scratch_bytes=max((4 * 4 * k.count * k.short**2 for k in kinds), default=0),
-        operations=sum(4.0 * k.count * k.short**2 * k.long for k in kinds),
-        root_operations=sum(6.0 * k.count * k.short**3 for k in kinds) * len(newton_schulz_scales()) / EVERY,
+        scratch_bytes=4 * 4 * max(squares, default=0),  # four matrices in float32
+        operations=sum(2 * 2.0 * k.count * k.short**2 * k.long for k in kinds),
+        root_operations=one_iteration * len(newton_schulz_scales()) / EVERY,
         moved_bytes=sum(5 * 4 * k.count * k.short * k.long for k in kinds) + 2 * state,
     )

@@ -17,6 +17,7 @@ from scape_gasloc.data._mixture import mixture
 from scape_gasloc.data._shuffle import Order
 from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.evaluate import Evaluation
+from scape_gasloc.migrations import migrate_checkpoint
 from scape_gasloc.report import compare, metrics, read_run
 from scape_gasloc.train import _state, _train, build
 from tests.helpers import long
@@ -217,7 +218,8 @@ def test_a_large_file_is_shuffled_evenly():
 def test_a_stored_position_keeps_the_order_that_it_had(tmp_path):
     write_tokens(tmp_path / "text", [np.arange(1_600_000) % 60_000], 60_000, "test")
     with make_loader(open_tokens(tmp_path / "text"), global_batch=2, length=1, seed=0) as loader:
-        loader.set_state({"step": 5, "data": loader.get_state()["data"]})
+        stored = {"config": {}, "totals": {}, "data": {"step": 5, "data": loader.get_state()["data"]}}
+        loader.set_state(migrate_checkpoint(stored, "a checkpoint without cursors")[0]["data"])
         assert next(loader)["tokens"][:, 0].tolist() == [3570, 53131]
 
 

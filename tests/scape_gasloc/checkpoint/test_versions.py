@@ -49,7 +49,7 @@ def test_checkpoint_resumes_under_the_other_jax_version(line, setup, tmp_path):
     with Checkpoints(folder) as checkpoints:
         state = restore(setup, checkpoints, notes.append)
     assert state.step == STEP and not notes
-    assert state.loader.get_state() == expected["data"]
+    assert state.loader.get_state().items() >= expected["data"].items()
     assert sums(state) == expected["arrays"]
     losses = advance(setup, state, MORE)
     state.loader.close()
