@@ -25,11 +25,11 @@ from pathlib import Path
 from typing import Any
 
 from scape_gasloc._files import on_disk
-from scape_gasloc._shell_commands import here, quoted
+from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.checkpoint.runs import load_config
 from scape_gasloc.commands import pretrain
 from scape_gasloc.commands._flag_values import parse_flags
-from scape_gasloc.config import Config, _stored_settings, dotted, preset
+from scape_gasloc.config import Config, dotted, preset, read_settings
 from scape_gasloc.config._outer_section import WITHOUT_STEP
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.report import CONFIG_FILE, read_run
@@ -123,7 +123,7 @@ def _parse(arguments: list[str] | None) -> tuple[argparse.Namespace, _Settings]:
     options, flags = parser.parse_known_args(arguments)
     options.out = on_disk(options.out or f"runs/{options.config}", "--out")
     # The file becomes flags, so that editing it does not change the jobs that wait in the queue.
-    file = _stored_settings.read(options.config_file).values if options.config_file else {}
+    file = read_settings(options.config_file).values if options.config_file else {}
     return options, {**file, **parse_flags(flags, default=Config(), prog=here("scape-gasloc train"))}
 
 
@@ -328,7 +328,7 @@ def _main(arguments: list[str] | None = None) -> int:
             states[row.folder.name] = False, f"FAILED: {error}"
     for name, (_, line) in states.items():
         print(f"{name:{max(map(len, states))}}  {line}")
-    print(f"To see the table: {here('scape-gasloc compare')} {quoted(options.out)}/*")
+    print(f"To see the table: {here('scape-gasloc compare')} {quote_path(options.out)}/*")
     return 0 if all(is_well for is_well, _ in states.values()) else 1
 
 
