@@ -114,19 +114,19 @@ def user_line(eqn: JaxprEqn) -> str | None:
 def program_results(ctx: Any) -> list[tuple[Any, str]]:
     """Returns the type and the sharding axes of each result of the program that is being lowered.
 
-    "?" among these leaves one to XLA. A trace does not see the out_shardings of its jit.
+    The axes are text, in which "?" means that XLA chooses. A trace does not see the out_shardings of its jit.
     """
     try:
         functions = ctx.module_context.module.body.operations
         main = next(f for f in functions if str(f.attributes["sym_name"]) == '"main"')
         return [
             (
-                kind,
-                "".join(re.findall(r"\{.*?\}", str(given["sdy.sharding"])))
-                if "sdy.sharding" in given
+                result_type,
+                "".join(re.findall(r"\{.*?\}", str(attributes["sdy.sharding"])))
+                if "sdy.sharding" in attributes
                 else "?",
             )
-            for kind, given in zip(main.type.results, main.attributes["res_attrs"], strict=True)
+            for result_type, attributes in zip(main.type.results, main.attributes["res_attrs"], strict=True)
         ]
     except (AttributeError, KeyError, StopIteration):
         return []

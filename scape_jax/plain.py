@@ -193,9 +193,7 @@ def onebit_step(
     r = r - sent
     s = sent.mean(0)
     m = jnp.where(now[None], b1**turns * m + s, m)
-    q = _quantize_to_signs(
-        s + momentum * m, now
-    )  # times a size for each row, which the sign below does not see
+    q = _quantize_to_signs(s + momentum * m, now)  # a row's scale does not change the sign below
     step = jnp.where(moves, jnp.sign(_hadamard_transform(q)).reshape(theta.shape), 0.0)
     return theta - learning_rate * (step + weight_decay * theta), m, r
 
@@ -281,6 +279,7 @@ def _quantize_remainder(x: Array, workers: int, bits: int) -> Array:
     blocks, half = x.reshape(-1, x.shape[-2] // workers, x.shape[-1]), 2 ** (bits - 1)
     columns = _round_scale(jnp.sqrt(jnp.mean(blocks**2, 1, keepdims=True)))
     rows = jnp.sqrt(jnp.sum(blocks**2, 2, keepdims=True) / (jnp.sum(columns**2, 2, keepdims=True) + 1e-37))
+    # The constants are the quantization steps, in units of the root mean square.
     step = _round_scale({1: 1.596, 2: 0.996, 4: 0.45}[bits] * rows) * columns
     return (step * (jnp.clip(jnp.floor(blocks / (step + 1e-30)), -half, half - 1) + 0.5)).reshape(x.shape)
 
@@ -369,8 +368,8 @@ def _quantize_to_signs(x: Array, now: Array) -> Array:
     """
     now, first = (jnp.broadcast_to(at, x.shape) for at in (now, jnp.arange(len(now)) == jnp.argmax(now)))
     squares = jnp.where(now, x**2, 0.0)
-    large = first & (squares > 0.9 * squares.sum(-1, keepdims=True))
-    size = jnp.mean(jnp.abs(x), -1, keepdims=True, where=now & ~large)
-    arrives = jnp.where(large, x, jnp.where(x >= 0, size, -size))
+    is_outlier = first & (squares > 0.9 * squares.sum(-1, keepdims=True))
+    scale = jnp.mean(jnp.abs(x), -1, keepdims=True, where=now & ~is_outlier)
+    quantized = jnp.where(is_outlier, x, jnp.where(x >= 0, scale, -scale))
     # Both floats are sent in bfloat16. Sums of so short ones are exact, so that as many q as -q give 0.
-    return jnp.where(now, jax.lax.reduce_precision(arrives, exponent_bits=8, mantissa_bits=7), 0.0)
+    return jnp.where(now, jax.lax.reduce_precision(quantized, exponent_bits=8, mantissa_bits=7), 0.0)

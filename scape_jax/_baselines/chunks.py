@@ -86,13 +86,14 @@ def leaf_chunks(tree: PyTree, density: float, block_size: int) -> list[Chunks]:
     # With these arguments a leaf is sparse if it has two axes or more and is not named as a norm scale or bias.
     layouts, _ = leaf_layouts(tree, density=0.5, block_size=1)
     chunks = []
-    for lay in layouts:
-        m, n = (1, 1, *lay.shape)[-2:]
-        matrix = (m if lay.sparse else 1, n)
+    for layout in layouts:
+        m, n = (1, 1, *layout.shape)[-2:]
+        matrix = (m if layout.sparse else 1, n)
         sides = (largest_divisor(matrix[0] or side, side), largest_divisor(n or side, side))
-        size = math.prod(sides)
-        keep = num_kept_entries(size if lay.sparse else side * side, density)
-        chunks.append(Chunks(lay.shape, matrix, sides, min(keep, size)))
+        chunk_entries = math.prod(sides)
+        # A piece of a vector sends as many entries as a full chunk of a matrix.
+        keep = num_kept_entries(chunk_entries if layout.sparse else side * side, density)
+        chunks.append(Chunks(layout.shape, matrix, sides, min(keep, chunk_entries)))
     return chunks
 
 
@@ -145,14 +146,15 @@ class ChunkExchange:
           (residuals, indices in their chunks, values). The last two are replicated, with shape (W, entries that a worker
           sends).
         """
-        at = [lax.top_k(jnp.abs(x), c.keep)[1] for x, c in zip(rows, self.chunks, strict=True)]
-        fields = codec.encode([jnp.take_along_axis(x, i, axis=1) for x, i in zip(rows, at, strict=True)])
+        largest = [lax.top_k(jnp.abs(x), c.keep)[1] for x, c in zip(rows, self.chunks, strict=True)]
+        fields = codec.encode([jnp.take_along_axis(x, i, axis=1) for x, i in zip(rows, largest, strict=True)])
         # Subtracting the dequantized values keeps the quantization error in the residual.
         dequantized = self.split_by_leaf(codec.decode([x[None] for x, _ in fields])[0])
         residuals = [
-            _scatter_add(x, i, -v.reshape(i.shape)) for x, i, v in zip(rows, at, dequantized, strict=True)
+            _scatter_add(x, i, -v.reshape(i.shape))
+            for x, i, v in zip(rows, largest, dequantized, strict=True)
         ]
-        indices = jnp.concatenate([i.reshape(-1) for i in at]).astype(jnp.uint32)
+        indices = jnp.concatenate([i.reshape(-1) for i in largest]).astype(jnp.uint32)
         *received, indices = _all_gather_bit_fields([*fields, (indices, self.index_bits)], self.axis_name)
         return residuals, indices.astype(jnp.int32), codec.decode(received)
 
@@ -163,18 +165,18 @@ class ChunkExchange:
         order.
         """
 
-        def add(rows, message):
-            parts = zip(self.chunks, *rows, *(self.split_by_leaf(x) for x in message), strict=True)
+        def add_worker(rows, message):
+            per_leaf = zip(self.chunks, *rows, *(self.split_by_leaf(x) for x in message), strict=True)
             sums, senders = [], []
-            for c, total, n, i, v in parts:
-                i, v = i.reshape(-1, c.keep), v.reshape(-1, c.keep)
-                sums.append(_scatter_add(total, i, v))
-                senders.append(_scatter_add(n, i, jnp.ones_like(v)))
+            for c, total, count, columns, sent in per_leaf:
+                columns, sent = columns.reshape(-1, c.keep), sent.reshape(-1, c.keep)
+                sums.append(_scatter_add(total, columns, sent))
+                senders.append(_scatter_add(count, columns, jnp.ones_like(sent)))
             return (sums, senders), None
 
         zeros = [jnp.zeros((c.num_rows, math.prod(c.sides)), jnp.float32) for c in self.chunks]
-        sums, senders = lax.scan(add, (zeros, zeros), (indices, values))[0]
-        return [total / jnp.maximum(n, 1.0) for total, n in zip(sums, senders, strict=True)]
+        sums, senders = lax.scan(add_worker, (zeros, zeros), (indices, values))[0]
+        return [total / jnp.maximum(count, 1.0) for total, count in zip(sums, senders, strict=True)]
 
 
 def _scatter_add(x: jax.Array, at: jax.Array, values: jax.Array) -> jax.Array:

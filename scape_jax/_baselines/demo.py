@@ -65,24 +65,24 @@ def _dct(rows: list[jax.Array], exchange: ChunkExchange, *, inverse: bool = Fals
     """Applies the two-dimensional DCT, or its inverse, to every chunk."""
     transformed = []
     for x, chunks in zip(rows, exchange.chunks, strict=True):
-        down, along = (dct_basis(n).T if inverse else dct_basis(n) for n in chunks.sides)
-        waves = jnp.einsum(
-            "rhw,kh,lw->rkl", x.reshape(-1, *chunks.sides), down, along, precision=lax.Precision.HIGHEST
+        left, right = (dct_basis(n).T if inverse else dct_basis(n) for n in chunks.sides)
+        result = jnp.einsum(
+            "rhw,kh,lw->rkl", x.reshape(-1, *chunks.sides), left, right, precision=lax.Precision.HIGHEST
         )
-        transformed.append(waves.reshape(x.shape))
+        transformed.append(result.reshape(x.shape))
     return transformed
 
 
 def _float_codec(dtype: jnp.dtype) -> Codec:
     """Returns a codec that sends values as float32 or bfloat16."""
-    narrow = jnp.uint16 if dtype == jnp.bfloat16 else jnp.uint32
+    same_width_uint = jnp.uint16 if dtype == jnp.bfloat16 else jnp.uint32
 
     def encode(values):
         flat = jnp.concatenate([v.reshape(-1) for v in values]).astype(dtype)
-        return [(lax.bitcast_convert_type(flat, narrow).astype(jnp.uint32), 8 * dtype.itemsize)]
+        return [(lax.bitcast_convert_type(flat, same_width_uint).astype(jnp.uint32), 8 * dtype.itemsize)]
 
     def decode(numbers):
-        return lax.bitcast_convert_type(numbers[0].astype(narrow), dtype).astype(jnp.float32)
+        return lax.bitcast_convert_type(numbers[0].astype(same_width_uint), dtype).astype(jnp.float32)
 
     return Codec(encode, decode)
 
@@ -146,13 +146,13 @@ def demo(
         mean = chunked.join(_dct(chunked.mean_of_senders(indices, values), chunked, inverse=True))
         return jax.tree.map(jnp.sign, mean), {"residual": chunked.join(_dct(residual, chunked, inverse=True))}
 
-    size: dict[str, Any] = {
+    chunk_options: dict[str, Any] = {
         "density": DENSITY if density is None else density,
         "block_size": BLOCK_SIZE if block_size is None else block_size,
     }
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    rule = make_chunked_rule(DemoState, step, exchange, **size)
-    wire = {"method": "demo", "payload_dtype": payload_dtype, **size}
+    rule = make_chunked_rule(DemoState, step, exchange, **chunk_options)
+    wire = {"method": "demo", "payload_dtype": payload_dtype, **chunk_options}
     tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
     return auto_shard_map(tx, axis_name, learning_rate)
 

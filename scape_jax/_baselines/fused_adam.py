@@ -51,6 +51,7 @@ class FusedAdam:
         return optimizer
 
     def _can_use_kernel(self, grads: Grads, state: OptState, params: Params) -> bool:
+        """Returns whether all hyperparameters are scalars and all arrays are float32 ones that the CPU kernel accepts."""
         if jax.tree.structure(grads) != jax.tree.structure(params) or callable(self.weight_decay):
             return False
         rate = self.learning_rate
@@ -67,12 +68,12 @@ class FusedAdam:
     ) -> tuple[Any, Any]:
         """Returns the updates if `change` is set, and else the new parameters, with the chain's new state."""
         exchange = self.exchange
-        # The norm of the sum shows what is not finite.
+        # A zero flag spares the pass that looks for non-finite entries, which show in the norm of the sum anyway.
         local = exchange.gradients(
             grads, state, self.chain.init, {"nonfinite": jnp.zeros((), jnp.float32)} | extra
         )
         # The states of the chain that `make_optimizer` builds. Without weight decay, `decay` is empty.
-        (exchanged, moments), *decay, rate = state
+        (exchange_state, moments), *decay, rate_state = state
         sent = (
             [g.astype(self.payload_dtype) for g in local.float32],
             jnp.stack(local.control).astype(jnp.float32),
@@ -80,10 +81,10 @@ class FusedAdam:
         axis_name = None if local.overlap.predicts else exchange.axis_name
         sums, (nonfinite, loss) = collectives.all_reduce_sum(sent, axis_name)
         # Sums become means inside the kernel, which spares a pass.
-        sums, share = [x.astype(jnp.float32) for x in sums], 1 / collectives.axis_size(axis_name)
-        squares = share**2 * sum_of_squares(sums, None if local.parts is None else local.parts.copies)
+        sums, to_mean = [x.astype(jnp.float32) for x in sums], 1 / collectives.axis_size(axis_name)
+        squares = to_mean**2 * sum_of_squares(sums, None if local.parts is None else local.parts.copies)
         stats, ok = exchange.decide_step(
-            squares, Control(nonfinite, share * loss), exchanged.stats, local.parts
+            squares, Control(nonfinite, to_mean * loss), exchange_state.stats, local.parts
         )
 
         def increment_count(state: OptState) -> Any:
@@ -91,23 +92,25 @@ class FusedAdam:
 
         eta = self.learning_rate
         if callable(eta):
-            eta, rate = eta(rate.count), increment_count(rate)
+            eta, rate_state = eta(rate_state.count), increment_count(rate_state)
         rule = self._kernel_coefficients(optax.safe_increment(moments.count).astype(jnp.float32))
-        lams = per_leaf_weight_decay(self.weight_decay, self.weight_decay_mask, params) or [0.0] * len(sums)
+        decays = per_leaf_weight_decay(self.weight_decay, self.weight_decay_mask, params) or [0.0] * len(sums)
         buffers = {name: x for name, x in moments._asdict().items() if name != "count"}
         leaves = map(jax.tree.leaves, (params, *buffers.values()))
         new = [
-            dense_pass.adam(Numbers._make((ok, share * stats.clip_factor, eta, lam, *rule, change)), *arrays)
-            for lam, *arrays in zip(lams, sums, *leaves, strict=True)
+            dense_pass.adam(
+                Numbers._make((ok, to_mean * stats.clip_factor, eta, lam, *rule, change)), *arrays
+            )
+            for lam, *arrays in zip(decays, sums, *leaves, strict=True)
         ]
-        out, *trees = (
+        result, *new_buffers = (
             local.treedef.unflatten([arrays[i] for arrays in new]) for i in range(1 + len(buffers))
         )
-        moments = increment_count(moments._replace(**dict(zip(buffers, trees, strict=True))))
-        return out, ((exchanged._replace(stats=stats), moments), *decay, rate)
+        moments = increment_count(moments._replace(**dict(zip(buffers, new_buffers, strict=True))))
+        return result, ((exchange_state._replace(stats=stats), moments), *decay, rate_state)
 
     def _kernel_coefficients(self, t: jax.Array) -> tuple[Any, ...]:
-        """Returns the kernel's Adam coefficients for step `t`, from b1 to v_scale."""
+        """Returns the kernel's (b1, 1 - b1, b2, 1 - b2, eps, m_scale, v_scale) for step `t`. The scales correct the bias."""
         c, correction = coefficients(t, b1=self.b1, b2=self.b2, eps=self.eps), self.bias_correction
         m_scale = 1 if correction == "none" else 1 / c.m_part
         b2 = c.b2 * m_scale**2 if correction == "momentum" else c.b2

@@ -67,9 +67,9 @@ def _quantize(values: jax.Array) -> tuple[jax.Array, jax.Array]:
 
     Bit 0 of a code is set if |x| is above the mean, bit 1 if x is negative; the levels are the mean |x| below and above.
     """
-    size = jnp.abs(values)
-    large = size > jnp.mean(size)
-    means = [jnp.sum(jnp.where(on, size, 0.0)) / jnp.maximum(jnp.sum(on), 1) for on in (~large, large)]
+    sizes = jnp.abs(values)
+    large = sizes > jnp.mean(sizes)
+    means = [jnp.sum(jnp.where(side, sizes, 0.0)) / jnp.maximum(jnp.sum(side), 1) for side in (~large, large)]
     return large.astype(jnp.uint32) + 2 * (values < 0).astype(jnp.uint32), jnp.stack(means)
 
 
@@ -89,8 +89,8 @@ def _two_bit_codec(exchange: ChunkExchange) -> Codec:
         values = []
         for i, codes in enumerate(exchange.split_by_leaf(all_codes)):
             low, high = levels[:, 2 * i, None], levels[:, 2 * i + 1, None]
-            size = jnp.where(codes & 1 > 0, high, low)  # Bit 0 selects the magnitude, and bit 1 is the sign.
-            values.append(jnp.where(codes & 2 > 0, -size, size))
+            level = jnp.where(codes & 1 > 0, high, low)  # Bit 0 selects the magnitude, and bit 1 is the sign.
+            values.append(jnp.where(codes & 2 > 0, -level, level))
         return jnp.concatenate(values, axis=1)
 
     return Codec(encode, decode)
@@ -166,21 +166,21 @@ def sparseloco(
         return jax.tree.map(lambda x: rate * x, step), moments
 
     def step(grads, fields, params, count, chunked):
-        change, moments = local_step(grads, fields, params, count)
-        unsent = jax.tree.map(lambda e, x: error_decay * e + x, fields["residual"], change)
+        pseudo_gradient, moments = local_step(grads, fields, params, count)
+        unsent = jax.tree.map(lambda e, x: error_decay * e + x, fields["residual"], pseudo_gradient)
         # Without this, XLA on a CPU would recompute it for the residual, from copies of the old moments and parameters.
         rows = materialize(chunked.split(unsent))
         residual, indices, values = chunked.send_largest(rows, _two_bit_codec(chunked))
         mean = chunked.join(chunked.mean_of_senders(indices, values))
         return mean, {"m": moments.mu, "v": moments.nu, "residual": chunked.join(residual)}
 
-    size: dict[str, Any] = {
+    chunk_options: dict[str, Any] = {
         "density": DENSITY if density is None else density,
         "block_size": BLOCK_SIZE if block_size is None else block_size,
     }
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    rule = make_chunked_rule(SparseLoCoState, step, exchange, **size)
-    tx = make_optimizer(rule, outer_learning_rate, 0.0, None, method="sparseloco", **size)
+    rule = make_chunked_rule(SparseLoCoState, step, exchange, **chunk_options)
+    tx = make_optimizer(rule, outer_learning_rate, 0.0, None, method="sparseloco", **chunk_options)
     return auto_shard_map(tx, axis_name, learning_rate)
 
 

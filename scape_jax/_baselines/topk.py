@@ -87,25 +87,28 @@ def topk_gradients(
         grads = [g.reshape(-1) for g in gradients.float32]
         residual = treedef.flatten_up_to(state.residual)
 
-        total, at, sent = [], [], []
+        totals, kept, sent = [], [], []
         for lay, g, e in zip(layouts, grads, residual, strict=True):
             if not lay.sparse:
                 continue
             (g,) = exchange.zero_nonfinite([g])
-            total.append(g + e.reshape(-1))
+            totals.append(g + e.reshape(-1))
             keep = num_kept_entries(lay.size, density)
-            at.append(row_indices(pack(select(total[-1][None], keep)), keep)[0])
-            sent.append(total[-1][at[-1]])
+            kept.append(row_indices(pack(select(totals[-1][None], keep)), keep)[0])
+            sent.append(totals[-1][kept[-1]])
         dense = [g for g, lay in zip(grads, layouts, strict=True) if not lay.sparse]
         dense_means, control = all_reduce_mean(dense, gradients.control, axis_name)
-        sums, dense_means = iter(_all_gather_and_densify(total, at, sent, axis_name)), iter(dense_means)
+        sums, dense_means = (
+            iter(_all_gather_and_densify(totals, kept, sent, axis_name)),
+            iter(dense_means),
+        )
         num_workers = collectives.axis_size(axis_name)
         means = [next(sums) / num_workers if lay.sparse else next(dense_means) for lay in layouts]
         means, stats, ok = exchange.clip_average(means, control, state.stats, gradients.parts)
 
-        total, at = iter(total), iter(at)
+        totals, kept = iter(totals), iter(kept)
         new_residual = [
-            jnp.where(ok, next(total).at[next(at)].set(0.0), e.reshape(-1)).reshape(e.shape)
+            jnp.where(ok, next(totals).at[next(kept)].set(0.0), e.reshape(-1)).reshape(e.shape)
             if lay.sparse
             else None
             for lay, e in zip(layouts, residual, strict=True)
@@ -119,16 +122,19 @@ def topk_gradients(
 def _all_gather_and_densify(
     total: list[jax.Array], at: list[jax.Array], sent: list[jax.Array], axis_name: AxisName
 ) -> list[jax.Array]:
-    """All-gathers the sparse values and indices in one collective, and returns each leaf's dense sum."""
+    """All-gathers the sparse values and indices in one collective, and returns each leaf's dense sum.
+
+    Each leaf has its values in `sent` and their flat indices in `at`. `total` only gives the shapes of the sums.
+    """
     if not total:
         return []
     words = jnp.concatenate([lax.bitcast_convert_type(x, jnp.uint32) for x in [*sent, *at]])
     words = collectives.all_gather(words, axis_name)
-    ends = list(itertools.accumulate(i.size for i in at))[:-1]
+    leaf_ends = list(itertools.accumulate(i.size for i in at))[:-1]
 
-    def add(sums: list[jax.Array], message: jax.Array) -> tuple[list[jax.Array], None]:
+    def add_worker(sums: list[jax.Array], message: jax.Array) -> tuple[list[jax.Array], None]:
         values, indices = (
-            jnp.split(lax.bitcast_convert_type(half, dtype), ends)
+            jnp.split(lax.bitcast_convert_type(half, dtype), leaf_ends)
             for half, dtype in zip(jnp.split(message, 2), (jnp.float32, jnp.int32), strict=True)
         )
         return [
@@ -137,7 +143,7 @@ def _all_gather_and_densify(
         ], None
 
     # Worker after worker: on a GPU a scatter that meets an entry twice adds in any order, and the replicas would drift.
-    return lax.scan(add, [jnp.zeros(x.shape, x.dtype) for x in total], words)[0]
+    return lax.scan(add_worker, [jnp.zeros(x.shape, x.dtype) for x in total], words)[0]
 
 
 def topk(

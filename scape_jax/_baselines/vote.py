@@ -34,8 +34,8 @@ def majority_vote(leaves: Sequence[jax.Array], count: jax.Array, axis_name: Axis
         return [jnp.zeros(x.shape, jnp.float32) for x in leaves]
     num_workers, worker = collectives.axis_size(axis_name), collectives.worker_index(axis_name)
     shapes = [x.shape for x in leaves]
-    owned = _words_per_worker(shapes, num_workers)
-    indices = jnp.arange(num_workers * owned, dtype=jnp.uint32).reshape(num_workers, owned)
+    shard_words = _words_per_worker(shapes, num_workers)
+    indices = jnp.arange(num_workers * shard_words, dtype=jnp.uint32).reshape(num_workers, shard_words)
 
     def pack_into_shards(masks: list[jax.Array]) -> jax.Array:
         words = jnp.concatenate([pack(mask.reshape(-1)) for mask in masks])
@@ -48,10 +48,10 @@ def majority_vote(leaves: Sequence[jax.Array], count: jax.Array, axis_name: Axis
         jnp.concatenate([votes, pack(nonzero != 0)], axis=1), flags, axis_name
     )
 
-    votes, takes_part = received[:, :owned], unpack(received[:, owned:], owned)
+    votes, has_voted = received[:, :shard_words], unpack(received[:, shard_words:], shard_words)
     signs = jnp.where(unpack(votes[..., None], WORD_BITS), 1, -1)
-    lead = jnp.sum(jnp.where(takes_part[..., None], signs, 0), axis=0).reshape(-1)
-    decided = pack(lead > 0) | (pack(lead == 0) & _tie_break_bits(indices[worker], count))
+    vote_margin = jnp.sum(jnp.where(has_voted[..., None], signs, 0), axis=0).reshape(-1)
+    decided = pack(vote_margin > 0) | (pack(vote_margin == 0) & _tie_break_bits(indices[worker], count))
     decided, flags = gather_from_owners(decided, flags, axis_name)
 
     per_leaf = jnp.split(decided.reshape(-1), np.cumsum([num_words(x.size) for x in leaves]))[:-1]
@@ -63,9 +63,9 @@ def majority_vote(leaves: Sequence[jax.Array], count: jax.Array, axis_name: Axis
 
 def vote_bytes(shapes: Sequence[tuple[int, ...]], num_workers: int) -> tuple[int, int]:
     """Returns the bytes of a worker's message to one owner, and of an owner's result."""
-    owned = _words_per_worker(shapes, num_workers)
-    answer = 4 * (owned + touched.num_words(shapes, num_workers)) if owned else 0
-    return answer + 4 * num_words(owned), answer
+    shard_words = _words_per_worker(shapes, num_workers)
+    answer = 4 * (shard_words + touched.num_words(shapes, num_workers)) if shard_words else 0
+    return answer + 4 * num_words(shard_words), answer
 
 
 def _words_per_worker(shapes: Sequence[tuple[int, ...]], num_workers: int) -> int:

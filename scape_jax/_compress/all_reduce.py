@@ -48,14 +48,14 @@ def all_reduce(
 
     words, flags = scatter_to_owners(_pack_message(message, workers), flags, axis_name, overlap.halfway)
     floats, received = _unpack_message(words, message)
-    reduced, kept = reduce(received)
+    reduced, aux = reduce(received)
     shard = _float32_to_bytes(_bytes_to_float32(floats).mean(0)), reduced
 
     words, flags = gather_from_owners(_pack_message(shard, 1)[0], flags, axis_name, overlap.end)
     floats, quantized = _unpack_message(words, message)
     floats, controls = jnp.split(_bytes_to_float32(floats), [floats.shape[1] - local.control.size], axis=1)
     flags = _split_like(jnp.unpackbits(flags.reshape(-1)).astype(bool), local.flags)
-    return Payload(quantized, _split_like(floats.reshape(-1), local.exact), flags, controls[0]), kept
+    return Payload(quantized, _split_like(floats.reshape(-1), local.exact), flags, controls[0]), aux
 
 
 def shard_rows(x: jax.Array, workers: int) -> jax.Array:

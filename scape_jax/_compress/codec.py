@@ -59,8 +59,8 @@ class Flags(NamedTuple):
         """Combines the flags of each row and of each column in a byte. `all_nan` marks all of them as not finite."""
         pairs = zip(self[:2], self[2:], strict=True)
         return [
-            (jnp.where(x, ACTIVE, 0) | jnp.where(y | all_nan, NONFINITE, 0)).astype(jnp.uint8)
-            for x, y in pairs
+            (jnp.where(active, ACTIVE, 0) | jnp.where(bad | all_nan, NONFINITE, 0)).astype(jnp.uint8)
+            for active, bad in pairs
         ]
 
 
@@ -106,14 +106,14 @@ def reduce_factors(received: PyTree) -> tuple[Any, Any]:
     means, errors = {}, {}
     for width in sorted({x.codes.shape[-1] for x in factors}):
         shapes = {i: x.codes.shape[1:-1] for i, x in enumerate(factors) if x.codes.shape[-1] == width}
-        join = lambda *arrays: jnp.concatenate([lax.collapse(x, 1, -1) for x in arrays], axis=1)  # noqa: E731
-        rows = jax.tree.map(join, *(factors[i] for i in shapes))
+        concatenate_rows = lambda *arrays: jnp.concatenate([lax.collapse(x, 1, -1) for x in arrays], axis=1)  # noqa: E731
+        rows = jax.tree.map(concatenate_rows, *(factors[i] for i in shapes))
         total = _sum_over_workers(dequantize_factor, rows, jnp.zeros_like(dequantize_factor(rows)[0]))
         mean = quantize_factor(total / len(rows.codes))
         results = *mean, total - len(rows.codes) * dequantize_factor(mean)
         pieces = [lax.split(x, [*map(math.prod, shapes.values())]) for x in codes.prevent_fusion(results)]
-        for n, (i, shape) in enumerate(shapes.items()):
-            *fields, errors[i] = (x[n].reshape(*shape, x[n].shape[-1]) for x in pieces)
+        for position, (i, shape) in enumerate(shapes.items()):
+            *fields, errors[i] = (x[position].reshape(*shape, x[position].shape[-1]) for x in pieces)
             means[i] = Factor(*fields)
     return treedef.unflatten(map(means.get, sorted(means))), treedef.unflatten(
         map(errors.get, sorted(errors))
@@ -134,11 +134,11 @@ class Codec:
     def encode(self, grads: jax.Array, residual: jax.Array) -> tuple[Message, Flags, Local, jax.Array]:
         """Compresses this worker's gradients plus residual. The last result is each gradient's squared norm."""
         v, u = self.v.vectors, self.u.vectors
-        x, xv, xu, squares, *nonfinite = self._run(passes.project, grads, residual, v, u)
+        x, x_times_v, xt_times_u, squares, *nonfinite = self._run(passes.project, grads, residual, v, u)
         # Each part is taken from what the quantized parts before it have left, and so corrects their errors.
-        sent_a = quantize_factor(self.blocks.split_rows(xv / self.v.scales))
+        sent_a = quantize_factor(self.blocks.split_rows(x_times_v / self.v.scales))
         a = self._restore_a(dequantize_factor(sent_a))
-        b = lax.collapse((xu - dot(v, dot(a.mT, u))) / self.u.scales, 0, 2)
+        b = lax.collapse((xt_times_u - dot(v, dot(a.mT, u))) / self.u.scales, 0, 2)
         sent_b = quantize_factor(shard_rows(b, self.blocks.workers))
         b, left = dequantize_factor(sent_b), self._left_factor(a)
         owned, rows, columns, *fields = self._run(passes.encode, x, left, self._right_factor(b), self.worker)
@@ -149,13 +149,17 @@ class Codec:
     def reduce(
         self, received: Quantized, error_a: jax.Array, error_b: jax.Array, local: Local
     ) -> tuple[Local, Quantized]:
-        """Averages and requantizes this worker's shard of the remainder, and takes all errors off what it counts as sent."""
+        """Averages and requantizes this worker's shard of the remainder.
+
+        `error_a` and `error_b` are the requantization errors of its shards of the factors, from `reduce_factors`. It returns
+        `local`, changed so that the owner's errors end up in its residual, and the quantized mean.
+        """
         blocks, workers = self.blocks, self.blocks.workers
         received = jax.tree.map(lambda x: x.reshape(workers, len(x) // workers, *x.shape[1:]), received)
         # A worker owns the same rows of A and of the remainder, so the remainder can correct A again.
-        matrices = (self.worker * blocks.num_owned + jnp.arange(blocks.num_owned)) // blocks.per_matrix
+        matrix_of_block = (self.worker * blocks.num_owned + jnp.arange(blocks.num_owned)) // blocks.per_matrix
         correction = blocks.product(
-            error_a, jnp.take(self.v.vectors * self.v.scales, matrices, axis=0, mode="clip")
+            error_a, jnp.take(self.v.vectors * self.v.scales, matrix_of_block, axis=0, mode="clip")
         )
         is_other = (jnp.arange(workers) != self.worker)[:, None, None, None]
         others = received._replace(row_scales=jnp.where(is_other, received.row_scales, 0))

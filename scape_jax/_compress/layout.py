@@ -66,9 +66,10 @@ class Stack(NamedTuple):
 
     def shard_bytes(self, blocks: Blocks) -> int:
         """Returns the size of one worker's shard of both factors and the remainder, with their scales."""
-        a, b = (rank and rank * FACTOR_BITS // 8 + 1 for rank in self.ranks)
-        block = blocks.rows * (a + blocks.row_bytes + 1) + self.short
-        return blocks.num_owned * block + -(-self.count * self.short // blocks.workers) * b
+        # Every scale takes one byte. A block has one for each row and for each column.
+        a_row_bytes, b_row_bytes = (rank and rank * FACTOR_BITS // 8 + 1 for rank in self.ranks)
+        block_bytes = blocks.rows * (a_row_bytes + blocks.row_bytes + 1) + self.short
+        return blocks.num_owned * block_bytes + -(-self.count * self.short // blocks.workers) * b_row_bytes
 
 
 class Group(NamedTuple):
@@ -112,33 +113,34 @@ def leaf_stacks(tree: PyTree) -> list[Stack | None]:
 
 
 def _leaf_stack(name: str, shape: tuple[int, ...]) -> Stack | None:
+    """Returns the view of one leaf, or None for a vector, a norm scale, a bias or a matrix that is too small."""
     size = math.prod(shape)
     if len(shape) < 2 or size < MIN_ENTRIES:
         return None
     if is_norm_or_bias(name, shape):
         return None
-    kind = infer_matrices(name, shape, jnp.float32)
-    if kind is None or kind.is_unclear or kind.short < MIN_SIDE or (kind.count > 1 and kind.long < 64):
+    view = infer_matrices(name, shape, jnp.float32)
+    if view is None or view.is_unclear or view.short < MIN_SIDE or (view.count > 1 and view.long < 64):
         # Attention heads with unknown names, or a thin convolution, become one matrix that is as square as possible.
         rows = max((math.prod(shape[:i]) for i in range(1, len(shape))), key=lambda n: min(n, size // n))
-        kind = Matrices(1, rows, size // rows, is_embedding=False)
-    if kind.short < MIN_SIDE:
+        view = Matrices(1, rows, size // rows, is_embedding=False)
+    if view.short < MIN_SIDE:
         return None
-    return Stack(kind.count, kind.long, kind.short, kind.rows < kind.columns)
+    return Stack(view.count, view.long, view.short, view.rows < view.columns)
 
 
 def group_by_shape(stacks: list[Stack | None]) -> list[Group]:
     """Groups small leaves with equal matrix shapes, which saves compile time, kernel launches and padding."""
     groups: dict[tuple[int, ...], list[Group]] = {}
-    for i, x in enumerate(stacks):
-        if x:
-            same_shape = groups.setdefault((i,) if x.is_ungrouped else (x.long, x.short), [])
+    for i, stack in enumerate(stacks):
+        if stack:
+            same_shape = groups.setdefault((i,) if stack.is_ungrouped else (stack.long, stack.short), [])
             if (
                 not same_shape
-                or (sum(same_shape[-1].counts) + x.count) * x.long * x.short > MAX_GROUP_ENTRIES
+                or (sum(same_shape[-1].counts) + stack.count) * stack.long * stack.short > MAX_GROUP_ENTRIES
             ):
                 same_shape.append(Group({}))
-            same_shape[-1].members[i] = x
+            same_shape[-1].members[i] = stack
     return [group for same_shape in groups.values() for group in same_shape]
 
 
@@ -158,18 +160,19 @@ def sent_bytes(
         return -(-count // num_workers)
 
     stacks = [group.stack for group in group_by_shape(leaf_stacks(params))]
-    quantized = sum(x.shard_bytes(x.blocks(num_workers, bits)) for x in stacks)
-    flags = shard_size(-(-sum(2 * x.count * (x.long + x.short) for x in stacks) // 8))
+    quantized_bytes = sum(x.shard_bytes(x.blocks(num_workers, bits)) for x in stacks)
+    # Each row and column has two bits: whether it is active, and whether it is not finite.
+    flag_bytes = shard_size(-(-sum(2 * x.count * (x.long + x.short) for x in stacks) // 8))
     uncompressed = num_entries(params) - sum(x.count * x.long * x.short for x in stacks)
-    exact = 4 * shard_size(uncompressed) + 4 + CONTROL_BYTES  # with the squared norm
-    message = quantized + flags + exact
+    float_bytes = 4 * shard_size(uncompressed) + 4 + CONTROL_BYTES  # with the squared norm
+    message_bytes = quantized_bytes + flag_bytes + float_bytes
     return step_bytes(
         params,
         num_workers,
         num_entries(params),
-        reduce_scatter_operand=num_workers * message,
-        all_gather_operand=message,
-        values_bytes=2 * ring_all_gather_bytes(quantized, num_workers),
-        mask_bytes=2 * ring_all_gather_bytes(flags, num_workers),
-        dense_bytes=2 * ring_all_gather_bytes(exact, num_workers),
+        reduce_scatter_operand=num_workers * message_bytes,
+        all_gather_operand=message_bytes,
+        values_bytes=2 * ring_all_gather_bytes(quantized_bytes, num_workers),
+        mask_bytes=2 * ring_all_gather_bytes(flag_bytes, num_workers),
+        dense_bytes=2 * ring_all_gather_bytes(float_bytes, num_workers),
     )

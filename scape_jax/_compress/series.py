@@ -60,13 +60,13 @@ class Series(NamedTuple):
 
 def find_series(groups: list[Group]) -> list[Series]:
     """Joins groups with equal stacks, except the few leaves of a model whose layers are stacked already."""
-    equal: dict[Stack, list[Group]] = {}
+    groups_by_stack: dict[Stack, list[Group]] = {}
     for group in groups:
-        equal.setdefault(group.stack, []).append(group)
+        groups_by_stack.setdefault(group.stack, []).append(group)
     series = []
-    for same in equal.values():
+    for equal_groups in groups_by_stack.values():
         # Attention alone has four equal leaves. More of them are the experts of several layers.
-        is_stacked = any(x.is_ungrouped for x in same[0].members.values())
-        is_long = len(same) >= MIN_GROUPS * (2 if is_stacked else 1)
-        series += [Series(same)] if is_long else [Series([x]) for x in same]
+        is_stacked = any(x.is_ungrouped for x in equal_groups[0].members.values())
+        are_enough = len(equal_groups) >= MIN_GROUPS * (2 if is_stacked else 1)
+        series += [Series(equal_groups)] if are_enough else [Series([x]) for x in equal_groups]
     return series

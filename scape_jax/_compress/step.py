@@ -45,14 +45,14 @@ def exchange_leaves(
     """Returns the mean of each leaf, the new state, and the means of (squared norm, non-finite flag, loss)."""
     workers, grads = collectives.axis_size(axis_name), dict(enumerate(gradients.float32))
     stacks = stacks if workers > 1 else [None] * len(stacks)
-    series, exact = find_series(group_by_shape(stacks)), [i for i, stack in enumerate(stacks) if not stack]
+    series, exact = (find_series(group_by_shape(stacks)), [i for i, stack in enumerate(stacks) if not stack])
     copies = gradients.parts.copies if gradients.parts else [1] * len(grads)
 
     sketches = [subspace.unpack_sketches(x.joint_group.stack_memories(old.memories), x.stack) for x in series]
     bases = iter(subspace.orthonormalize(jax.tree.leaves(sketches), implementation))
     worker = collectives.worker_index(axis_name)
 
-    codecs, messages, local_flags, kept = [], [], [], []
+    codecs, messages, local_flags, locals_by_series = [], [], [], []
     squares = sum_of_squares([grads[i] for i in exact], [copies[i] for i in exact])
     for x in series:
         v, u = x.split((next(bases), next(bases)))
@@ -60,20 +60,20 @@ def exchange_leaves(
             Codec(x.stack.blocks(workers, bits), v, u, jnp.full(len(x.groups), worker), implementation)
         )
         matrices = [[*map(group.stack_matrices, (grads, old.residuals))] for group in x.groups]
-        local, (message, flags, norms) = x.map(_encode, matrices, codecs[-1])
+        local, (message, flags, squared_norms) = x.map(_encode, matrices, codecs[-1])
         messages.append(_by_owner(message, workers))
         local_flags.append(flags)
-        kept.append(local)
+        locals_by_series.append(local)
         replicas = np.repeat(
             np.array([copies[i] for i in x.joint_group.members], np.float32), x.joint_group.counts
         )
-        squares += jnp.sum(norms.reshape(-1) / replicas)
+        squares += jnp.sum(squared_norms.reshape(-1) / replicas)
     squares, control = reduce_within_worker(squares, gradients.control, gradients.parts)
 
     def reduce(received: list[Message]) -> tuple[list[Message], list[Any]]:
         factors, errors = reduce_factors([(x.a, x.b) for x in received])
         pairs = [
-            x.map(_reduce, kept[n], codecs[n], _by_group(received[n].remainder), errors[n])
+            x.map(_reduce, locals_by_series[n], codecs[n], _by_group(received[n].remainder), errors[n])
             for n, x in enumerate(series)
         ]
         return [Message(a, b, x) for (a, b), (_, x) in zip(factors, pairs, strict=True)], [
@@ -83,7 +83,7 @@ def exchange_leaves(
     uncompressed = {i: grads[i] + old.residuals[i] for i in exact}
     payload = Payload(messages, uncompressed, local_flags, jnp.array([squares, *control], jnp.float32))
     if workers > 1:
-        result, kept = all_reduce(payload, reduce, axis_name, gradients.overlap)
+        result, locals_by_series = all_reduce(payload, reduce, axis_name, gradients.overlap)
     else:
         result = collectives.all_reduce_sum(payload, axis_name)
 
@@ -97,7 +97,7 @@ def exchange_leaves(
     decode = functools.partial(_decode, keep, subspace.is_refresh_step(count))
     for n, x in enumerate(series):
         small = codecs[n], _by_group(result.quantized[n]), line_flags[n], x.split(sketches[n])
-        large, refreshed = x.map(decode, kept[n], *small)
+        large, refreshed = x.map(decode, locals_by_series[n], *small)
         for group, (mean, residual) in zip(x.groups, large, strict=True):
             means |= group.unstack_matrices(mean, grads)
             new.residuals.update(group.unstack_matrices(residual, grads))
@@ -148,12 +148,16 @@ def _decode(
     flags: Lines,
     sketches: Sequence[jax.Array],
 ) -> tuple[list[jax.Array], list[jax.Array]]:
-    """Returns a group's mean and residual, and its sketches without inactive lines, which the next step would swamp."""
+    """Returns a group's [mean, residual] and its two new sketches.
+
+    `keep` says whether the residual is kept, and `refreshes` whether the sketches get a power iteration. Inactive rows and
+    columns are zeroed in the sketches, since the next step's quantization error would swamp them.
+    """
     decoded = codec.decode(result, flags)
-    z, y = lax.cond(
+    short, long = lax.cond(
         refreshes,
         lambda: subspace.refresh_sketches(sketches, *decoded, codec.v.vectors, codec.blocks),
         lambda: sketches,
     )
-    z, y = jnp.where(flags[1].mT > 0, z, 0.0), jnp.where(flags[0] > 0, y, 0.0)
-    return [decoded[0], codec.residual(local, flags, keep)], [z, y]
+    short, long = (jnp.where(flags[1].mT > 0, short, 0.0), jnp.where(flags[0] > 0, long, 0.0))
+    return [decoded[0], codec.residual(local, flags, keep)], [short, long]

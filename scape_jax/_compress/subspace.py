@@ -59,8 +59,8 @@ def orthonormalize(sketches: Sequence[jax.Array], implementation: Implementation
     """Orthonormalizes all sketches of a model by shifted Cholesky QR, with their small Gram matrices in one batch."""
     if not sketches:
         return []
-    size = max(x.shape[2] for x in sketches)
-    gram = jnp.concatenate([pad_axis(pad_axis(dot(x.mT, x), 1, size), 2, size) for x in sketches])
+    max_rank = max(x.shape[2] for x in sketches)
+    gram = jnp.concatenate([pad_axis(pad_axis(dot(x.mT, x), 1, max_rank), 2, max_rank) for x in sketches])
     squares = jnp.diagonal(gram, axis1=1, axis2=2)[:, None]
     inverse_norms = _inverse_root(squares)
     inverse = inverse_cholesky(gram * inverse_norms * inverse_norms.mT, implementation=implementation)

@@ -45,9 +45,8 @@ class CompressState(NamedTuple):
     hands_on = True  # type: ignore[misc]
 
     def _convert(self, like: Any) -> Any:
-        return match_leaves(
-            self, like, ("memory",)
-        )  # version 0.2 had none for matrices with "norm" in their path
+        # Version 0.2 had no memory for matrices with "norm" in their path.
+        return match_leaves(self, like, ("memory",))
 
 
 def compress(

@@ -102,13 +102,13 @@ def scale_by_adams(
         del extra_args
         leaves, treedef = jax.tree.flatten(updates)
         step = (state.count + 1).astype(jnp.float32)
-        new = [
+        m_and_u = [
             adams_rule(g.astype(jnp.float32), m, step, b1=b1, b2=b2, eps=eps, bias_correction=bias_correction)
             for g, m in zip(leaves, treedef.flatten_up_to(state.m), strict=True)
         ]
         dtypes = output_dtypes(leaves, treedef, params)
-        new_updates = treedef.unflatten([u.astype(t) for (_, u), t in zip(new, dtypes, strict=True)])
-        new_m = treedef.unflatten([m for m, _ in new])
+        new_updates = treedef.unflatten([u.astype(t) for (_, u), t in zip(m_and_u, dtypes, strict=True)])
+        new_m = treedef.unflatten([m for m, _ in m_and_u])
         return new_updates, ScaleByAdamSState(optax.safe_increment(state.count), new_m)
 
     return optax.GradientTransformationExtraArgs(init, update)

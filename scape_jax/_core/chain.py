@@ -61,8 +61,8 @@ def upcast_float16(rule: optax.GradientTransformationExtraArgs) -> optax.Gradien
     def update(updates, state, params=None, **extra_args):
         leaves, treedef = jax.tree.flatten(updates)
         dtypes = output_dtypes(leaves, treedef, params)
-        new, state = rule.update(upcast(updates), state, upcast(params), **extra_args)
-        cast = [u.astype(t) for u, t in zip(jax.tree.leaves(new), dtypes, strict=True)]
+        new_updates, state = rule.update(upcast(updates), state, upcast(params), **extra_args)
+        cast = [u.astype(dtype) for u, dtype in zip(jax.tree.leaves(new_updates), dtypes, strict=True)]
         return treedef.unflatten(cast), state
 
     return optax.GradientTransformationExtraArgs(lambda params: rule.init(upcast(params)), update)
@@ -118,20 +118,20 @@ def chain_with_metadata(front: optax.GradientTransformationExtraArgs, tx: Optimi
 
     If `front` has an exchange, `tx` must have none.
     """
-    exchanges = hasattr(front, "wire")
+    front_exchanges = hasattr(front, "wire")
 
     def call(
         method: Any, grads: Grads, state: OptState, params: Params = None, **extra: Any
     ) -> tuple[Any, Any]:
-        control = {x: extra[x] for x in ("value", "nonfinite", "overlap") if exchanges and x in extra}
-        grads, first = front.update(grads, state[0], params, parts=extra.get("parts"), **control)
-        extra = extra_args_after_exchange(extra, first) if exchanges else extra
-        results, second = method(grads, state[1], params, **extra)
-        return results, (select_state(step_was_taken(state[1], second), first, state[0]), second)
+        control = {x: extra[x] for x in ("value", "nonfinite", "overlap") if front_exchanges and x in extra}
+        grads, front_state = front.update(grads, state[0], params, parts=extra.get("parts"), **control)
+        extra = extra_args_after_exchange(extra, front_state) if front_exchanges else extra
+        results, tx_state = method(grads, state[1], params, **extra)
+        return results, (select_state(step_was_taken(state[1], tx_state), front_state, state[0]), tx_state)
 
     optimizer = Optimizer(optax.chain(front, tx).init, functools.partial(call, tx.update))
     optimizer.__dict__.update(vars(tx), apply=tx.apply and functools.partial(call, tx.apply))
-    if exchanges:
+    if front_exchanges:
         optimizer.wire = front.wire  # type: ignore[attr-defined]
     return optimizer
 

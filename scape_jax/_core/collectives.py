@@ -74,22 +74,22 @@ def _psum_keeping_bfloat16(tree: PyTree, *, axis_name: str | tuple[str, ...]) ->
     """
     num_workers = axis_size(axis_name)
     leaves, treedef = jax.tree.flatten(tree)
-    narrow = [i for i, x in enumerate(leaves) if x.dtype == jnp.bfloat16]
-    flat = jnp.concatenate([leaves[i].reshape(-1) for i in narrow])
+    bfloat16_leaves = [i for i, x in enumerate(leaves) if x.dtype == jnp.bfloat16]
+    flat = jnp.concatenate([leaves[i].reshape(-1) for i in bfloat16_leaves])
     shards = jnp.pad(flat, (0, -flat.size % num_workers)).reshape(num_workers, -1)
     # As integers, which no backend widens.
     shards = lax.bitcast_convert_type(shards, jnp.uint16)
-    is_typed = jax.typeof(lax.axis_index(axis_name)).manual_axis_type.varying
-    if is_typed or not isinstance(axis_name, str) or axis.is_simulated(axis_name):
+    checks_vma = jax.typeof(lax.axis_index(axis_name)).manual_axis_type.varying
+    if checks_vma or not isinstance(axis_name, str) or axis.is_simulated(axis_name):
         shards = lax.all_to_all(shards, axis_name, 0, 0)
     else:
         shards = gloo.all_to_all(shards, axis_name, num_workers)
     shard = low_latency.sum_in_order(lax.bitcast_convert_type(shards, jnp.bfloat16).astype(jnp.float32))
     bits = lax.bitcast_convert_type(shard.astype(jnp.bfloat16), jnp.uint16)
     total = lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16).reshape(-1)
-    sums = low_latency.psum([x for i, x in enumerate(leaves) if i not in narrow], axis_name)
+    sums = low_latency.psum([x for i, x in enumerate(leaves) if i not in bfloat16_leaves], axis_name)
     start = 0
-    for i in narrow:
+    for i in bfloat16_leaves:
         x = leaves[i]
         sums.insert(i, total[start : start + x.size].reshape(x.shape))
         start += x.size
@@ -154,10 +154,10 @@ def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:
         return x[0].astype(jnp.float32)
 
     def reduce_by_all_to_all(x: jax.Array) -> jax.Array:
-        narrow = x.dtype == jnp.bfloat16
-        shards = lax.all_to_all(lax.bitcast_convert_type(x, jnp.uint16) if narrow else x, axis_name, 0, 0)
-        wide = lax.bitcast_convert_type(shards, jnp.bfloat16).astype(jnp.float32) if narrow else shards
-        return low_latency.sum_in_order(wide)
+        is_bf16 = x.dtype == jnp.bfloat16
+        shards = lax.all_to_all(lax.bitcast_convert_type(x, jnp.uint16) if is_bf16 else x, axis_name, 0, 0)
+        upcast = lax.bitcast_convert_type(shards, jnp.bfloat16).astype(jnp.float32) if is_bf16 else shards
+        return low_latency.sum_in_order(upcast)
 
     if x.dtype == jnp.bfloat16:
         return send_shards(reduce_by_all_to_all, x, 1)

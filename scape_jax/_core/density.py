@@ -35,9 +35,10 @@ class DensityLevels:
         """Builds SCAPE's levels, which are evenly spaced in the logarithm of the density."""
         if density >= 1:
             return cls((1.0,), warmup_steps, mask_every)
+        # There is about one level for each halving of the density, and at most 8, since each is compiled.
         num_levels = max(2, min(8, round(np.log2(1 / density) + 0.5))) if warmup_steps else 1
-        before = [float(density ** (j / num_levels)) for j in range(num_levels)]
-        return cls((*before, density), warmup_steps, mask_every)
+        warmup_levels = [float(density ** (j / num_levels)) for j in range(num_levels)]
+        return cls((*warmup_levels, density), warmup_steps, mask_every)
 
     @property
     def last(self) -> int:
@@ -60,9 +61,10 @@ class DensityLevels:
     def index_after(self, count: Scalar) -> Any:
         """Returns the index of the density level after `count` steps, as an int or a traced int32."""
         where, minimum = (np.where, np.minimum) if isinstance(count, int) else (jnp.where, jnp.minimum)
-        selected = (count - 1) // self.mask_every * self.mask_every + 1
+        # The mask in force was selected in one of the steps 1, 1 + mask_every, ...
+        selecting_step = (count - 1) // self.mask_every * self.mask_every + 1
         if self.warmup_steps:
-            index = minimum(selected, self.warmup_steps) * self.last // self.warmup_steps
+            index = minimum(selecting_step, self.warmup_steps) * self.last // self.warmup_steps
         else:
             index = where(count > 0, self.last, 0)
         index = where(count > 0, index, 0)

@@ -200,8 +200,8 @@ class Exchange:
             ok = ok & ((loss_ema == 0) | ~(loss > loss_ema + self.skip_spike))
             # Spikes count too, so that a lasting rise is accepted. The limit keeps a huge one from hiding the next.
             rise = jnp.minimum(loss - loss_ema, 2 * self.skip_spike)
-            newest = jnp.where(loss_ema == 0, loss, loss_ema + LOSS_EMA_WEIGHT * rise)
-            loss_ema = jnp.where(is_finite & jnp.isfinite(loss), newest, loss_ema)
+            updated_ema = jnp.where(loss_ema == 0, loss, loss_ema + LOSS_EMA_WEIGHT * rise)
+            loss_ema = jnp.where(is_finite & jnp.isfinite(loss), updated_ema, loss_ema)
         skipped = old.skipped + (~ok).astype(jnp.int32)
         # If the step is taken anyway, the norm must show the problem, although the bad entry may not have been sent.
         reported_norm = norm if self.skip_nonfinite else jnp.where(num_nonfinite == 0, norm, jnp.nan)
@@ -227,10 +227,10 @@ class Exchange:
         """
         squares, factor, control = self.local_norm(gradients)
         payload = [jnp.stack([squares, factor]), *(factor * gradients.float32[i] for i in dense)]
-        (mean_of_both, *means), control = all_reduce_mean(
+        (mean_squares_and_factor, *means), control = all_reduce_mean(
             payload, control, self.axis_name, bundle=bool(dense)
         )
-        return factor, means, *self.decide_from_local_norms(mean_of_both, control, old)
+        return factor, means, *self.decide_from_local_norms(mean_squares_and_factor, control, old)
 
     def local_norm(self, gradients: Gradients) -> tuple[jax.Array, jax.Array, Control]:
         """Returns this worker's squared gradient norm, clip factor and control scalars, reduced over its devices."""
@@ -282,14 +282,14 @@ def all_reduce_mean(
         # They need an all-reduce of their own, which must not take the payload's place beside the computation.
         scalars = jnp.where(until, scalars, 0.0)
     if num_workers > 1 and bundle:
-        with_scalars = jnp.dtype(dtype) == jnp.float32
-        flat = [x.reshape(-1) for x in (*sent, *([scalars] if with_scalars else []))]
-        total, alone = collectives.all_reduce_sum(
-            (jnp.concatenate(flat), None if with_scalars else scalars), axis_name, until
+        bundles_scalars = jnp.dtype(dtype) == jnp.float32
+        flat = [x.reshape(-1) for x in (*sent, *([scalars] if bundles_scalars else []))]
+        total, separate_scalars = collectives.all_reduce_sum(
+            (jnp.concatenate(flat), None if bundles_scalars else scalars), axis_name, until
         )
         pieces = split(total, [x.size for x in flat])
         sent = [piece.reshape(x.shape) for x, piece in zip(sent, pieces, strict=False)]
-        scalars = total[-len(control) :] if with_scalars else alone
+        scalars = total[-len(control) :] if bundles_scalars else separate_scalars
     else:
         sent, scalars = collectives.all_reduce_sum((sent, scalars), axis_name, until)
     scale = 1.0 / num_workers

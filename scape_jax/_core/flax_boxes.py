@@ -39,10 +39,10 @@ def annotate_state(state: OptState, specs: Specs, params: Params) -> Any:
         if sharding_annotation(x) is None and not axes_in(spec):
             return x
         if is_nnx_variable(template):
-            kind = type(x) if is_box(x) else nnx().Variable
+            box_type = type(x) if is_box(x) else nnx().Variable
             # A PartitionSpec, since trainers read a tuple as logical names.
             # It is sharded already, and Flax could not move it without a mesh in the context.
-            return kind(value, out_sharding=spec, eager_sharding=False)
+            return box_type(value, out_sharding=spec, eager_sharding=False)
         return template.replace(value=value, names=tuple(spec))
 
     return jax.tree.map(annotate, state, is_leaf=is_box)

@@ -52,7 +52,7 @@ def goes_by_name(tree: PyTree) -> bool:
 
 def warn_if_dense_by_name(method: str, params: PyTree, dense: Callable[[str], bool] | None = None) -> None:
     """Warns of the matrices that a method treats as norms only because it goes by their path."""
-    found = [
+    names = [
         name
         for name, x in named_leaves(params)
         if has_norm_in_path(name)
@@ -60,9 +60,9 @@ def warn_if_dense_by_name(method: str, params: PyTree, dense: Callable[[str], bo
         and jnp.ndim(x) > 1
         and not (dense and dense(name))
     ]
-    if found:
+    if names:
         warn(
-            f"{method} treats {len(found)} matrices like norm scales, such as {found[0]!r}, since a part of their path is "
+            f"{method} treats {len(names)} matrices like norm scales, such as {names[0]!r}, since a part of their path is "
             "named like a norm or a bias. They are neither compressed nor whitened. Rename that module to change this."
         )
 
@@ -185,11 +185,11 @@ def group_leaves(layouts: Sequence[LeafLayout], sizes: Sequence[int]) -> list[li
     Rows of one group have one length. By the entries in `sizes` a group is no larger than the largest leaf, or than 4 MB.
     """
     groups: list[list[int]] = []
-    max_size, size = max(1 << 20, *sizes, 0), 0
+    max_size, group_size = max(1 << 20, *sizes, 0), 0
     for i, layout in enumerate(layouts):
-        if not groups or layout.row != layouts[i - 1].row or size + sizes[i] > max_size:
+        if not groups or layout.row != layouts[i - 1].row or group_size + sizes[i] > max_size:
             groups.append([])
-            size = 0
+            group_size = 0
         groups[-1].append(i)
-        size += sizes[i]
+        group_size += sizes[i]
     return groups

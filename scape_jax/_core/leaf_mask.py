@@ -87,21 +87,24 @@ def split_rows(x: jax.Array, counts: Sequence[int], axis: int = 0) -> list[jax.A
 def materialize_indices(
     masks: Sequence[LeafMask], layouts: Sequence[LeafLayout], density: float, turn: jax.Array
 ) -> list[LeafMask]:
-    """Completes the masks with the indices and ranks of their entries, materialized before any gather uses them."""
+    """Completes the masks with the indices and ranks of their entries, materialized before any gather uses them.
+
+    XLA schedules the work after `turn` has been computed; see `in_turn`.
+    """
     complete = list(masks)
     for group in group_leaves(layouts, [layout.size for layout in layouts]):
         group_layouts, group_masks = [layouts[i] for i in group], [masks[i] for i in group]
         if any(mask.at is None for mask in group_masks):
-            positions = functools.partial(_indices_and_offsets, group_layouts, density)
-            at, starts = in_turn(turn, positions, group_masks)
-            new = [LeafMask(mask.words, *x) for mask, *x in zip(group_masks, at, starts, strict=True)]
+            compute_indices = functools.partial(_indices_and_offsets, group_layouts, density)
+            indices, starts = in_turn(turn, compute_indices, group_masks)
+            new = [LeafMask(mask.words, *x) for mask, *x in zip(group_masks, indices, starts, strict=True)]
         elif all(is_scattered(lay.count_kept(density)[2], lay.size) for lay in group_layouts):
             continue  # few entries are written by their positions alone
         else:
             starts = in_turn(turn, functools.partial(_word_offsets, group_layouts, density), group_masks)
             new = [dataclasses.replace(mask, starts=x) for mask, x in zip(group_masks, starts, strict=True)]
-        for i, kept in zip(group, new, strict=True):
-            complete[i] = kept
+        for i, completed in zip(group, new, strict=True):
+            complete[i] = completed
     return complete
 
 
@@ -123,10 +126,11 @@ def _word_offsets(
 
 
 def _split_offsets_by_leaf(layouts: Sequence[LeafLayout], k: int, starts: jax.Array) -> list[jax.Array]:
-    by_leaf, first = [], 0
+    """Splits a group's word offsets by leaf, and counts each leaf's from 0. Every row before it has kept `k` entries."""
+    by_leaf, rows_before = [], 0
     for lay, rows in zip(layouts, split_rows(starts, [lay.rows for lay in layouts]), strict=True):
-        by_leaf.append((rows - first * k).reshape(-1)[: lay.mask_words])
-        first += lay.rows
+        by_leaf.append((rows - rows_before * k).reshape(-1)[: lay.mask_words])
+        rows_before += lay.rows
     return by_leaf
 
 

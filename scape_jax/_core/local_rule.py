@@ -29,9 +29,9 @@ def make_local_rule(
     def init(params):
         # Raises if a leaf is not floating-point.
         leaf_layouts(params, density=1.0, block_size=BLOCK_SIZE)
-        given = init_fields(params) if init_fields else {}
+        initial = init_fields(params) if init_fields else {}
         zeros = lambda: jax.tree.map(lambda p: jnp.zeros(jnp.shape(p), jnp.float32), params)  # noqa: E731
-        fields = add_worker_axis({name: zeros() for name in names if name not in given} | given)
+        fields = add_worker_axis({name: zeros() for name in names if name not in initial} | initial)
         return state_type(count=jnp.zeros((), jnp.int32), stats=exchange.init_stats(), **fields)
 
     def add_worker_axis(fields):
@@ -58,9 +58,9 @@ def make_local_rule(
             factor, _, stats, ok = exchange.clip_local(gradients, state.stats)
             steps, new = clip_and_step(factor, exchange.zero_nonfinite(gradients.float32))
             is_valid = ok
-        if differs := describe_mismatch((steps, new), (updates, local)):
+        if mismatch := describe_mismatch((steps, new), (updates, local)):
             raise ValueError(
-                f"the method's step returned other structures or shapes than it got: {differs}. Return a tree like the "
+                f"the method's step returned other structures or shapes than it got: {mismatch}. Return a tree like the "
                 f"gradients, and keep the types of the fields {names}."
             )
         write = depend_on(steps, is_valid)

@@ -58,7 +58,7 @@ def resize_workers(
     """
     check_integer("num_workers", num_workers, 1, "One worker is an axis of size 1.")
     check_one_of("selection", selection, ("block", "leaf"))
-    rows = None if "leaf" in (selection, block_size) else int(block_size)
+    row_length = None if "leaf" in (selection, block_size) else int(block_size)
 
     def is_state(node: PyTree) -> bool:
         return isinstance(node, OverlapState) or is_communicating_state(node) or is_preprocessor_state(node)
@@ -73,7 +73,7 @@ def resize_workers(
             return node
         _check_global(node)
         if hasattr(node, "_resize"):
-            return node._resize(num_workers, rows)
+            return node._resize(num_workers, row_length)
         per_worker = {name: getattr(node, name) for name in node.per_worker}
         return node._replace(**jax.tree.map(lambda x: resize_worker_axis(x, num_workers), per_worker))
 

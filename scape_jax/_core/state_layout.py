@@ -49,20 +49,20 @@ class StateLayout:
         """Raises ValueError, with a description of the mismatch, if `state` does not belong to this step."""
         if tree_signature(state) == self._signature:
             return
-        rule = f"opt_state does not fit this step of {self._num_workers} workers"
+        intro = f"opt_state does not fit this step of {self._num_workers} workers"
         if isinstance(state, OverlapState):
             raise ValueError(
-                f"{rule}. It belongs to a step with overlap=True. Call that step's flush, and then pass "
+                f"{intro}. It belongs to a step with overlap=True. Call that step's flush, and then pass "
                 "opt_state.optimizer."
             )
         if _is_round_state(state):
             raise ValueError(
-                f"{rule}. It is the state of a round, a {type(state).__name__}. Give it to the round that made it, or pass "
+                f"{intro}. It is the state of a round, a {type(state).__name__}. Give it to the round that made it, or pass "
                 "that round's mean_params(state) to this step's init."
             )
-        differs = describe_mismatch(state, self.like)
+        detail = describe_mismatch(state, self.like)
         if jax.tree.structure(state) != jax.tree.structure(self.like):
-            raise ValueError(f"{rule}. It belongs to another optimizer or model: {differs}. {_ADVICE}")
+            raise ValueError(f"{intro}. It belongs to another optimizer or model: {detail}. {_ADVICE}")
         pairs = zip(jax.tree.leaves(state), jax.tree.leaves(self.like), strict=True)
         shapes = [(np.shape(x), y.shape) for x, y in pairs]
         per_worker_shapes = [
@@ -70,21 +70,21 @@ class StateLayout:
         ]
         if all(len(actual) == len(expected) + 1 for actual, expected in shapes):
             raise ValueError(
-                f"{rule}. It comes from inside a round, and has an extra leading axis: {differs}. Give the whole state to "
+                f"{intro}. It comes from inside a round, and has an extra leading axis: {detail}. Give the whole state to "
                 "the round that made it."
             )
         if per_worker_shapes and all(actual == expected[1:] for actual, expected in per_worker_shapes):
             raise ValueError(
-                f"{rule}. It is one worker's shard, without the axis of workers: {differs}. Inside shard_map each worker's "
+                f"{intro}. It is one worker's shard, without the axis of workers: {detail}. Inside shard_map each worker's "
                 "shard keeps that axis, with size 1."
             )
         counts = {actual[0] if actual else 0 for actual, _ in per_worker_shapes}
         if len(counts) == 1 and (count := counts.pop()) != self._num_workers:
             raise ValueError(
-                f"{rule}. It was made for {count} workers: {differs}. scape_jax.resize_workers(opt_state, "
+                f"{intro}. It was made for {count} workers: {detail}. scape_jax.resize_workers(opt_state, "
                 f"{self._num_workers}) converts it without losing its residuals."
             )
-        raise ValueError(f"{rule}. It belongs to another model or other settings: {differs}. {_ADVICE}")
+        raise ValueError(f"{intro}. It belongs to another model or other settings: {detail}. {_ADVICE}")
 
 
 def convert_state(state: OptState, like: PyTree) -> OptState:

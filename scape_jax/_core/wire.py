@@ -138,7 +138,10 @@ def step_bytes(params: Params, num_workers: int, exchanged: float, **sent: int) 
 def all_gather_method_bytes(
     params: Params, num_workers: int, exchanged: int, reduced: int, gathered: int
 ) -> WireBytes:
-    """Returns the bytes of a method that all-reduces dense leaves, and all-gathers sparse values with their indices."""
+    """Returns the bytes of a method that all-reduces dense leaves, and all-gathers sparse values with their indices.
+
+    `exchanged` counts entries. `reduced` and `gathered` are the bytes that a worker puts into the two collectives.
+    """
     return step_bytes(
         params,
         num_workers,
@@ -164,7 +167,10 @@ def scale_to_worker(wire: WireBytes, devices: int, params: Params, num_workers: 
 def scatter_gather_method_bytes(
     params: Params, num_workers: int, exchanged: float, to_owner: int, from_owner: int, num_dense: int
 ) -> WireBytes:
-    """Returns the bytes of a method that scatters to owners and gathers from them, and all-reduces dense entries."""
+    """Returns the bytes of a method that scatters to owners and gathers from them, and all-reduces dense entries.
+
+    `exchanged` and `num_dense` count entries. `to_owner` and `from_owner` are the bytes of one message each way.
+    """
     reduced = 4 * num_dense + LOCAL_NORM_BYTES + CONTROL_BYTES
     return step_bytes(
         params,

@@ -48,10 +48,10 @@ def check_implementation(implementation: str | None, row: int) -> None:
 def select_passes(implementation: str | None, row: int, exchange: Exchange) -> Passes:
     """Returns the passes for the current devices. Each dispatches again at lowering, so a wrong guess only costs speed."""
     if implementation == "triton" or (implementation is None and _can_use_gpu_kernels(row)):
-        finite = not exchange.skip_nonfinite  # as `Exchange.zero_nonfinite`
+        zeroes_nonfinite = not exchange.skip_nonfinite  # as `Exchange.zero_nonfinite`
         return Passes(
-            functools.partial(gpu.survey, finite=finite, implementation=implementation),
-            functools.partial(gpu.encode, finite=finite, implementation=implementation),
+            functools.partial(gpu.survey, finite=zeroes_nonfinite, implementation=implementation),
+            functools.partial(gpu.encode, finite=zeroes_nonfinite, implementation=implementation),
             functools.partial(gpu.combine, implementation=implementation),
             functools.partial(gpu.decode, implementation=implementation),
         )

@@ -25,7 +25,7 @@ def period_levels(density: Any, block_size: int, warmup_steps: int) -> DensityLe
         raise ValueError(f"block_size must be a power of two, got {block_size}. Typical: 4096.")
     levels = tuple(1 << i for i in range((block_size // 32).bit_length()))
     if 1 / density not in levels:
-        densities = " or ".join(f"{1 / turns:g}" for turns in levels)
+        densities = " or ".join(f"{1 / period:g}" for period in levels)
         raise ValueError(
             f"density must be {densities} (32 entries of a row of {block_size}), got {density}. Use one of these, a larger "
             "block_size for smaller ones, or scape, which takes any density."
@@ -59,14 +59,15 @@ def _wire_bytes(
     """Counts the bytes of an `onebit` step: signs, scales and flags in both directions, and the dense all-reduce."""
     row = block_size
     levels = period_levels(density, row, density_warmup_steps)
-    turns = levels.levels[levels.last if step is None else levels.index_after(step - 1)]
+    period = levels.levels[levels.last if step is None else levels.index_after(step - 1)]
     layouts, _ = quantized_layouts(params, row, dense)
     num_dense = sum(lay.size for lay in layouts if not lay.sparse)
     num_quantized = sum(lay.size for lay in layouts if lay.sparse)
     rows = rows_per_worker(layouts, num_workers)
     shapes = [lay.shape for lay in layouts if lay.sparse]
     flag_bytes = 4 * touched.num_words(shapes, num_workers)
-    to_owner = rows * (row // turns // 8 + 4) + flag_bytes
+    # A row is sent as one bit for each entry whose turn it is, and one 4-byte word with its scale.
+    to_owner = rows * (row // period // 8 + 4) + flag_bytes
     return scatter_gather_method_bytes(
-        params, num_workers, num_quantized / turns + num_dense, to_owner, to_owner, num_dense
+        params, num_workers, num_quantized / period + num_dense, to_owner, to_owner, num_dense
     )

@@ -114,19 +114,19 @@ def scale_by_onebit(
 
     def send(level, count, **arguments):
         """Runs the exchange at this step's density level, branching only over those that `level` allows."""
-        at = functools.partial(bit_exchange.send, count=count, **arguments)
-        branches = [functools.partial(at, levels.levels[i]) for i in levels.reachable_levels(level)]
+        send_at = functools.partial(bit_exchange.send, count=count, **arguments)
+        branches = [functools.partial(send_at, levels.levels[i]) for i in levels.reachable_levels(level)]
         return lax.switch(levels.index_after(count), branches)
 
     def measure_gradients(passes, gradients, sparse_leaves):
         """Replaces quantized leaves by stand-ins of equal norm for clipping, and returns their nonzero flags too."""
-        found = {i: passes.survey(gradients.leaves[i]) for i in sparse_leaves}
-        float32 = [found[i][0] if i in found else g for i, g in enumerate(gradients.float32)]
+        surveys = {i: passes.survey(gradients.leaves[i]) for i in sparse_leaves}
+        float32 = [surveys[i][0] if i in surveys else g for i, g in enumerate(gradients.float32)]
         control = gradients.control
         if not exchange.skip_nonfinite:  # else the norm skips the step
             control = control._replace(nonfinite=jnp.maximum(control.nonfinite, any_nonfinite(float32)))
         return dataclasses.replace(gradients, float32=float32, control=control), [
-            x for _, x in found.values()
+            x for _, x in surveys.values()
         ]
 
     def extend_flags(flags, steps_left, ok):
@@ -141,8 +141,8 @@ def scale_by_onebit(
         # In the shapes that the state has on a device: XLA copies a buffer that reaches a branch through a reshape.
         residuals, m = jax.tree.map(lambda x: x if is_shared() else x[None], (residuals, m))
         num_workers, shapes = collectives.axis_size(axis_name), [lay.shape for lay in layouts]
-        moves = touched.to_words(flags, num_workers)
-        left, m, moved, moves = send(
+        flag_words = touched.to_words(flags, num_workers)
+        new_residual_rows, m, leaf_signs, flag_words = send(
             level,
             count,
             passes=passes,
@@ -150,15 +150,15 @@ def scale_by_onebit(
             factor=factor,
             residuals=residuals,
             m=m,
-            moves=moves,
+            moves=flag_words,
             ok=ok,
         )
-        masks = touched.masks(moves, shapes)
+        masks = touched.masks(flag_words, shapes)
         steps = []
-        for lay, x, mask in zip(layouts, moved, masks, strict=True):
+        for lay, x, mask in zip(layouts, leaf_signs, masks, strict=True):
             signs = mark_replicated(x, axis_name).astype(jnp.float32).reshape(-1)
             steps.append(jnp.where(mask, signs[: lay.size].reshape(lay.shape), 0.0))
-        return ([x.reshape(-1) for x in left], m.reshape(-1, row)), steps
+        return ([x.reshape(-1) for x in new_residual_rows], m.reshape(-1, row)), steps
 
     def update(updates, state, params=None, **extra_args):
         gradients = exchange.gradients(updates, state, init, {"nonfinite": jnp.float32(0)} | extra_args)
@@ -192,18 +192,18 @@ def scale_by_onebit(
                     step = jnp.where(jnp.isfinite(stats.grad_norm), step, jnp.nan)
                 steps[i] = step
 
-        keep = functools.partial(jax.tree.map, lambda new, old: jnp.where(ok, new, old))
-        kept, m = jax.tree.map(lambda x: x[None], new)
-        new_residuals = dict(zip(sparse_leaves, kept, strict=True))
+        select_if_ok = functools.partial(jax.tree.map, lambda new, old: jnp.where(ok, new, old))
+        residuals_with_axis, m = jax.tree.map(lambda x: x[None], new)
+        new_residuals = dict(zip(sparse_leaves, residuals_with_axis, strict=True))
         return gradients.updates([jnp.where(ok, x, 0.0) for x in steps], params), state._replace(
             count=jnp.where(ok, optax.safe_increment(state.count), state.count),
             residual=treedef.unflatten([new_residuals.get(i) for i in range(len(layouts))]),
             momentum=m,
-            adam=keep(adam_state, state.adam),
+            adam=select_if_ok(adam_state, state.adam),
             stats=stats,
         )
 
-    shape: dict[str, Any] = dict(
+    wire_options: dict[str, Any] = dict(
         density=density,
         block_size=row,
         dense=dense,
@@ -212,7 +212,7 @@ def scale_by_onebit(
     return auto_shard_map(
         optax.GradientTransformationExtraArgs(init, update),
         axis_name,
-        wire=functools.partial(wire_bytes, method="onebit", **shape),
+        wire=functools.partial(wire_bytes, method="onebit", **wire_options),
         final_level=levels.last,
         final_count=levels.final_count,
     )

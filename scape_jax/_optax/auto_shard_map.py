@@ -143,10 +143,10 @@ class ShardMapDispatcher:
             diagnostics.warn_already_summed(self.axis_name or "data")
         check_replicated_over_workers(params, self.workers, placement.mesh)
         scalars = {name: extra[name] for name in ("value", "nonfinite") if name in extra}
-        call = self._call_preprocessor if self.optimizer.in_front else self._call
+        run = self._call_preprocessor if self.optimizer.in_front else self._call
         level, grads = extra.get("level"), treedef.unflatten(values)
         with jax.named_scope(SCOPE):
-            results, new_state = call(placement, method, is_per_worker, level, grads, state, params, scalars)
+            results, new_state = run(placement, method, is_per_worker, level, grads, state, params, scalars)
         state = diagnostics.check_state_may_grow(state, new_state)
         if returns_mean and any(placement.mesh.shape[a] > 1 for a in self.workers):
             results = audit_exchange(values, results, is_per_worker)
@@ -155,13 +155,16 @@ class ShardMapDispatcher:
         return results, state
 
     def _find_placement(self, arrays: PyTree, leaves: list[Any], lead: int = 0) -> Placement | None:
-        """Returns the mesh and shardings for `shard_map`, or None if the transformation can be called directly."""
+        """Returns the mesh and shardings for `shard_map`, or None if the transformation can be called directly.
+
+        The mesh is looked for on `arrays`. The shardings are those of `leaves`, after their first `lead` axes.
+        """
         if self.workers and is_bound(self.workers):
             return None
         mesh = find_mesh(self.workers, arrays)
         if not self.workers:  # XLA can partition a single worker's update, unless its shardings are Explicit
-            is_typed = any(isinstance(x, jax.Array) and axes_in(typed_spec(x)) for x in leaves)
-            if mesh is None or not is_typed or not self.compresses or self.optimizer.sharded:
+            has_explicit_sharding = any(isinstance(x, jax.Array) and axes_in(typed_spec(x)) for x in leaves)
+            if mesh is None or not has_explicit_sharding or not self.compresses or self.optimizer.sharded:
                 return None
         if mesh is None:
             raise diagnostics.missing_mesh_error(self.axis_name)
@@ -174,16 +177,16 @@ class ShardMapDispatcher:
 
     def _are_per_worker(self, nodes: list[Any]) -> bool:
         """Returns whether the gradients are per-worker, and raises ValueError if only some are or their axes differ."""
-        found = {x.axes if is_per_worker_gradient(x) else None for x in nodes}
-        if found <= {None}:
+        distinct_axes = {x.axes if is_per_worker_gradient(x) else None for x in nodes}
+        if distinct_axes <= {None}:
             return False
-        if None in found:
+        if None in distinct_axes:
             raise ValueError(
                 "only some of the gradients come from scape_jax.value_and_grad. Give the others to another optimizer, by "
                 "optax.partition."
             )
-        if found != {self.workers}:
-            axes = (found - {self.workers}).pop()
+        if distinct_axes != {self.workers}:
+            axes = (distinct_axes - {self.workers}).pop()
             assert axes
             raise ValueError(
                 f"the optimizer's axis_name is {self.axis_name!r}, which differs from that of scape_jax.value_and_grad. "
@@ -227,6 +230,10 @@ class ShardMapDispatcher:
         params: Params,
         scalars: dict[str, Any],
     ) -> Any:
+        """Runs `tx.update` or `tx.apply` under `shard_map`, and returns its result and the new state.
+
+        If `is_per_worker`, the gradients have a leading worker axis. `scalars` are the extra arguments that are arrays.
+        """
         like = params
         if params is None:
             like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[is_per_worker:], g.dtype), grads)

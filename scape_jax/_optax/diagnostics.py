@@ -53,9 +53,6 @@ def missing_mesh_error(axis_name: AxisName) -> ValueError:
     )
 
 
-# Summed gradients ------------------------------------------------------------------------------------------------------
-
-
 def warn_already_summed(axis_name: AxisName) -> None:
     warn(
         "the optimizer got gradients that are already summed over the devices, so the step sends all of them as AdamW's "
@@ -128,9 +125,9 @@ def _lower_state_check(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]
     """Lowers to the identity, and warns if per-worker state is replicated. `inside` is W in a worker, and else 0."""
     results = _compat.program_results(ctx)
     # Another result may have the state's shape by chance.
-    shardings = [sharding for kind, sharding in results if kind == x.type]
+    shardings = [sharding for result_type, sharding in results if result_type == x.type]
     # The buffers of all workers, perhaps of several islands, are a result that is so many times larger.
-    local_shape, shapes = x.type.shape, [getattr(kind, "shape", []) for kind, _ in results]
+    local_shape, shapes = x.type.shape, [getattr(result_type, "shape", []) for result_type, _ in results]
     sizes = [math.prod(shape) for shape in shapes if len(local_shape) == 1 or shape[-1:] == local_shape[-1:]]
     if inside and shardings and all(size % (inside * math.prod(local_shape) or 1) for size in sizes):
         warn(
@@ -166,8 +163,6 @@ def check_not_averaged(grads: Grads, axes: tuple[str, ...]) -> None:
             "lines of the step read the mean, call the update of scape_jax.compress where the pmean stood."
         )
 
-
-# What optax does around the optimizer ----------------------------------------------------------------------------------
 
 CHAIN_ORDER_ADVICE = (
     "With scape_jax.compress, put it after that: optax.chain(scape_jax.compress(...), your_whole_chain)."
@@ -207,8 +202,8 @@ def warn_if_partitioned() -> None:
     """Warns if several optimizers in an `optax.partition` would each clip and skip steps alone."""
     for partition in _compat.running_chains("update_fn", ("partition", "multi_transform")):
         parts = getattr(partition.get("state"), "inner_states", {}).values()
-        firsts = [x for part in parts for x in communicating_states(part)[:1]]
-        if sum(not getattr(type(x), "hands_on", False) for x in firsts) > 1:
+        first_exchanges = [x for part in parts for x in communicating_states(part)[:1]]
+        if sum(not getattr(type(x), "hands_on", False) for x in first_exchanges) > 1:
             warn(
                 "each optimizer in this optax.partition clips by its own norm and decides alone whether to skip a step, so "
                 "a NaN in one part's gradient does not stop the others. To give some parameters another learning rate, "
@@ -223,12 +218,13 @@ def warn_if_reversed(grads: Grads) -> None:
         names = [name for name, _ in chain.get("transforms", ())]
         links = chain.get("update_fns") or [tx.update for _, tx in chain.get("transforms", ())]
         states = [chain["state"][name] for name in names] if names else chain.get("state", ())
-        later = list(zip(links, states, strict=False))[len(chain.get("new_state", links)) + 1 :]
-        if not later:
+        # The chain's `new_state` has an entry for each link that has run, so its length is the index of this one.
+        later_links = list(zip(links, states, strict=False))[len(chain.get("new_state", links)) + 1 :]
+        if not later_links:
             continue
         # A thread of its own is outside the caller's trace and mesh.
         with concurrent.futures.ThreadPoolExecutor(1) as thread:
-            probe = thread.submit(_reverses, later, grads)
+            probe = thread.submit(_reverses, later_links, grads)
         # Links that cannot run on a miniature, such as those with collectives, give no advice.
         if probe.exception() is None and probe.result():
             warn(
@@ -243,13 +239,13 @@ def _reverses(links: list[tuple[Any, OptState]], grads: Grads) -> bool:
     """Returns whether these transformations turn positive updates into negative ones, on a miniature of each array."""
 
     def miniature(tree: PyTree, value: float) -> Any:
-        def small(x: Any) -> np.ndarray:
+        def shrink(x: Any) -> np.ndarray:
             is_count = jnp.issubdtype(jnp.result_type(x), jnp.integer)  # a warm-up begins at a rate of 0
             return np.full(
                 np.minimum(np.shape(x), 2).astype(int), 1 if is_count else value, jnp.result_type(x)
             )
 
-        return jax.tree.map(small, tree)
+        return jax.tree.map(shrink, tree)
 
     def run(updates: Grads, states: list[OptState]) -> jax.Array:
         params = optax.tree.zeros_like(updates)
@@ -257,10 +253,10 @@ def _reverses(links: list[tuple[Any, OptState]], grads: Grads) -> bool:
             updates, _ = update(updates, state, params)
         return jnp.stack([x.min() for x in jax.tree.leaves(updates)]).min() < 0
 
-    like = jax.tree.map(
+    grads_like = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct(x.shape, jnp.float32), grads, is_leaf=is_per_worker_gradient
     )
-    arguments = miniature(like, 1.0), miniature([state for _, state in links], 0.5)
+    arguments = miniature(grads_like, 1.0), miniature([state for _, state in links], 0.5)
     traced = jax.jit(run).trace(*arguments)
     # A user's callbacks must not see these numbers.
     return not traced.jaxpr.effects and bool(traced.lower().compile()(*arguments))
@@ -311,9 +307,6 @@ def _check_clipping_in_chains() -> None:
         jax.eval_shape(run_preceding, chain["updates"])
 
 
-# Parameters ------------------------------------------------------------------------------------------------------------
-
-
 def warn_if_unsharding(params: Params, specs: Specs) -> None:
     """Warns if `make_train_step` is about to replicate a parameter that the user has sharded."""
     for (name, x), spec in zip(named_leaves(params), jax.tree.leaves(specs), strict=True):
@@ -335,26 +328,27 @@ def warn_if_updates_underflow(params: Params, learning_rate: optax.ScalarOrSched
 
     learning_rate: the size of a step, a number or a schedule; anything else if it is not known.
     """
-    narrow = [
+    half_precision = [
         (name, x) for name, x in named_leaves(params) if jnp.result_type(x) in (jnp.bfloat16, jnp.float16)
     ]
-    if not narrow:
+    if not half_precision:
         return
     with jax.ensure_compile_time_eval():
         if callable(learning_rate):
+            # The schedule's peak is estimated from steps that are spaced logarithmically up to 10 million.
             counts = np.unique(np.geomspace(1, 1e7, 64).astype(np.int32)) - 1
             learning_rate = jnp.max(jax.vmap(learning_rate)(counts))
     is_known = learning_rate is not None and not isinstance(learning_rate, jax.core.Tracer)
     rate = float(np.asarray(learning_rate).max()) if is_known else _TYPICAL_LEARNING_RATE
-    for name, x in narrow:
+    for name, x in half_precision:
         if isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct):
-            size = 1.0 if _SCALE.search(name) else 0.0  # the usual initial value of a norm's scale
+            typical_value = 1.0 if _SCALE.search(name) else 0.0  # the usual initial value of a norm's scale
         else:
             sample = np.asarray(x.addressable_data(0) if isinstance(x, jax.Array) else x).reshape(-1)[:4096]
-            size = float(np.median(np.abs(sample.astype(np.float32)))) if sample.size else 0.0
-        if 0 < rate < size * float(jnp.finfo(x.dtype).eps) / 4:
+            typical_value = float(np.median(np.abs(sample.astype(np.float32)))) if sample.size else 0.0
+        if 0 < rate < typical_value * float(jnp.finfo(x.dtype).eps) / 4:
             warn(
                 f"{name!r} is stored in {x.dtype}, in which steps of {rate:g} are lost in the rounding of values near "
-                f"{size:g}, so it would not learn. Keep the parameters in float32, and cast them in the model."
+                f"{typical_value:g}, so it would not learn. Keep the parameters in float32, and cast them in the model."
             )
             return

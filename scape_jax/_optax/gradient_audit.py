@@ -71,17 +71,17 @@ class _Audit:
         inputs = {x for x in self.inputs if isinstance(x, Var)}
         pending, sources = set(inputs), set()
         for eqn in reversed(eqns):
-            results = pending.intersection(eqn.outvars)
-            pending -= results
+            needed_results = pending.intersection(eqn.outvars)
+            pending -= needed_results
             if _is_exchange(eqn):
                 # The exchange may be inside a jit or a cond, and its gradients outside.
                 if eqn.primitive.name in ("jit", "cond") and contains(
                     eqn, lambda x: x.params.get("audit") is self
                 ):
                     pending.update(x for x in eqn.invars if isinstance(x, Var))
-            elif results and contains(eqn, computes_gradients):
-                sources |= results
-            elif results:
+            elif needed_results and contains(eqn, computes_gradients):
+                sources |= needed_results
+            elif needed_results:
                 pending.update(x for x in eqn.invars if isinstance(x, Var))
         if self.is_per_worker and not sources and any(x.params.get("audit") is self for x in eqns):
             sources = pending
@@ -98,16 +98,16 @@ class _Audit:
 
     def report(self, used: tuple[int, ...]) -> None:
         """Emits the warnings, given the indices of the mean's leaves that the step uses."""
-        flows = [self.follow_gradients(read()) for read in self.readers]
+        flows = [self.follow_gradients(read_equations()) for read_equations in self.readers]
         self.readers = []  # the jaxpr outlives the traces, and must not keep their tracers alive
         if message := next(filter(None, map(_describe_misuse, flows)), None):
             _compat.warn(message)
         trained = {i for i in used if all(flow.kind(self.inputs[i]) is not Kind.ZERO for flow in flows)}
         frozen = {name: size for i, (name, size) in enumerate(self.sizes) if i not in trained}
-        share = sum(frozen.values()) / max(sum(size for _, size in self.sizes), 1)
-        if trained and share > MAX_FROZEN_SHARE:
+        fraction = sum(frozen.values()) / max(sum(size for _, size in self.sizes), 1)
+        if trained and fraction > MAX_FROZEN_SHARE:
             _compat.warn(
-                f"{share:.0%} of the entries that scape_jax.compress sends belong to frozen parameters, such as "
+                f"{fraction:.0%} of the entries that scape_jax.compress sends belong to frozen parameters, such as "
                 f"{max(frozen, key=frozen.__getitem__)!r}, whose gradient is unused or always zero. To save their traffic "
                 'and residual, write optax.partition({"train": tx, "frozen": optax.set_to_zero()}, labels), with compress '
                 "inside tx. If you call compress separately, wrap both it and the optimizer in this way."

@@ -91,6 +91,7 @@ class GradientFlow:
         return value.ndim > 1 and all(np.diff(value != 0, axis=axis).any() for axis in (-1, -2))
 
     def _classify(self, eqn: JaxprEqn, operands: list[Kind], caller: JaxprEqn) -> Kind:
+        """Returns the kind of a primitive's results, and records any misuse, finite check or reduction of flags."""
         name = eqn.primitive.name
         if gives_zero(name, (x is Kind.ZERO for x in operands)):
             return Kind.ZERO

@@ -141,10 +141,10 @@ def mixes_workers(values: Sequence[Any]) -> bool:
 
 def is_averaged(x: object, axes: tuple[str, ...]) -> bool:
     """Returns whether a traced gradient is the result of `lax.pmean` or `lax.psum` over the axes."""
-    scales = functools.partial(_is_elementwise_edge, ("div", "mul", "convert_element_type", "pvary"))
+    is_scaling = functools.partial(_is_elementwise_edge, ("div", "mul", "convert_element_type", "pvary"))
     return any(
         (_producing_primitive(y) or "").startswith("psum") and set(tracer_origin(y)[1]["axes"]) >= set(axes)
-        for y in _ancestors([x], scales)
+        for y in _ancestors([x], is_scaling)
     )
 
 

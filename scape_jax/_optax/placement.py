@@ -60,9 +60,9 @@ class Placement:
     def shard_map(self, fn: Callable[..., Any], in_specs: Specs, out_specs: Specs) -> Callable[..., Any]:
         """Wraps `fn` in a `shard_map` over all devices of the mesh."""
         # Values may differ along an axis that the caller has mapped, such as that of GASLoC's workers.
-        outer = (*self.workers, *self.mesh.manual_axes)
-        inner = {a: size for a, size in self.mesh.shape.items() if a not in outer}
-        fn = shard_messages(fn, unused_axes(self.specs, inner))
+        outer_axes = (*self.workers, *self.mesh.manual_axes)
+        inner_sizes = {a: size for a, size in self.mesh.shape.items() if a not in outer_axes}
+        fn = shard_messages(fn, unused_axes(self.specs, inner_sizes))
 
         def call(*args: Any) -> Any:
             with on_mesh(self.mesh):
@@ -86,9 +86,9 @@ def _spec_with_auto_axes(
     entries = [axes_in(PartitionSpec(entry)) for entry in typed]
     sizes = [n // math.prod(mesh.shape[a] for a in names) for n, names in zip(shape, entries, strict=True)]
     for axis in auto:
-        at = next((i for i, n in enumerate(sizes) if n % mesh.shape[axis] == 0), None)
-        if at is not None and math.prod(sizes) // mesh.shape[axis] >= BLOCK_SIZE:
-            entries[at], sizes[at] = (*entries[at], axis), sizes[at] // mesh.shape[axis]
+        dim = next((i for i, n in enumerate(sizes) if n % mesh.shape[axis] == 0), None)
+        if dim is not None and math.prod(sizes) // mesh.shape[axis] >= BLOCK_SIZE:
+            entries[dim], sizes[dim] = (*entries[dim], axis), sizes[dim] // mesh.shape[axis]
     return PartitionSpec(*(names or None for names in entries))
 
 
@@ -102,10 +102,10 @@ def check_replicated_over_workers(params: Params, workers: tuple[str, ...], mesh
     """Raises ValueError if a parameter is known to be sharded over the worker axis."""
     boxes = [x for x in jax.tree.leaves(params, is_leaf=is_box) for _ in jax.tree.leaves(x)]
     for (name, x), box in zip(named_leaves(params), boxes, strict=True):
-        if over := {*axes_in(known_spec(x)), *axes_in(PartitionSpec(*sharding_annotation(box) or ()))} & set(
+        if used := {*axes_in(known_spec(x)), *axes_in(PartitionSpec(*sharding_annotation(box) or ()))} & set(
             workers
         ):
-            axis = min(over)
+            axis = min(used)
             raise ValueError(
                 f"each worker must hold all parameters, but {name!r} is sharded over the workers' axis {axis!r}, so every "
                 f"step would gather it over their links. Give FSDP an axis of its own, in a mesh of the axes ({axis!r}, "

@@ -111,8 +111,8 @@ def check_exchange(
         jax.eval_shape(shard_map(probe, PartitionSpec(), True), params, state)
     except Exception:
         # A correct transformation can still be badly typed; without types, look for the collective alone.
-        plain = shard_map(lambda p, s: update(p, s, p), (param_specs, specs), False)
-        if not _reduces_over(jax.make_jaxpr(plain)(params, state).jaxpr, axes):
+        untyped = shard_map(lambda p, s: update(p, s, p), (param_specs, specs), False)
+        if not _reduces_over(jax.make_jaxpr(untyped)(params, state).jaxpr, axes):
             differing["updates"] = [name for name, _ in named_leaves(params)]
     if differing["updates"]:
         raise ValueError(
@@ -129,11 +129,11 @@ def check_exchange(
 
 def _precedes_exchange(state: OptState, kind: type) -> bool:
     """Returns whether an optax wrapper with this state type encloses a gradient exchange or comes before the first."""
-    is_after = False
+    has_seen_exchange = False
     for node in jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, kind) or is_communicating_state(x)):
-        if isinstance(node, kind) and (not is_after or communicating_states(node)):
+        if isinstance(node, kind) and (not has_seen_exchange or communicating_states(node)):
             return True
-        is_after |= is_communicating_state(node)
+        has_seen_exchange |= is_communicating_state(node)
     return False
 
 

@@ -119,10 +119,10 @@ def select(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Ar
 def make_passes(
     step: Step, index: int, masks: list[LeafMask], selected: list[Any], fuse_select: bool = False
 ) -> Passes:
-    """Builds the exchange and write passes. With `fuse_select`, the write also selects the next masks."""
+    """Builds the exchange and write passes at density level `index`. With `fuse_select`, the write also selects masks."""
     opts = step.opts
-    kept = [leaf.layout.count_kept(step.densities.levels[index])[2] for leaf in step.sparse]
-    starts = [0, *itertools.accumulate(kept)]
+    num_kept = [leaf.layout.count_kept(step.densities.levels[index])[2] for leaf in step.sparse]
+    starts = [0, *itertools.accumulate(num_kept)]
     if index > 0 and starts[-1] > MAX_KEPT:
         _log_fallback(
             f"a device keeps more than {MAX_KEPT:,} entries at density {step.densities.levels[index]:.2g}"
@@ -134,13 +134,13 @@ def make_passes(
         rows = next_masks(step, select)
         plain = backend_xla.make_fallback_passes(step, index, masks, rows)
 
-        def with_rows(means: Any, verdict: Decision) -> list[LeafResult]:
+        def write_with_masks(means: Any, verdict: Decision) -> list[LeafResult]:
             after = backend_xla.sequence_after(
                 step, verdict.write, verdict.ok, *[x for x in rows if x is not None]
             )
             return with_next_masks(step, plain.write(means, verdict._replace(write=after)), rows, verdict.ok)
 
-        return plain._replace(write=with_rows)
+        return plain._replace(write=write_with_masks)
 
     def write(means: tuple[jax.Array, list[jax.Array]], verdict: Decision) -> list[LeafResult]:
         sums, ok = means[0], verdict.ok
@@ -177,7 +177,8 @@ def _build_payload(
 ) -> tuple[jax.Array, StepControl]:
     """Compacts the sparse leaves into one buffer with room for the rest, and returns it with the control scalars."""
     opts, nonfinite = step.opts, step.control.nonfinite
-    check = nonfinite is None and opts.checks_all
+    checks_finite = nonfinite is None and opts.checks_all
+    # The first kernel gets only the size, and allocates the buffer.
     payload: Any = (
         starts[-1] + sum(g.size for g in dense) + (len(step.control) if _payload_holds_control(opts) else 0)
     )
@@ -191,7 +192,7 @@ def _build_payload(
             mask,
             words,
             b1=opts.b1,
-            squares=check,
+            squares=checks_finite,
             g_scale=_as_varying(step, step.local_clip)[0],
             dtype=opts.payload_dtype,
             into=payload,
@@ -201,7 +202,7 @@ def _build_payload(
         partial_squares += [] if squares is None else [squares]
     if nonfinite is None:
         nonfinite = jnp.zeros((), jnp.float32)
-        if check:
+        if checks_finite:
             total = sum([jnp.sum(x) for x in (*partial_squares, *map(jnp.square, dense))], nonfinite)
             nonfinite = nonfinite_flag(total)
     return payload, step.control._replace(nonfinite=nonfinite)
@@ -216,9 +217,9 @@ def _all_reduce_payload(
     """
     num_workers, one_vector = collectives.axis_size(step.opts.axis_name), _payload_holds_control(step.opts)
     scalars = pack_control(add_checksum(step, control))
-    rest = [g.reshape(-1).astype(payload.dtype) for g in dense] + ([scalars] if one_vector else [])
-    if rest:
-        (tail,) = _as_varying(step, jnp.concatenate(rest))
+    tail_parts = [g.reshape(-1).astype(payload.dtype) for g in dense] + ([scalars] if one_vector else [])
+    if tail_parts:
+        (tail,) = _as_varying(step, jnp.concatenate(tail_parts))
         payload = lax.dynamic_update_slice(payload, tail, (starts[-1],))
     sums, alone = collectives.all_reduce_sum((payload, None if one_vector else scalars), step.opts.axis_name)
     scalars = sums[-len(control) :] if one_vector else alone
@@ -280,13 +281,13 @@ def _update_sparse_leaf(
         next_k=_as_varying(step, selected)[0] if fuse_select else None,
         **_kernel_row_options(step, leaf, index),
     )
-    equal = functools.partial(mark_replicated, axis_name=opts.axis_name)
-    age = None if new.age is None else equal(new.age)
-    buffers = {"h": new.h, "mask": equal(new.last), "age": age}
+    replicated = functools.partial(mark_replicated, axis_name=opts.axis_name)
+    age = None if new.age is None else replicated(new.age)
+    buffers = {"h": new.h, "mask": replicated(new.last), "age": age}
     if fuse_select:
         padded = jnp.pad(new.last, (0, leaf.next_mask.size - new.last.size))
-        buffers |= {"mask": equal(jnp.where(scalars.ok, words, mask)), "next_mask": padded[None]}
-    return equal(new.out).reshape(leaf.layout.shape), buffers
+        buffers |= {"mask": replicated(jnp.where(scalars.ok, words, mask)), "next_mask": padded[None]}
+    return replicated(new.out).reshape(leaf.layout.shape), buffers
 
 
 def gpu_backend(opts: ScapeOptions) -> Backend:

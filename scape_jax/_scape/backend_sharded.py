@@ -151,11 +151,11 @@ def update_and_gather(
     verdict: Decision,
 ) -> list[LeafResult]:
     """Updates the rows that this worker owns, all-gathers the results, and applies them to every leaf."""
-    (ghats, m_prevs, had_ms, dense), write = means, verdict.write
+    (ghats, m_prevs, last_masks, dense), write = means, verdict.write
     indices = [i for i, leaf in enumerate(step.leaves) if leaf.layout.sparse]
     updated = [
-        _update_shard(step, scale, i, entries, ghat, m_prev, had_m, verdict.clip_factor, write)
-        for i, entries, ghat, m_prev, had_m in zip(indices, owned, ghats, m_prevs, had_ms, strict=True)
+        _update_shard(step, scale, i, entries, ghat, m_prev, last, verdict.clip_factor, write)
+        for i, entries, ghat, m_prev, last in zip(indices, owned, ghats, m_prevs, last_masks, strict=True)
     ]
 
     # Everybody gets the new values of the kept entries, or how these change.
@@ -184,15 +184,15 @@ def update_and_gather(
 def owned_entries(step: Step, index: int, columns: list[Any]) -> list[OwnedEntries]:
     """Returns the kept entries of each sparse leaf in this worker's shard, from their column indices or None for all."""
     owned, density, worker = [], step.densities.levels[index], collectives.worker_index(step.opts.axis_name)
-    for leaf, at in zip(step.sparse, columns, strict=True):
+    for leaf, indices in zip(step.sparse, columns, strict=True):
         lay = leaf.layout
         k, k_last, _ = lay.count_kept(density)
         _, counts = owned_rows(lay, jnp.array([k, k_last], jnp.int32), worker)
         exists = jnp.arange(k, dtype=jnp.int32)[None] < counts[:, None]
-        if at is not None:
+        if indices is not None:
             start = jnp.arange(lay.owned_rows, dtype=jnp.int32)[:, None] * lay.row
-            at = materialize((at + start).reshape(-1))
-        owned.append(OwnedEntries(at, exists.reshape(-1)))
+            indices = materialize((indices + start).reshape(-1))
+        owned.append(OwnedEntries(indices, exists.reshape(-1)))
     return owned
 
 
@@ -228,27 +228,30 @@ def _update_shard(
     clip_factor: jax.Array,
     write: jax.Array,
 ) -> tuple[dict[str, Any], jax.Array]:
-    """Updates this worker's shard of leaf `i`, and returns its new buffers and the values to all-gather."""
+    """Updates this worker's shard of leaf `i`, and returns its new buffers and the values to all-gather.
+
+    `had_m` is the last mask in the shard. The values are the updates, or with master weights the new working copy.
+    """
     opts, leaf, emit = step.opts, step.leaves[i], step.emit
     age = None if leaf.age is None else entries.take(leaf.age)
-    new: dict[str, Any] = {"second": None, "master": None}
+    buffers: dict[str, Any] = {"second": None, "master": None}
     if opts.replays:
         second = None if leaf.second is None else entries.take(leaf.second)
         m, second, u = replay_missed_steps(opts, step.number, ghat, m_prev, second, clip_factor, age)
-        new["moment"] = entries.put(leaf.moment, m, write)
+        buffers["moment"] = entries.put(leaf.moment, m, write)
         if second is not None:
-            new["second"] = entries.put(leaf.second, second, write)
+            buffers["second"] = entries.put(leaf.second, second, write)
     else:
         m, u = update_kept(opts, step.number, ghat, m_prev, clip_factor, age)
         left_behind = jnp.where(write & had_m, opts.b1 * leaf.moment, leaf.moment)
-        new["moment"] = entries.put(left_behind, m, write)
+        buffers["moment"] = entries.put(left_behind, m, write)
     if leaf.master is None:
-        return new, u.astype(opts.payload_dtype)
-    copy = owned_shard(emit.theta[i], leaf.layout, collectives.worker_index(opts.axis_name))
-    phi = follow_copy(entries.take(leaf.master), entries.take(copy), emit.old_scale)
+        return buffers, u.astype(opts.payload_dtype)
+    working_copy = owned_shard(emit.theta[i], leaf.layout, collectives.worker_index(opts.axis_name))
+    phi = follow_copy(entries.take(leaf.master), entries.take(working_copy), emit.old_scale)
     phi -= emit.eta * u / (scale if emit.scaled[i] else 1.0)
-    new["master"] = entries.put(leaf.master, phi, write)
-    return new, phi.astype(emit.dtypes[i])
+    buffers["master"] = entries.put(leaf.master, phi, write)
+    return buffers, phi.astype(emit.dtypes[i])
 
 
 def _write_sparse_leaf(
@@ -258,13 +261,13 @@ def _write_sparse_leaf(
     opts, leaf = step.opts, step.leaves[i]
     num_kept = kept.count(leaf.layout)
     kept = dataclasses.replace(kept, words=kept.to_words(leaf.layout))
-    new = materialize(gathered.reshape(-1)[:num_kept])
+    values = materialize(gathered.reshape(-1)[:num_kept])
     if leaf.master is None:
-        out = step.emit.leaf(i, kept, new.astype(jnp.float32), write)
+        out = step.emit.leaf(i, kept, values.astype(jnp.float32), write)
     else:
-        out = kept.put(step.emit.theta[i], new, write)
-    no_m = jnp.zeros((), bool)
-    grown = semi_updated(leaf.h, leaf.g[None], no_m, opts.b1, step.clip(1 - opts.b1), opts.drops_nonfinite)
+        out = kept.put(step.emit.theta[i], values, write)
+    holds_m = jnp.zeros((), bool)
+    grown = semi_updated(leaf.h, leaf.g[None], holds_m, opts.b1, step.clip(1 - opts.b1), opts.drops_nonfinite)
     return out, kept.clear(jnp.where(write, grown, leaf.h), write), kept.words
 
 
@@ -294,12 +297,12 @@ def score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
     """Returns the top-k scores in a shard's rows: mt^n, its local part if owners rotate, or a replay's next residual."""
     opts = step.opts
     e, g = (owned_shard(x, leaf.layout, worker) for x in (leaf.h, leaf.g))
-    grow = functools.partial(
+    accumulate = functools.partial(
         semi_updated, b1=opts.b1, rest=step.clip(1 - opts.b1), finite=opts.drops_nonfinite
     )
     if opts.compensates:
-        return grow(e, g, jnp.zeros((), bool))
+        return accumulate(e, g, jnp.zeros((), bool))
     if opts.replays:
         being_sent = unpack(leaf.next_mask.reshape(-1), e.size) | (step.count == 0)
-        return jnp.where(being_sent, 0.0, grow(e, g, jnp.zeros((), bool)))
-    return grow(e + leaf.moment[0], g, unpack(owned_shard(leaf.mask, leaf.layout, worker, 32), e.size))
+        return jnp.where(being_sent, 0.0, accumulate(e, g, jnp.zeros((), bool)))
+    return accumulate(e + leaf.moment[0], g, unpack(owned_shard(leaf.mask, leaf.layout, worker, 32), e.size))

@@ -75,6 +75,7 @@ def _update_leaves(
     ghats: list[jax.Array],
     verdict: Decision,
 ) -> list[LeafResult]:
+    """Updates one leaf after the other from its mean gradient, and returns their outputs and new buffers."""
     written, write = [], verdict.write
     rule = functools.partial(update_kept, step.opts, step.number)
     for i, (leaf, kept, m_prev, ghat) in enumerate(zip(step.leaves, leaf_masks, m_prevs, ghats, strict=True)):
@@ -133,8 +134,8 @@ def gather_kept(step: Step, leaf: Leaf, kept: LeafMask) -> tuple[jax.Array, jax.
 
 def semi_updated_moment(step: Step, h: jax.Array, g: jax.Array, mask: jax.Array) -> jax.Array:
     """Computes mt^n = b1 m_{t-1} + (1-b1) g^n + e^n, where `h` holds m on `mask` and the residual e elsewhere."""
-    had_m, b1 = unpack(mask, h.size).reshape(h.shape), step.opts.b1
-    return semi_updated(h, g.reshape(h.shape), had_m, b1, step.clip(1 - b1), step.opts.drops_nonfinite)
+    holds_m, b1 = unpack(mask, h.size).reshape(h.shape), step.opts.b1
+    return semi_updated(h, g.reshape(h.shape), holds_m, b1, step.clip(1 - b1), step.opts.drops_nonfinite)
 
 
 def _next_moment_and_residual(

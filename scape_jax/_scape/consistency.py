@@ -31,9 +31,6 @@ _SAMPLES = 256
 _EXACT_SUM = 1 << 24  # float32 adds whole numbers exactly up to here
 
 
-# Masks -----------------------------------------------------------------------------------------------------------------
-
-
 def with_fitted_masks(step: Step) -> Step:
     """Returns the step with exactly k entries in each row of the next masks that this worker holds."""
     if not step.sparse:
@@ -53,11 +50,11 @@ def fit_masks(step: Step, masks: list[jax.Array], shard: jax.Array | None = None
     for group in group_leaves(layouts, [x.size for x in masks]):
         width = layouts[group[0]].row_words
         rows = [jnp.pad(masks[i].reshape(-1), (0, -masks[i].size % width)).reshape(-1, width) for i in group]
-        counts = [len(x) for x in rows]
-        keep, length = _row_sizes(step, [layouts[i] for i in group], counts, 0 if shard is None else shard)
+        num_rows = [len(x) for x in rows]
+        keep, length = _row_sizes(step, [layouts[i] for i in group], num_rows, 0 if shard is None else shard)
         # No mask has been selected before the first step.
         words = _fit_rows(jnp.concatenate(rows), keep * (step.count > 0), length)
-        for i, x in zip(group, split_rows(words, counts), strict=True):
+        for i, x in zip(group, split_rows(words, num_rows), strict=True):
             fitted.append(x.reshape(-1)[: masks[i].size].reshape(masks[i].shape))
     return fitted
 
@@ -65,16 +62,16 @@ def fit_masks(step: Step, masks: list[jax.Array], shard: jax.Array | None = None
 def _row_sizes(
     step: Step, layouts: list[LeafLayout], counts: list[int], shard: Any
 ) -> tuple[jax.Array, jax.Array]:
-    """Returns k and the length of `counts` rows of each leaf, in its `shard`-th such part. Both are 0 for padding."""
+    """Returns k and the length of each row in shard number `shard`, which has `counts` rows of each leaf; 0 for padding."""
 
     def per_row(values: Any) -> np.ndarray:
         return np.repeat(np.array(values, np.int32), counts, axis=-1)
 
     row = shard * per_row(counts) + np.concatenate([np.arange(n, dtype=np.int32) for n in counts])
-    last = per_row([lay.rows - 1 for lay in layouts])
+    last_row = per_row([lay.rows - 1 for lay in layouts])
 
     def choose(full: Any, short: Any) -> jax.Array:
-        return jnp.where(row < last, full, jnp.where(row == last, short, 0))
+        return jnp.where(row < last_row, full, jnp.where(row == last_row, short, 0))
 
     # One row of the table for each level of the warm-up.
     table = np.array([[lay.count_kept(d)[:2] for lay in layouts] for d in step.densities.levels], np.int32)
@@ -85,22 +82,22 @@ def _row_sizes(
 def _fit_rows(words: jax.Array, keep: jax.Array, length: jax.Array) -> jax.Array:
     """Clears each row's first surplus bits, or sets its first clear ones, so that `keep` of its `length` bits are set."""
 
-    def count(x: jax.Array) -> jax.Array:
+    def set_bits(x: jax.Array) -> jax.Array:
         return lax.population_count(x).astype(jnp.int32)
 
     def fit() -> jax.Array:
         valid = _low_bits(length[:, None] - WORD_BITS * np.arange(words.shape[1], dtype=np.int32)[None])
-        surplus = count(words & valid).sum(axis=1, keepdims=True) - keep[:, None]
+        surplus = set_bits(words & valid).sum(axis=1, keepdims=True) - keep[:, None]
         candidates = jnp.where(surplus > 0, words, ~words) & valid
-        wanted = abs(surplus) - jnp.cumsum(count(candidates), axis=1) + count(candidates)
+        to_flip = abs(surplus) - jnp.cumsum(set_bits(candidates), axis=1) + set_bits(candidates)
         # Bisection for the most low bits of each word that hold no more candidates than are still wanted.
-        width = jnp.zeros_like(wanted)
+        width = jnp.zeros_like(to_flip)
         for stride in (32, 16, 8, 4, 2, 1):
-            width += stride * (count(candidates & _low_bits(width + stride)) <= wanted)
+            width += stride * (set_bits(candidates & _low_bits(width + stride)) <= to_flip)
         return (words & valid) ^ (candidates & _low_bits(width))
 
     # On a GPU a conditional would wait for the host, which costs more than this pass.
-    fits = jnp.all(count(words).sum(axis=1) == keep)
+    fits = jnp.all(set_bits(words).sum(axis=1) == keep)
     return lax.platform_dependent(cpu=lambda: lax.cond(fits, lambda: words, fit), default=fit)
 
 
@@ -108,9 +105,6 @@ def _low_bits(n: jax.Array) -> jax.Array:
     """Returns words whose lowest `n` bits are set, for any `n`."""
     below = (jnp.uint32(1) << jnp.clip(n, 0, WORD_BITS - 1).astype(jnp.uint32)) - 1
     return jnp.where(n >= WORD_BITS, ~jnp.uint32(0), below)
-
-
-# Moments ---------------------------------------------------------------------------------------------------------------
 
 
 def with_checksum(step: Step) -> Step:
@@ -121,17 +115,17 @@ def with_checksum(step: Step) -> Step:
     if all agree. So all reach the same verdict.
     """
     base = collectives.axis_size(step.opts.axis_name) + 1
-    places = np.array([base**i for i in range(1, 24) if base ** (i + 1) <= _EXACT_SUM], np.uint32)
+    place_values = np.array([base**i for i in range(1, 24) if base ** (i + 1) <= _EXACT_SUM], np.uint32)
     # Vectors are dense with any settings.
     matrices = [leaf for leaf in step.leaves if len(leaf.layout.shape) > 1 and leaf.layout.size >= WORD_BITS]
-    if base == 2 or not places.size or not matrices:
+    if base == 2 or not place_values.size or not matrices:
         return step
     moments = jnp.concatenate([_sample_moment(leaf, step.opts.density) for leaf in matrices])
     # Only signs are compared, since workers on unlike hardware may round the moment differently.
     signs = ((moments > 0) + 2 * (moments < 0)).astype(jnp.uint32)
     digest = jnp.sum(signs * np.random.default_rng(0).integers(1 << 32, size=moments.size, dtype=np.uint32))
-    bits = digest >> (31 - np.arange(places.size, dtype=np.uint32)) & 1
-    return dataclasses.replace(step, checksum=jnp.sum(bits * places).astype(jnp.int32))
+    bits = digest >> (31 - np.arange(place_values.size, dtype=np.uint32)) & 1
+    return dataclasses.replace(step, checksum=jnp.sum(bits * place_values).astype(jnp.int32))
 
 
 def _sample_moment(leaf: Leaf, density: float) -> jax.Array:
@@ -141,11 +135,11 @@ def _sample_moment(leaf: Leaf, density: float) -> jax.Array:
         return h[np.linspace(0, h.size - 1, min(_SAMPLES, h.size)).astype(np.int32)]
     window = min(math.ceil(1 / (WORD_BITS * density)), leaf.mask.size)
     starts = np.linspace(0, leaf.mask.size - window, min(_SAMPLES, leaf.mask.size)).astype(np.int32)
-    at = starts[:, None] + jnp.arange(window, dtype=jnp.int32)[None]
-    words = leaf.mask[at]
-    lowest = lax.population_count(~words & (words - 1)).astype(jnp.int32)
-    first = jnp.where(words == 0, h.size, WORD_BITS * at + lowest).min(axis=1)
-    return h.at[first].get(mode="fill", fill_value=0.0)
+    word_indices = starts[:, None] + jnp.arange(window, dtype=jnp.int32)[None]
+    words = leaf.mask[word_indices]
+    lowest_bit = lax.population_count(~words & (words - 1)).astype(jnp.int32)
+    first_kept = jnp.where(words == 0, h.size, WORD_BITS * word_indices + lowest_bit).min(axis=1)
+    return h.at[first_kept].get(mode="fill", fill_value=0.0)
 
 
 def add_checksum(step: Step, control: _Control) -> _Control:

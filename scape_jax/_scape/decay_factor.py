@@ -46,11 +46,11 @@ def fold_scale(scale: jax.Array, phi: PyTree) -> tuple[jax.Array, Any]:
 def _shift_on_grid(x: jax.Array, ticks: jax.Array) -> jax.Array:
     """Multiplies bfloat16 values by 2^(ticks/88), after rounding them to the grid."""
     bits = lax.bitcast_convert_type(x, jnp.uint16).astype(jnp.int32)
-    size = bits & ~_SIGN
-    power = size // _MANTISSAS * _TICKS + jnp.asarray(_TICK_OF_MANTISSA)[size % _MANTISSAS] + ticks
+    magnitude = bits & ~_SIGN
+    power = magnitude // _MANTISSAS * _TICKS + jnp.asarray(_TICK_OF_MANTISSA)[magnitude % _MANTISSAS] + ticks
     moved = power // _TICKS * _MANTISSAS + jnp.asarray(_MANTISSA_OF_TICK)[power % _TICKS]
-    moved = jnp.where((power < _TICKS) | (size == 0), 0, moved)  # subnormal numbers are flushed to zero
-    bits = jnp.where(size < _INFINITY, bits & _SIGN | moved, bits)
+    moved = jnp.where((power < _TICKS) | (magnitude == 0), 0, moved)  # subnormal numbers are flushed to zero
+    bits = jnp.where(magnitude < _INFINITY, bits & _SIGN | moved, bits)
     return lax.bitcast_convert_type(bits.astype(jnp.uint16), jnp.bfloat16)
 
 

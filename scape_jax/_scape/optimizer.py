@@ -247,7 +247,7 @@ def scape(
     References:
       SCAPE, arXiv 2607.01678, Algorithm 1. AdamS, arXiv 2505.16363.
     """
-    given = locals()  # ScapeOptions has the options under the same names
-    opts = ScapeOptions(**{field.name: given[field.name] for field in dataclasses.fields(ScapeOptions)})
+    arguments = locals()  # ScapeOptions has the options under the same names
+    opts = ScapeOptions(**{field.name: arguments[field.name] for field in dataclasses.fields(ScapeOptions)})
     check_rates(learning_rate, weight_decay)
     return _make_scape_optimizer(opts, learning_rate, weight_decay, weight_decay_mask)

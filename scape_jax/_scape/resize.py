@@ -29,8 +29,8 @@ def resize_scape_state(
             return jnp.broadcast_to(h[:1], (num_workers, *h.shape[1:]))
         if owners_hold_m:
             return resize_worker_axis(h, num_workers)
-        has_m = unpack(mask, h[0].size).reshape(h.shape[1:])
-        return jnp.where(has_m, h[:1], resize_worker_axis(jnp.where(has_m, 0.0, h), num_workers))
+        holds_m = unpack(mask, h[0].size).reshape(h.shape[1:])
+        return jnp.where(holds_m, h[:1], resize_worker_axis(jnp.where(holds_m, 0.0, h), num_workers))
 
     def reshard_tree(tree: PyTree, unit: int = 1) -> Any:
         """Reshards the owners' arrays, which have one element per `unit` entries, for the new workers."""
@@ -75,14 +75,14 @@ def convert_scape_state(state: Any, like: Any) -> Any:
     A dense leaf's moment becomes its residual, as that of any entry does that leaves the mask. A sparse leaf's mean residual
     becomes its moment. Master weights begin as zeros, and so take the values of the working copy.
     """
-    (leaves, treedef), old, new = (
+    (leaves, treedef), old_masks, new_masks = (
         jax.tree.flatten(state.h),
         leaves_or_none(state.mask),
         leaves_or_none(like.mask),
     )
-    if not len(leaves) == len(old) == len(new):
+    if not len(leaves) == len(old_masks) == len(new_masks):
         return state
-    turns_dense = [x is not None and y is None for x, y in zip(old, new, strict=True)]
+    turns_dense = [x is not None and y is None for x, y in zip(old_masks, new_masks, strict=True)]
     if any(turns_dense) and jax.tree.leaves(getattr(state, "master", None)):
         raise ValueError(
             "with sharded=True, a leaf that is now sent densely would lose its float32 master weights. Keep the density "

@@ -77,12 +77,12 @@ def replay_missed_steps(
     r, tau = clip_factor * r, age.astype(jnp.float32) + 1
     g, decay = r / tau, opts.b1**tau
     m = decay * m_prev + (1 - decay) * g
-    postponed = r + (m_prev - m) * (opts.b1 / (1 - opts.b1))
+    moment_sum = r + (m_prev - m) * (opts.b1 / (1 - opts.b1))
     c = coefficients(t, b1=opts.b1, b2=opts.b2, eps=opts.eps)
     if v_prev is None:
-        v, u = None, direction(postponed, m_prev, g, c, opts.bias_correction)
+        v, u = None, direction(moment_sum, m_prev, g, c, opts.bias_correction)
     else:
         decay = opts.b2**tau
         v = decay * v_prev + (1 - decay) * r * g
-        u = postponed / c.m_part / (jnp.sqrt(v * c.v_scale) + c.eps)
+        u = moment_sum / c.m_part / (jnp.sqrt(v * c.v_scale) + c.eps)
     return m, v, jnp.where(tau > 1, jnp.clip(u, -tau, tau), u)

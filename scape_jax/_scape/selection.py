@@ -56,9 +56,9 @@ def next_masks(
     worker, levels = collectives.worker_index(step.opts.axis_name), step.densities.levels
     if step.rotation is not None:
         worker = (worker + next_rotation(step)) % collectives.axis_size(step.opts.axis_name)
-    index = step.densities.index_after(step.count + 1)
+    next_level = step.densities.index_after(step.count + 1)
     # Leaves with equal counts share one array, and so the kernels that read it.
-    at_level = functools.cache(lambda table: jnp.array(table, jnp.int32)[index])
+    at_level = functools.cache(lambda table: jnp.array(table, jnp.int32)[next_level])
     keeps = [at_level(tuple(leaf.layout.count_kept(d)[:2] for d in levels)) for leaf in step.sparse]
 
     def select_new() -> list[jax.Array]:
@@ -96,9 +96,9 @@ def make_selector(
         turn, top_k = jnp.ones((), bool), share_trace(lambda *x: pack(select(*x)))
         for group in group_leaves(layouts, [layout.owned_entries for layout in layouts]):
             # One group after the other, so that each uses the memory that the last one has freed.
-            first = jnp.where(turn, worker, -1)
-            parts = [candidates(step, step.sparse[i], keeps[i], first) for i in group]
-            scores, k, valid = (jnp.concatenate(x) for x in zip(*parts, strict=True))
+            delayed_worker = jnp.where(turn, worker, -1)
+            per_leaf = [candidates(step, step.sparse[i], keeps[i], delayed_worker) for i in group]
+            scores, k, valid = (jnp.concatenate(x) for x in zip(*per_leaf, strict=True))
             words = top_k(scores, k, valid).reshape(scores.shape[0], -1)
             rows += [x.reshape(1, -1) for x in split_rows(words, [layouts[i].owned_rows for i in group])]
             turn = is_computed(words)

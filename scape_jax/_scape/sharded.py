@@ -94,15 +94,15 @@ def make_sharded_optimizer(
         eta, lam = rates(params, state)
         theta = jax.tree.structure(updates).flatten_up_to(params)
 
-        def dense(i: int, kept: LeafMask, u: jax.Array, ok: jax.Array) -> jax.Array:
+        def update_dense(i: int, kept: LeafMask, u: jax.Array, ok: jax.Array) -> jax.Array:
             x = theta[i].astype(jnp.float32)
             change = u if lam is None else u + lam[i] * x
             return jnp.where(ok, x - eta * change, x).astype(theta[i].dtype)
 
         scaled = is_scaled(params)
-        emit = OutputSpec(dense, False, [x.dtype for x in theta], eta, lam, theta, scaled, state.scale)
-        lams = [x for x in lam or () if has_weight_decay(x)]  # all have one value
-        scale = state.scale * (1 - eta * lams[0]) if lams else state.scale
+        emit = OutputSpec(update_dense, False, [x.dtype for x in theta], eta, lam, theta, scaled, state.scale)
+        nonzero_decays = [x for x in lam or () if has_weight_decay(x)]  # all have one value
+        scale = state.scale * (1 - eta * nonzero_decays[0]) if nonzero_decays else state.scale
         new, state = take_step(opts, emit, updates, state, extra_args, scale)
         leaves, treedef = jax.tree.flatten(new)
         phi = dict(enumerate(zip(leaves, treedef.flatten_up_to(state.master), strict=True)))

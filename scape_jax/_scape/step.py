@@ -59,8 +59,8 @@ def take_step(
     backend, has_kernels = _select_backend(opts, emit, layouts, grads, scale)
     if not has_kernels:
         grads = [g.astype(jnp.float32) for g in grads]
-    given = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
-    control = clip_locally(opts, grads, given, parts) if opts.compensates else given
+    unclipped = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
+    control = clip_locally(opts, grads, unclipped, parts) if opts.compensates else unclipped
 
     leaves = _split_by_leaf(opts, state, layouts, grads, treedef)
     rotation = state.rotation if opts.compensates else None
@@ -90,15 +90,15 @@ def _split_by_leaf(
     opts: ScapeOptions, state: OptState, layouts: list[LeafLayout], grads: list[jax.Array], treedef: Any
 ) -> list[Leaf]:
     """Returns each leaf's layout, gradient and buffers."""
-    columns = {}
+    buffers = {}
     for name, tree in _buffers(state).items():
         if name in state.per_worker:
             # Also if init ran in the same shard_map, which types the zeros that it made as equal on all workers.
             tree = jax.tree.map(lambda x: mark_varying(x, opts.axis_name), tree)
-        columns[name] = [None] * len(layouts) if tree is None else treedef.flatten_up_to(tree)
+        buffers[name] = [None] * len(layouts) if tree is None else treedef.flatten_up_to(tree)
     return [
-        Leaf(layout, g, **dict(zip(columns, fields, strict=True)))
-        for layout, g, *fields in zip(layouts, grads, *columns.values(), strict=True)
+        Leaf(layout, g, **dict(zip(buffers, fields, strict=True)))
+        for layout, g, *fields in zip(layouts, grads, *buffers.values(), strict=True)
     ]
 
 
@@ -134,11 +134,12 @@ def _run_backend(backend: Backend, step: Step, level: Level) -> tuple[list[LeafR
     selected = next_masks(step, backend.select)
 
     def at_level(index: int) -> Any:
-        at_this = masks_at_level(step, index, masks, backend.gather)
-        return _exchange_and_update(step, backend.passes(step, index, at_this, selected), selected)
+        level_masks = masks_at_level(step, index, masks, backend.gather)
+        return _exchange_and_update(step, backend.passes(step, index, level_masks, selected), selected)
 
     branches: list[Any] = [functools.partial(at_level, i) for i in step.densities.reachable_levels(level)]
     last, index = step.densities.last, step.densities.index_after(step.count)
+    # On CPUs one branch serves all levels of the warm-up, so the index becomes 0 for those and 1 for the last.
     if backend is CPU_BACKEND and last > 1 and branches[1:]:
         branches[:last] = [lambda: _exchange_and_update(step, warm_up_cpu.make_passes(step, masks), selected)]
         index //= last

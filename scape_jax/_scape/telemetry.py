@@ -40,10 +40,10 @@ def telemetry(
     ages: list[jax.Array] = []
     for state in states:
         h, treedef = jax.tree.flatten(state.h)
-        up = treedef.flatten_up_to
-        moments = up(state.moment) if hasattr(state, "moment") else [None] * len(h)
+        per_leaf = treedef.flatten_up_to
+        moments = per_leaf(state.moment) if hasattr(state, "moment") else [None] * len(h)
         shard = (worker + state.rotation) % num_workers if hasattr(state, "rotation") else worker
-        fields = zip(h, up(state.mask), up(state.next_mask), moments, strict=True)
+        fields = zip(h, per_leaf(state.mask), per_leaf(state.next_mask), moments, strict=True)
         for index, leaf in enumerate(fields):
             copies = 1 if parts is None else parts.copies[index]
             replicated_sums, local_sums = _leaf_sums(*leaf, worker, shard, num_workers)
@@ -54,13 +54,13 @@ def telemetry(
         local = collectives.all_reduce_sum(local, axis_name)
     if parts is not None:
         replicated, local = lax.psum((replicated, local), parts.axes)
-    size, sent, kept_sq = replicated
-    residual, overlap, selected, owned_sq = local
+    size, sent, kept_squares = replicated
+    residual_squares, overlap, selected, sharded_squares = local
     metrics = {
         "density": sent / jnp.maximum(size, 1.0),
         "mask_overlap": overlap / jnp.maximum(selected, 1.0),
-        "residual_norm": jnp.sqrt(residual / num_workers),
-        "kept_norm": jnp.sqrt(kept_sq + owned_sq),
+        "residual_norm": jnp.sqrt(residual_squares / num_workers),
+        "kept_norm": jnp.sqrt(kept_squares + sharded_squares),
     }
     if ages:
         oldest = jnp.max(jnp.stack(ages)).astype(jnp.float32)
@@ -85,14 +85,14 @@ def _leaf_sums(
     x = h.reshape(-1)
     if mask is None:
         return (x.size, x.size, jnp.sum(jnp.square(x))), (0, 0, 0, 0)
-    kept, local = unpack(mask, x.size), next_mask.reshape(-1)
-    padded = jnp.pad(mask, (0, max(0, local.size * num_workers - mask.size)))
-    owned, selected_in = (
-        lax.dynamic_slice(padded, (n * local.size,), (local.size,)) for n in (worker, shard)
+    kept, next_words = unpack(mask, x.size), next_mask.reshape(-1)
+    padded = jnp.pad(mask, (0, max(0, next_words.size * num_workers - mask.size)))
+    owned, last_words = (
+        lax.dynamic_slice(padded, (n * next_words.size,), (next_words.size,)) for n in (worker, shard)
     )
-    moments = 0.0
+    moment_squares = 0.0
     if moment is not None:
-        moments = jnp.sum(jnp.where(unpack(owned, moment.size), jnp.square(moment[0]), 0.0))
-    common = x.size, popcount(mask), jnp.sum(jnp.where(kept, jnp.square(x), 0.0))
+        moment_squares = jnp.sum(jnp.where(unpack(owned, moment.size), jnp.square(moment[0]), 0.0))
+    replicated = x.size, popcount(mask), jnp.sum(jnp.where(kept, jnp.square(x), 0.0))
     residual = jnp.sum(jnp.where(kept, 0.0, jnp.square(x)))
-    return common, (residual, popcount(local & selected_in), popcount(local), moments)
+    return replicated, (residual, popcount(next_words & last_words), popcount(next_words), moment_squares)

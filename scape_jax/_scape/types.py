@@ -24,9 +24,7 @@ class Leaf:
     """
 
     layout: LeafLayout
-    g: (
-        jax.Array
-    )  # (*shape), this worker's gradient before `Step.clip`; float32, with kernels perhaps bfloat16
+    g: jax.Array  # (*shape), the local gradient before `Step.clip`; float32, with kernels also bfloat16
     h: jax.Array
     mask: Any  # M_{t-2}, packed: where h holds m
     next_mask: Any  # the rows of M_{t-1} that this worker selected

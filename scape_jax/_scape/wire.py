@@ -37,44 +37,44 @@ def scape_bytes(
     density, sparse = densities.levels[index], [lay for lay in layouts if lay.sparse]
     dense = sum(lay.size for lay in layouts if not lay.sparse)
     kept = sum(lay.size if index == 0 else lay.count_kept(density)[2] for lay in sparse)
-    masks = 0
+    mask_bytes = 0
     # Between refreshes the old mask is used again.
     if sparse and (step is None or (step - 2) % opts.mask_every == 0):
         codec = resolve_codec(opts, layouts)
         # The final codec's gather stands outside the choice of level, so that it can overlap with the backward pass; a
         # warm-up level whose mask it cannot hold adds a bitmap.
-        masks = local_mask_bytes(layouts, codec, opts.density)
+        mask_bytes = local_mask_bytes(layouts, codec, opts.density)
         if codec == "index" and 0 < index < densities.last:
-            masks += local_mask_bytes(layouts, "bitmap", 1.0)
-    width = jnp.dtype(opts.payload_dtype).itemsize
-    scalars = CONTROL_BYTES + LOCAL_NORM_BYTES * opts.compensates
+            mask_bytes += local_mask_bytes(layouts, "bitmap", 1.0)
+    itemsize = jnp.dtype(opts.payload_dtype).itemsize
+    scalar_bytes = CONTROL_BYTES + LOCAL_NORM_BYTES * opts.compensates
     if not opts.shards_moments:
-        reduced = (kept + dense) * width + scalars
-        values = ring_all_reduce_bytes(kept * width, num_workers)
+        reduced = (kept + dense) * itemsize + scalar_bytes
+        values = ring_all_reduce_bytes(kept * itemsize, num_workers)
         return step_bytes(
             params,
             num_workers,
             kept + dense,
             all_reduce_operand=reduced,
-            all_gather_operand=masks,
+            all_gather_operand=mask_bytes,
             values_bytes=values,
-            mask_bytes=ring_all_gather_bytes(masks, num_workers),
+            mask_bytes=ring_all_gather_bytes(mask_bytes, num_workers),
             dense_bytes=ring_all_reduce_bytes(reduced, num_workers) - values,
         )
     # The kept entries are reduce-scattered, and new values or updates all-gathered. All shards are padded to one size.
-    slots = sum(lay.owned_rows * lay.count_kept(density)[0] for lay in sparse)
-    sums = num_workers * slots * width
-    values = slots * jnp.dtype(opts.copy_dtype if opts.sharded else opts.payload_dtype).itemsize
-    reduced = dense * width + scalars + 4  # and the squared norm of an owner's rows
+    shard_entries = sum(lay.owned_rows * lay.count_kept(density)[0] for lay in sparse)
+    sums = num_workers * shard_entries * itemsize
+    values = shard_entries * jnp.dtype(opts.copy_dtype if opts.sharded else opts.payload_dtype).itemsize
+    reduced = dense * itemsize + scalar_bytes + 4  # and the squared norm of an owner's rows
     return step_bytes(
         params,
         num_workers,
         kept + dense,
         all_reduce_operand=reduced,
-        all_gather_operand=masks + values,
+        all_gather_operand=mask_bytes + values,
         values_bytes=ring_reduce_scatter_bytes(sums, num_workers)
         + ring_all_gather_bytes(values, num_workers),
-        mask_bytes=ring_all_gather_bytes(masks, num_workers),
+        mask_bytes=ring_all_gather_bytes(mask_bytes, num_workers),
         dense_bytes=ring_all_reduce_bytes(reduced, num_workers),
         reduce_scatter_operand=sums,
     )

@@ -102,12 +102,15 @@ def _nbytes(atom: Any) -> int:
 
 
 def _count_jaxpr(jaxpr: Jaxpr, times: int, inner: set[str]) -> list[Counter[str]]:
-    """Counts the collectives of a jaxpr and their bytes for each density level. The last entry covers later levels."""
+    """Counts a jaxpr's collectives and their bytes for each density level. The last entry covers later levels.
+
+    The jaxpr runs `times` times in a step. Collectives over the axes `inner` alone do not count.
+    """
     total: list[Counter[str]] = [Counter()]
     for eqn in jaxpr.eqns:
         for part in _count_equation(eqn, times, inner):
-            longest = range(max(len(total), len(part)))
-            total = [total[min(i, len(total) - 1)] + part[min(i, len(part) - 1)] for i in longest]
+            levels = range(max(len(total), len(part)))
+            total = [total[min(i, len(total) - 1)] + part[min(i, len(part) - 1)] for i in levels]
     return total
 
 
@@ -126,6 +129,6 @@ def _count_equation(eqn: JaxprEqn, times: int, inner: set[str]) -> Iterator[list
         else:  # the choice between gathering a mask and keeping the old one
             yield max(branches, key=lambda x: x[-1]["num_all_reduce"] + x[-1]["num_all_gather"])
     else:
-        inside = times * eqn.params.get("length", 1) if name == "scan" else times
+        inner_times = times * eqn.params.get("length", 1) if name == "scan" else times
         for called in jaxprs_in_params(eqn.params):
-            yield _count_jaxpr(called, inside, inner)
+            yield _count_jaxpr(called, inner_times, inner)

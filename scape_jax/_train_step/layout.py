@@ -131,8 +131,6 @@ class StepLayout:
         """Wraps `fn` in a `shard_map` with one device per worker, even if workers share devices. It can only be traced."""
         return shard_map_any_mesh(fn, tracing_mesh(self.workers), in_specs, out_specs, check_vma=False)
 
-    # The optimizer state -------------------------------------------------------------------------------------------
-
     @functools.cached_property
     def _unchecked_state(self) -> StateLayout:
         state = infer_state_layout(
@@ -189,10 +187,10 @@ class StepLayout:
             self.update, **{name: value for name, value in extra.items() if value is not None}
         )
         if self.has_other_transformations:  # those of scape_jax freeze nothing by themselves
-            both = self.shard_map_for_tracing(
+            mapped_update = self.shard_map_for_tracing(
                 update, (param_specs, state.specs, param_specs), (param_specs, state.specs)
             )
-            self.frozen = frozen_leaves(both, self.params_like, state.like)
+            self.frozen = frozen_leaves(mapped_update, self.params_like, state.like)
         check_exchange(
             update,
             self.params_like,
@@ -246,8 +244,6 @@ class StepLayout:
         return jax.tree.map(
             lambda x, is_offloaded: jax.device_put(x, space) if is_offloaded else x, opt_state, self.on_host
         )
-
-    # Programs that read it -----------------------------------------------------------------------------------------
 
     @functools.cached_property
     def gather(self) -> Callable[[Any, Any], Any]:

@@ -156,7 +156,10 @@ def recover_optimizer(
 def _copy_metadata(
     optimizer: Optimizer, calls: list[_RecordedCall], given: tuple[Any, ...], returned: Any
 ) -> None:
-    """Sets the wrapper's density schedule, byte formula and fused `apply` from the recorded calls."""
+    """Sets the wrapper's density schedule, byte formula and fused `apply` from the recorded calls.
+
+    The wrapper's update was `given` (gradients, state, parameters), and `returned` (updates, new state).
+    """
     optimizer.apply = _find_fused_apply(calls, given, returned)
     calls = [call for call in calls if not call.tx.in_front]
     optimizer.final_level = max(call.tx.final_level for call in calls)
@@ -201,8 +204,8 @@ def _have_identical_leaves(*pairs: tuple[Any, Any]) -> bool:
 
 def _form_entire_chain(calls: list[_RecordedCall], grads: Grads, updates: Grads) -> bool:
     """Returns whether the recorded calls alone, in sequence, turn the gradients into the updates."""
-    given, taken = [grads, *(call.results for call in calls)], [*(call.grads for call in calls), updates]
-    return _have_identical_leaves(*zip(given, taken, strict=True))
+    produced, taken = [grads, *(call.results for call in calls)], [*(call.grads for call in calls), updates]
+    return _have_identical_leaves(*zip(produced, taken, strict=True))
 
 
 def _find_fused_apply(
@@ -239,15 +242,15 @@ def _total_wire_bytes(
     formulas: list[tuple[Any, Any]], params: Params, replica: Replica | None = None, **options: Any
 ) -> WireBytes:
     """Sums the bytes of several optimizers, given each with its subtree. With `replica`, they are a whole worker's."""
-    parts = [_select_by_path(params, like) for _, like in formulas]
-    found = [
-        (on_parts(tx, _replica_of(replica, part)) if replica else tx).wire(part, **options)
-        for (tx, _), part in zip(formulas, parts, strict=True)
+    subtrees = [_select_by_path(params, like) for _, like in formulas]
+    wires = [
+        (on_parts(tx, _replica_of(replica, subtree)) if replica else tx).wire(subtree, **options)
+        for (tx, _), subtree in zip(formulas, subtrees, strict=True)
     ]
     size = lambda tree: sum(x.size for x in jax.tree.leaves(tree))  # noqa: E731
-    totals = {f.name: sum(getattr(x, f.name) for x in found) for f in dataclasses.fields(WireBytes)}
+    totals = {f.name: sum(getattr(x, f.name) for x in wires) for f in dataclasses.fields(WireBytes)}
     density = sum(
-        x.density * (size(part) / max(1, size(params))) for x, part in zip(found, parts, strict=True)
+        x.density * (size(subtree) / max(1, size(params))) for x, subtree in zip(wires, subtrees, strict=True)
     )
     dense = float32_all_reduce_bytes(params, options["num_workers"])
     return WireBytes(**totals | {"density": density, "dense_total_bytes": dense})

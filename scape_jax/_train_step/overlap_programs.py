@@ -36,9 +36,7 @@ class OverlapPrograms:
         self._compiled: dict[Any, jax.stages.Compiled | None] = {}
         self._last_flag: jax.Array | None = None
         self.passes_secs = 0.0  # of the last forward and backward passes that ran in the second thread
-        self._slack_secs = collections.deque(
-            [0.0], maxlen=3
-        )  # by which recent exchanges outlasted the passes
+        self._slack_secs = collections.deque([0.0], maxlen=3)  # by which exchanges outlasted the passes
 
     def run(self, params: Params, state: OverlapState, rest: PyTree, batch: Batch) -> Any:
         """Takes one step, and returns (params, state, model state changes, metrics)."""
@@ -75,7 +73,11 @@ class OverlapPrograms:
         return params, *self._finish(state, grads, rest, results)
 
     def _run_passes(self, program: Any, arguments: tuple[Any, ...], exchanged: threading.Event) -> Any:
-        """Centres the passes in a longer exchange, whose link is idle while it encodes and decodes on the same cores."""
+        """Runs the forward and backward passes, and records their time.
+
+        They are delayed to the middle of a longer exchange, which needs the same cores to encode and decode while its link
+        is idle.
+        """
         exchanged.wait(min(self._slack_secs) / 2)
         began = time.perf_counter()
         results = jax.block_until_ready(program(*arguments))

@@ -29,9 +29,7 @@ class ProgramCache:
         self._make = make
         self.made: dict[Level, Any] = {}
         self.steps_taken = 0
-        self._ahead: dict[
-            Level, BackgroundCompilation
-        ] = {}  # those that are being compiled in the background
+        self._ahead: dict[Level, BackgroundCompilation] = {}
         self._last_count: Any = None
         self._steady = False
 
@@ -50,7 +48,7 @@ class ProgramCache:
     def compile_ahead(
         self, arguments: tuple[Any, ...], steps: int | None, on_wait: Callable[[], Any] | None
     ) -> bool:
-        """Starts compiling the final density's program in the background if it will be needed, and returns whether."""
+        """Starts compiling the final density's program if the next `steps` steps need it, and returns whether it did."""
         final = self._final
         if final == 0 or final in self.made or self.level(arguments[1]) == final:
             return False

@@ -95,8 +95,6 @@ class TrainStep:
     def _programs(self) -> ProgramCache:
         return ProgramCache(self._require_layout("the step").tx, self._build_program)
 
-    # Public methods ------------------------------------------------------------------------------------------------
-
     def init(self, params: Params) -> Any:
         """Checks the parameters and makes the optimizer state, with each worker's buffers on its own devices.
 
@@ -286,9 +284,9 @@ class TrainStep:
         if not hasattr(tx, "wire"):
             return bytes_sent.from_jaxpr(layout, self.num_workers)
         # Past the warm-up the steps repeat with the period of the mask.
-        first = tx.final_count + 1
-        if step is not None and step > first:
-            step = first + (step - first) % tx.mask_every
+        first_steady = tx.final_count + 1
+        if step is not None and step > first_steady:
+            step = first_steady + (step - first_steady) % tx.mask_every
         if step not in self._wire:
             self._wire[step] = bytes_sent.from_closed_form(tx, layout, self.num_workers, step)
         return self._wire[step]
@@ -299,8 +297,6 @@ class TrainStep:
         Those among the devices of a worker, 8 bytes, are left out.
         """
         return bytes_sent.operand_bytes(self._require_layout("collective_bytes"), level)
-
-    # Private methods -----------------------------------------------------------------------------------------------
 
     def _run(self, *arguments: Any) -> Any:
         """Runs the step on prepared arguments, and returns (params, opt_state, model state changes, metrics)."""

@@ -28,7 +28,7 @@ from scape_jax._grad.masked_mean import make_weighting, mean_batch_weight
 
 def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:
     """Raises ValueError if the leading axes do not divide over workers and micro-batches, or differ."""
-    parts = num_workers * accumulate
+    divisor = num_workers * accumulate
     rows: dict[str, int] = {}
     for path, leaf in jax.tree_util.tree_flatten_with_path(batch)[0]:
         name = path_name(path)
@@ -38,10 +38,10 @@ def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:
                 "numpy.asarray on lists, and leave out what does not belong to the examples."
             )
         size = np.shape(leaf)[0]
-        if size == 0 or size % parts:
+        if size == 0 or size % divisor:
             raise ValueError(
-                f"the batch must be divisible by workers * accumulate = {num_workers} * {accumulate} = {parts}, got "
-                f"{size} rows in {name!r}. Use a multiple of {parts}."
+                f"the batch must be divisible by workers * accumulate = {num_workers} * {accumulate} = {divisor}, got "
+                f"{size} rows in {name!r}. Use a multiple of {divisor}."
             )
         rows[name] = size
     if len(set(rows.values())) > 1:

@@ -27,11 +27,11 @@ NARROW = 128  # up to which LAPACK is no faster, and loading it only delays the 
 @functools.cache
 def newton_schulz_scales() -> tuple[float, ...]:
     """Returns the scale of each Newton-Schulz step, until all singular values have converged from [low, 1] to 1."""
-    low, found = math.sqrt(FLOOR / 2), []
+    low, scales = math.sqrt(FLOOR / 2), []
     while low < 0.999:
-        found.append(math.sqrt(3 / (1 + low + low * low)))
-        low = found[-1] * low * (3 - (found[-1] * low) ** 2) / 2
-    return tuple(found)
+        scales.append(math.sqrt(3 / (1 + low + low * low)))
+        low = scales[-1] * low * (3 - (scales[-1] * low) ** 2) / 2
+    return tuple(scales)
 
 
 def inverse_root(factor: jax.Array, eps: Scalar) -> jax.Array:

@@ -141,6 +141,7 @@ def whiten(
         for i, kind in enumerate(leaf_matrices(updates)):
             if kind is None:
                 continue
+            # An embedding has a factor and a root, but no column statistics.
             old = [next(arrays)[0] for arrays in buffers[: 3 - kind.is_embedding]]
             arrays = old
             if not kind.is_unclear:
@@ -166,17 +167,17 @@ def _init(params: Params) -> WhitenState:
             "inputs, heads * size). To silence this warning, leave them out by optax.masked."
         )
 
-    def each(make: Any) -> Any:
+    def map_matrices(make: Any) -> Any:
         return jax.tree.structure(params).unflatten([kind and make(kind) for kind in leaf_matrices(params)])
 
-    def squares(kind: Matrices, entries: jax.Array) -> jax.Array:
+    def square_stack(kind: Matrices, entries: jax.Array) -> jax.Array:
         return jnp.broadcast_to(entries, (1, kind.count, kind.short, kind.short))
 
     return WhitenState(
         count=jnp.zeros((), jnp.int32),
-        factor=each(lambda kind: squares(kind, jnp.zeros((), jnp.float32))),
-        root=each(lambda kind: squares(kind, jnp.eye(kind.short, dtype=ROOT_DTYPE))),
-        columns=each(
+        factor=map_matrices(lambda kind: square_stack(kind, jnp.zeros((), jnp.float32))),
+        root=map_matrices(lambda kind: square_stack(kind, jnp.eye(kind.short, dtype=ROOT_DTYPE))),
+        columns=map_matrices(
             lambda kind: None if kind.is_embedding else jnp.zeros((1, kind.count, kind.long), jnp.float32)
         ),
     )
@@ -217,7 +218,7 @@ def _whiten_by_xla(
     columns: jax.Array | None = None,
 ) -> tuple[jax.Array, ...]:
     """Whitens a stack in plain JAX, scaling the small factors so that the gradient is never copied."""
-    short = 2 if g.shape[1] > g.shape[2] else 1  # of a square matrix by Flax, the side of its inputs
+    short_axis = 2 if g.shape[1] > g.shape[2] else 1  # of a square matrix by Flax, the side of its inputs
     products, squares = gram(g)
     total = squares.sum(1)[:, None, None]
     usable = (total > 0) & jnp.isfinite(total)
@@ -227,11 +228,11 @@ def _whiten_by_xla(
     # `onebit` moves only what has a gradient, and the root would spread the other rows into those without.
     has_gradient = jnp.diagonal(products, axis1=1, axis2=2)[:, :, None] > 0
     scaled = jnp.where(has_gradient, root.astype(jnp.float32) * lax.rsqrt(total), 0.0)
-    x = scaled @ g if short == 1 else g @ scaled.mT
+    x = scaled @ g if short_axis == 1 else g @ scaled.mT
     new = [factor, root]
     if columns is not None:
         mean = columns.mean(1, keepdims=True)
-        x *= jnp.expand_dims(lax.rsqrt(jnp.where(mean > 0, columns / mean, 1.0) + COLUMN_EPS), short)
+        x *= jnp.expand_dims(lax.rsqrt(jnp.where(mean > 0, columns / mean, 1.0) + COLUMN_EPS), short_axis)
         new.append(jnp.where(usable[:, 0], COLUMN_DECAY * columns + squares / total[:, 0], columns))
     norm = jnp.linalg.norm(x, axis=(1, 2), keepdims=True)
     return jnp.where(usable & (norm > 0), x * (jnp.sqrt(total) / norm), g), *new
