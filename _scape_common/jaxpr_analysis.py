@@ -82,6 +82,7 @@ def has_doubled(size: float, doubled_size: float) -> bool:
 
 def constant_info(x: Any, sources: int = 0) -> ValueInfo:
     """Returns the `ValueInfo` of a literal or constant, whose value may be derived from the batch size."""
+    # Only small constants are read, since large ones would be slow to fetch and to average.
     is_known = not isinstance(x, jax.Array) or (
         not isinstance(x, jax.core.Tracer) and x.size <= 8 and x.is_fully_addressable
     )
@@ -156,13 +157,13 @@ def _union_of_sources(inputs: Sequence[ValueInfo]) -> int:
 
 def _accumulated_carries(body: Any, scan: Any) -> list[int]:
     """Returns the indices of a scan's carries to which each iteration adds."""
-    given, added = {id(x) for x in body.invars}, set()
+    inputs, sums = {id(x) for x in body.invars}, set()
     for eqn in body.eqns:
-        if any(id(x) in given for x in eqn.invars):
-            given |= {id(eqn.outvars[0])} if eqn.primitive.name in _PRESERVING else set()
-            added |= {id(eqn.outvars[0])} if eqn.primitive.name == "add" else set()
+        if any(id(x) in inputs for x in eqn.invars):
+            inputs |= {id(eqn.outvars[0])} if eqn.primitive.name in _PRESERVING else set()
+            sums |= {id(eqn.outvars[0])} if eqn.primitive.name == "add" else set()
     pairs = enumerate(zip(body.outvars, scan.outvars, strict=True))
-    return [i for i, (x, outer) in pairs if id(x) in added and x.aval.shape == outer.aval.shape]
+    return [i for i, (x, outer) in pairs if id(x) in sums and x.aval.shape == outer.aval.shape]
 
 
 def _divisor_index(eqn: Any, inputs: list[ValueInfo]) -> int | None:
@@ -170,10 +171,10 @@ def _divisor_index(eqn: Any, inputs: list[ValueInfo]) -> int | None:
     name, power = eqn.primitive.name, eqn.params.get("y")
     if name == "pow":
         power = getattr(eqn.invars[1], "val", None)
-    at = 1 if name == "div" else 0 if name in ("pow", "integer_pow") and np.all(power == -1) else None
-    if at is None or not jnp.issubdtype(eqn.outvars[0].aval.dtype, np.floating):
+    divisor = 1 if name == "div" else 0 if name in ("pow", "integer_pow") and np.all(power == -1) else None
+    if divisor is None or not jnp.issubdtype(eqn.outvars[0].aval.dtype, np.floating):
         return None
-    return at if _may_be_count(inputs[at].sources, eqn.invars[at]) else None
+    return divisor if _may_be_count(inputs[divisor].sources, eqn.invars[divisor]) else None
 
 
 def _may_be_count(sources: int, variable: Any) -> bool:
@@ -182,6 +183,7 @@ def _may_be_count(sources: int, variable: Any) -> bool:
 
 
 def _propagate_linearity(info: ValueInfo, eqn: Any, inputs: list[ValueInfo], path: EqnPath) -> ValueInfo:
+    """Returns `info` with the divisions by a count on which an operation's result depends linearly and nonlinearly."""
     name = eqn.primitive.name
     if name in ("eq", "ne", "is_finite"):  # guards against 0 / 0
         return info
@@ -217,6 +219,7 @@ def _result_info(eqn: Any, inputs: list[ValueInfo], path: EqnPath) -> ValueInfo:
 
 
 def _result_log_magnitude(eqn: Any, inputs: list[ValueInfo]) -> float:
+    """Returns the logarithm of the magnitude of an operation's result, from those of its inputs."""
     name, sizes = eqn.primitive.name, [x.size for x in inputs]
     if name in _GUARDS and eqn.outvars[0].aval.dtype == bool:
         return 0.0
@@ -227,7 +230,7 @@ def _result_log_magnitude(eqn: Any, inputs: list[ValueInfo]) -> float:
     if name == "integer_pow" or (name == "pow" and _divisor_index(eqn, inputs) is not None):
         return sizes[0] * eqn.params.get("y", -1)
     if name in _ADDITIVE or name in ("concatenate", "stack"):
-        terms = inputs[name == "select_n" :]
+        terms = inputs[name == "select_n" :]  # without a select's predicate
         # A constant beside a value of the batch is a bound or an epsilon.
         sizes = [x.size for x in terms if x.sources & BATCH] or [x.size for x in terms]
         return float(np.logaddexp.reduce(sizes)) - (0.0 if name in _ADDITIVE else math.log(len(sizes)))

@@ -37,7 +37,7 @@ class Unpickler(pickle.Unpickler):
             for package in _PACKAGES.get(module.partition(".")[0], ()):
                 importlib.import_module(package)
                 for path, loaded in list(sys.modules.items()):
-                    found = vars(loaded).get(name) if path.startswith(f"{package}.") else None
-                    if getattr(found, "__module__", None) == path:
-                        return found
+                    candidate = vars(loaded).get(name) if path.startswith(f"{package}.") else None
+                    if getattr(candidate, "__module__", None) == path:
+                        return candidate
             raise

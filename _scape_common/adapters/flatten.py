@@ -116,6 +116,6 @@ def split(items: Sequence[Any], is_value: Callable[[Any], bool] | None = None) -
     leaves, treedef = jax.tree.flatten((graphdef, trees))
     if is_value is None:
         return Structure(treedef, objects, ()), leaves
-    kept = [i in objects or is_value(x) for i, tree in enumerate(trees) for x in jax.tree.leaves(tree)]
-    static = tuple((i, x) for i, x in enumerate(leaves) if not kept[i])
-    return Structure(treedef, objects, static), [x for i, x in enumerate(leaves) if kept[i]]
+    is_dynamic = [i in objects or is_value(x) for i, tree in enumerate(trees) for x in jax.tree.leaves(tree)]
+    static = tuple((i, x) for i, x in enumerate(leaves) if not is_dynamic[i])
+    return Structure(treedef, objects, static), [x for i, x in enumerate(leaves) if is_dynamic[i]]

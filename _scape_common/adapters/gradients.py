@@ -105,13 +105,13 @@ def _scan_micro_batches(
     def add_micro_batch(carry: PyTree, micro_batch: Batch) -> Any:
         total, held = carry
         loss, grads, aux, changes, unweighted = value_and_grad(params, apply_changes(rest, held), micro_batch)
-        new = jax.tree.map(lambda x: x.astype(jnp.float32), (loss, grads))
+        terms = jax.tree.map(lambda x: x.astype(jnp.float32), (loss, grads))
         if share is None:
-            total = jax.tree.map(lambda a, b: a + b / accumulate, total, new)
+            total = jax.tree.map(lambda a, b: a + b / accumulate, total, terms)
             aux = jax.tree.map(lambda x: x / accumulate, aux)
         else:
-            new, aux = scale_by_share((new, aux), share(micro_batch))
-            total = jax.tree.map(jnp.add, total, new)
+            terms, aux = scale_by_share((terms, aux), share(micro_batch))
+            total = jax.tree.map(jnp.add, total, terms)
         held = [old if x is None else x for old, x in zip(held, changes, strict=True)]
         return (total, held), (aux, unweighted)
 
@@ -121,7 +121,7 @@ def _scan_micro_batches(
         middle, first = lax.scan(add_micro_batch, carry, jax.tree.map(lambda x: x[: accumulate // 2], micro))
         carry, second = lax.scan(add_micro_batch, middle, jax.tree.map(lambda x: x[accumulate // 2 :], micro))
         aux, unweighted = jax.tree.map(lambda *parts: jnp.concatenate(parts), first, second)
-        aux[HALFWAY] = middle[0][0][None]
+        aux[HALFWAY] = middle[0][0][None]  # the loss of the first half
     else:
         carry, (aux, unweighted) = lax.scan(add_micro_batch, carry, micro)
     (loss, grads), changes = carry

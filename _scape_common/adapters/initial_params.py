@@ -106,15 +106,15 @@ def check_initial_params(
     flat = named_leaves(params)
     if not flat or (mesh.size == 1 and not finite):
         return
-    others = tuple(name for name in mesh.axis_names if name not in (*workers, *parts))
+    replicated = tuple(name for name in mesh.axis_names if name not in (*workers, *parts))
     size = lambda axes: int(np.prod([mesh.shape[name] for name in axes], dtype=int))  # noqa: E731
-    shape = (size(workers), size(others), size(parts), len(flat))
+    shape = (size(workers), size(replicated), size(parts), len(flat))
 
     def gather_digests(leaves: list[jax.Array]) -> list[jax.Array]:
-        found = [jnp.stack([digest(x) for x in leaves])]
+        per_leaf = [jnp.stack([digest(x) for x in leaves])]
         if finite:
-            found.append(jnp.stack([jnp.isfinite(x).all() for x in leaves]))
-        return [lax.all_gather(x, (*workers, *others, *parts)).reshape(shape) for x in found]
+            per_leaf.append(jnp.stack([jnp.isfinite(x).all() for x in leaves]))
+        return [lax.all_gather(x, (*workers, *replicated, *parts)).reshape(shape) for x in per_leaf]
 
     in_specs = jax.tree.leaves(jax.tree.broadcast(specs, params, is_leaf=is_spec), is_leaf=is_spec)
     fn = shard_map_any_mesh(gather_digests, mesh, (in_specs,), PartitionSpec(), check_vma=False)

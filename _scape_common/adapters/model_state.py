@@ -82,10 +82,10 @@ def exact_mean(tree: PyTree, axes: tuple[str, ...]) -> Any:
     """Averages like `synchronize_state`, but keeps the exact bits of replicated values. It takes two all-reduces."""
     first = broadcast_from(tree, lax.axis_index(axes) == 0, axes)
     offsets = synchronize_state(
-        jax.tree.map(lambda x, one: x - one if _is_floating(x) else x, tree, first), axes
+        jax.tree.map(lambda x, base: x - base if _is_floating(x) else x, tree, first), axes
     )
     return jax.tree.map(
-        lambda one, d: jnp.where(d == 0, one, one + d) if _is_floating(one) else one, first, offsets
+        lambda base, d: jnp.where(d == 0, base, base + d) if _is_floating(base) else base, first, offsets
     )
 
 

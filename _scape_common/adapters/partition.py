@@ -57,9 +57,9 @@ def partition_model(model: Model, wrt: Filter = None) -> tuple[Any, Any]:
     if nnx() is not None and isinstance(model, nnx().Module):
         trained, rest = partition_nnx(model, wrt)
         if not jax.tree.leaves(trained):
-            found = sorted({type(x).__name__ for _, x in nnx().to_flat_state(nnx().state(model))})
+            types = sorted({type(x).__name__ for _, x in nnx().to_flat_state(nnx().state(model))})
             raise ValueError(
-                f"wrt={wrt!r} selects no parameters of the model. Select among its variable types: {', '.join(found)}."
+                f"wrt={wrt!r} selects no parameters of the model. Select among its variable types: {', '.join(types)}."
             )
         return trained, rest
     if wrt is None:

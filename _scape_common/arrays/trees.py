@@ -35,13 +35,13 @@ def tree_signature(tree: PyTree) -> tuple[Any, ...]:
 
 def describe_mismatch(given: PyTree, wanted: PyTree) -> str | None:
     """Describes the first leaf whose path or shape differs between two pytrees, or returns None if they match."""
-    found, expected = ({name: np.shape(x) for name, x in named_leaves(tree)} for tree in (given, wanted))
+    actual, expected = ({name: np.shape(x) for name, x in named_leaves(tree)} for tree in (given, wanted))
     for name, shape in expected.items():
-        if name not in found:
+        if name not in actual:
             return f"it lacks {name!r}"
-        if found[name] != shape:
-            return f"{name!r} has shape {found[name]} and not {shape}"
-    for name in found:
+        if actual[name] != shape:
+            return f"{name!r} has shape {actual[name]} and not {shape}"
+    for name in actual:
         if name not in expected:
             return f"{name!r} is unexpected"
     if jax.tree.structure(given) != jax.tree.structure(wanted):

@@ -35,10 +35,10 @@ def swap(tree: PyTree, axis_name: str, pairs: Pairs, turn: jax.Array | None = No
     if turn is not None:
         words = jax.tree.map(lambda w: jnp.where(turn, w, jnp.zeros_like(w)), words)
     add = functools.partial(lax.psum, axis_name=axis_name, axis_index_groups=[list(pair) for pair in pairs])
-    total = (
+    pair_sums = (
         low_latency.map_bucketed(add, words) if low_latency.is_between_processes(axis_name) else add(words)
     )
-    return jax.tree.map(lambda t, w, x: from_words(t - w, x), total, words, tree)
+    return jax.tree.map(lambda t, w, x: from_words(t - w, x), pair_sums, words, tree)
 
 
 def permute_sequentially(tree: PyTree, axis_name: str, messages: tuple[Pairs, ...]) -> tuple[Any, ...]:
@@ -99,13 +99,13 @@ def all_to_all(x: jax.Array, axis_name: str, num_workers: int) -> jax.Array:
     """Computes `lax.all_to_all(x, axis_name, 0, 0)`, by pairwise swaps if rows are large and `num_workers` is even."""
     if num_workers % 2 or low_latency.is_small_message(x[0].size * x.dtype.itemsize):
         return lax.all_to_all(x, axis_name, 0, 0)
-    me = lax.axis_index(axis_name)
+    worker = lax.axis_index(axis_name)
     out, turn = x, None
     for pairs in tournament(num_workers):
         partners = np.zeros(num_workers, np.int32)
         for a, b in pairs:
             partners[a], partners[b] = b, a
-        partner = jnp.asarray(partners)[me]
+        partner = jnp.asarray(partners)[worker]
         shard = lax.dynamic_index_in_dim(x, partner, 0, keepdims=False)
         received = swap(shard, axis_name, pairs, turn)
         turn = is_computed(received)
@@ -115,6 +115,7 @@ def all_to_all(x: jax.Array, axis_name: str, num_workers: int) -> jax.Array:
 
 def tournament(num_workers: int) -> tuple[Pairs, ...]:
     """Returns a round-robin schedule of W - 1 matchings, in which each pair of an even number of workers meets once."""
+    # The circle method: the last worker stays in place, while the others rotate on a wheel.
     wheel, last = num_workers - 1, num_workers - 1
     rounds = []
     for turn in range(wheel):

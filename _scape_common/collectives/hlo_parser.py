@@ -73,27 +73,27 @@ def parse_collectives(text: str) -> list[Node]:
         raise ValueError(f"The compiled program is not in XLA's HLO; its text begins with {text[:60]!r}.")
 
     def parse_computation(name: str) -> list[Node]:
-        found: list[Node] = []
+        nodes: list[Node] = []
         for _, opcode, rest in computations[name].values():
             # An asynchronous operation is counted where it starts.
             opcode = opcode.removesuffix("-start")
             if opcode in KINDS and "is_host_transfer=true" not in rest:
-                found.append(_parse_collective(opcode, rest, computations[name], devices))
+                nodes.append(_parse_collective(opcode, rest, computations[name], devices))
             elif opcode == "while":
-                count = re.search(r'"known_trip_count":\{(?:"n":"?(\d+))?', rest)
-                for key, further in (("condition", 1), ("body", 0)):
+                trips = re.search(r'"known_trip_count":\{(?:"n":"?(\d+))?', rest)
+                for key, extra_runs in (("condition", 1), ("body", 0)):
                     if body := parse_computation(_called_computation_names(rest, key)[0]):
-                        found.append(Loop(body, int(count[1] or 0) + further if count else None))
+                        nodes.append(Loop(body, int(trips[1] or 0) + extra_runs if trips else None))
             elif opcode == "conditional":
                 names = _called_computation_names(
                     rest, "branch_computations", "false_computation", "true_computation"
                 )
                 if any(branches := [parse_computation(branch) for branch in names]):
-                    found.append(Choice(branches))
+                    nodes.append(Choice(branches))
             elif opcode in ("call", "fusion", "async", "custom-call"):
                 for called in _called_computation_names(rest, "to_apply", "calls", "called_computations"):
-                    found += parse_computation(called)
-        return found
+                    nodes += parse_computation(called)
+        return nodes
 
     return parse_computation("ENTRY")
 
@@ -132,14 +132,15 @@ def parse_replica_groups(attributes: str, devices: int) -> Groups:
 
 
 def _parse_hlo_computations(text: str) -> dict[str, dict[str, _Instruction]]:
-    found: dict[str, dict[str, _Instruction]] = {}
+    """Returns each computation's instructions by their names. The main computation is named "ENTRY"."""
+    computations: dict[str, dict[str, _Instruction]] = {}
     instructions: dict[str, _Instruction] = {}
     for line in text.splitlines():
         if head := _HEAD.match(line):
-            instructions = found.setdefault("ENTRY" if head[1] else head[2], {})
+            instructions = computations.setdefault("ENTRY" if head[1] else head[2], {})
         elif match := _INSTRUCTION.match(line):
             instructions[match[1]] = _Instruction(match[2], match[3], match[4])
-    return found
+    return computations
 
 
 def _parse_collective(kind: str, rest: str, computation: dict[str, _Instruction], devices: int) -> Exchange:
@@ -166,13 +167,13 @@ def _parse_mesh_groups(axes: str, device_ids: str | None, over: str) -> Groups:
         order = _parse_iota_device_ids(iota[1], iota[2]) if iota else np.array(_parse_integers(device_ids))
     # Devices are in one group if their positions agree once the index along these axes is taken away.
     position = np.arange(order.size)
-    first, members = position.copy(), 1
+    group_key, group_size = position.copy(), 1
     for name, major, size in re.findall(r"'([^']*)'(?::\((\d+)\)(\d+))?", over):
         size = int(size or sizes[name])
         stride = math.prod(list(sizes.values())[list(sizes).index(name) :]) // (int(major or 1) * size)
-        first -= position // stride % size * stride
-        members *= size
-    return _split_into_groups(order[np.argsort(first, kind="stable")], members)
+        group_key -= position // stride % size * stride
+        group_size *= size
+    return _split_into_groups(order[np.argsort(group_key, kind="stable")], group_size)
 
 
 def _parse_iota_device_ids(shape: str, transposed: str | None) -> np.ndarray:

@@ -122,16 +122,16 @@ class Traffic:
         sent = np.zeros(self._num_workers(axes))
         for group in groups:
             size, owners = len(group), worker[list(group)]
-            present, members = np.unique(owners, return_counts=True)
-            if len(present) == 1:
+            workers, members = np.unique(owners, return_counts=True)
+            if len(workers) == 1:
                 continue
             if kind in IN_PAIRS:
                 sent[owners[0]] += 1
             elif kind.endswith("all-to-all"):
-                sent[present] += members * (size - members) / size
+                sent[workers] += members * (size - members) / size
             else:
                 ring_ratios = {"all-reduce": 2 * (size - 1) / size, "reduce-scatter": (size - 1) / size}
-                sent[present] += (ring_ratios | {"all-gather": size - 1, "collective-broadcast": 1})[kind]
+                sent[workers] += (ring_ratios | {"all-gather": size - 1, "collective-broadcast": 1})[kind]
         return sent
 
     def _sent_bytes(self, nodes: list[Node], axes: tuple[str, ...], *, steady: bool) -> np.ndarray:
@@ -160,7 +160,10 @@ class Traffic:
     def _iter_collectives(
         self, nodes: list[Node], times: int, known: bool, branch: tuple[tuple[int, int], ...], steady: bool
     ) -> Iterator[tuple[Collective, int]]:
-        """Yields each collective with the number of times that it runs in a step."""
+        """Yields each collective with its runs in a step.
+
+        `known` says whether all loops around `nodes` have a static length.
+        """
         for node in nodes:
             if isinstance(node, Exchange):
                 shares = {
@@ -169,8 +172,8 @@ class Traffic:
                 }
                 sent = {axis: round(node.operand_bytes * share) for axis, share in shares.items() if share}
                 if sent:  # XLA keeps some collectives over an axis of one device
-                    what = (node.kind, tuple(sent), node.operand_bytes, sent)
-                    yield Collective(*what, times if known else None, branch, steady, node.source), times
+                    fields = (node.kind, tuple(sent), node.operand_bytes, sent)
+                    yield Collective(*fields, times if known else None, branch, steady, node.source), times
             elif isinstance(node, Loop) and node.times is None:
                 yield from self._iter_collectives(node.body, times, False, branch, steady)
             elif isinstance(node, Loop):
@@ -242,13 +245,13 @@ def _infer_mesh(program_meshes: list[Mesh]) -> Mesh:
         return context_mesh
     shapes = list(dict.fromkeys(mesh.shape_tuple for mesh in program_meshes))
     if len(shapes) != 1:
-        found = (
+        problem = (
             f"are on several meshes, {' and '.join(str(dict(x)) for x in shapes)}"
             if program_meshes
             else "name no mesh"
         )
         raise ValueError(
-            f"The program's arguments and results {found}. Pass the mesh whose axes you mean: traffic(compiled, mesh)."
+            f"The program's arguments and results {problem}. Pass the mesh whose axes you mean: traffic(compiled, mesh)."
         )
     return program_meshes[0]
 

@@ -183,12 +183,12 @@ def state_specs(tree: PyTree, lead: tuple[Any, ...], own: tuple[Any, ...], repli
         one more dimension, which is sharded over a worker's devices.
       replica: the sharding of the parameters, which per-parameter state follows. None means that they are replicated.
     """
-    params = None if replica is None else jax.tree.structure(replica.specs, is_leaf=is_spec)
+    params_treedef = None if replica is None else jax.tree.structure(replica.specs, is_leaf=is_spec)
 
     def walk(node: PyTree, lead: tuple[Any, ...]) -> Any:
         if node is None:
             return None
-        if replica is not None and replica.axes not in lead and _mirrors_params(node, params):
+        if replica is not None and replica.axes not in lead and _mirrors_params(node, params_treedef):
             return jax.tree.map(
                 lambda spec, x: _per_parameter_spec(x, spec, lead), replica.specs, node, is_leaf=is_spec
             )
@@ -198,9 +198,9 @@ def state_specs(tree: PyTree, lead: tuple[Any, ...], own: tuple[Any, ...], repli
         per_worker = getattr(type(node), "per_worker", ())
         names = node._fields if per_worker else [None] * len(children)
         per_device = getattr(type(node), "per_device", ())
-        on_each = own if replica is None else (*own, replica.axes)
-        inner = [on_each if name in per_device else own if name in per_worker else lead for name in names]
-        return treedef.unflatten([walk(*found) for found in zip(children, inner, strict=True)])
+        device_lead = own if replica is None else (*own, replica.axes)
+        leads = [device_lead if name in per_device else own if name in per_worker else lead for name in names]
+        return treedef.unflatten([walk(*pair) for pair in zip(children, leads, strict=True)])
 
     return walk(tree, lead)
 
@@ -219,8 +219,8 @@ def _per_parameter_spec(x: Any, spec: PartitionSpec, lead: tuple[Any, ...]) -> A
     if not jax.tree.leaves(x):
         return x
     rank = len(x.shape) - len(lead)
-    rest = spec if rank == len(spec) else [axes_in(spec) or None] if rank else []
-    entries = [*lead, *rest]
+    trailing = spec if rank == len(spec) else [axes_in(spec) or None] if rank else []
+    entries = [*lead, *trailing]
     while entries and entries[-1] is None:
         entries.pop()
     return PartitionSpec(*entries)

@@ -147,6 +147,7 @@ def _eval_in_worker(jaxpr: Jaxpr, axes: tuple[str, ...], consts: list[Any], *arg
 
 
 def _eval_equation_in_worker(eqn: Any, axes: tuple[str, ...], args: list[Any]) -> Any:
+    """Evaluates an equation that was traced on the global mesh inside one worker, without the worker `axes`."""
     params, name = eqn.params, eqn.primitive.name
     if name.startswith(("custom_jvp_call", "custom_vjp_call")):  # their rules are not needed any more
         return _as_worker_function(params["call_jaxpr"], axes)(*args)

@@ -211,7 +211,10 @@ def _sequential_vmap_rule(
     batched: list[bool],
     *args: Any,
 ) -> tuple[list[jax.Array], list[bool]]:
-    """Implements a `custom_vmap` rule in which each device loops over its workers."""
+    """Implements a `custom_vmap` rule in which each device loops over its workers.
+
+    `results` are the types of one worker's results, and `aliases` the arguments that they overwrite; see `_find_aliases`.
+    """
     mesh = context.workers.mesh
     devices = mesh.shape[context.axis]
     written_by = {
@@ -220,10 +223,10 @@ def _sequential_vmap_rule(
 
     def on_device(*args: Any) -> list[jax.Array]:
         def run_worker(worker: jax.Array, stacks: list[jax.Array]) -> list[jax.Array]:
-            held = [stacks[written_by[i]] if i in written_by else x for i, x in enumerate(args)]
+            current = [stacks[written_by[i]] if i in written_by else x for i, x in enumerate(args)]
             row = functools.partial(lax.dynamic_index_in_dim, index=worker, keepdims=False)
             rows = fn(
-                *[row(x) if is_per_worker else x for x, is_per_worker in zip(held, batched, strict=True)]
+                *[row(x) if is_per_worker else x for x, is_per_worker in zip(current, batched, strict=True)]
             )
             return [
                 lax.dynamic_update_index_in_dim(*pair, worker, 0) for pair in zip(stacks, rows, strict=True)

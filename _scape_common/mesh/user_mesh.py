@@ -82,10 +82,10 @@ def shard_map_workers(
             results = jax.shard_map(with_explicit_axes, in_specs=restrict_specs(in_specs, axes), **options)(
                 *as_auto(args)
             )
-        outer, treedef = jax.tree.flatten(jax.tree.broadcast(out_specs, results))
+        leaf_specs, treedef = jax.tree.flatten(jax.tree.broadcast(out_specs, results))
         specs = [
-            prepend_worker_axes(spec, axes) if len(first) else spec
-            for first, spec in zip(outer, inner_specs, strict=True)
+            prepend_worker_axes(spec, axes) if len(out_spec) else spec
+            for out_spec, spec in zip(leaf_specs, inner_specs, strict=True)
         ]
         return reshard_explicit(results, treedef.unflatten(specs))
 
