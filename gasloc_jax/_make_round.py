@@ -126,16 +126,16 @@ def make_round(
         )
     check_unshared(mesh, "replica", replica is not None)
     check_transformation("outer", outer, f"gasloc_jax.gasloc(axis_name={axis_name!r})")
-    parts = () if replica is None else replica.axes
-    inner_axes = tuple(name for name in mesh.axis_names if name not in (axis_name, *parts))
+    shard_axes = () if replica is None else replica.axes
+    inner_axes = tuple(name for name in mesh.axis_names if name not in (axis_name, *shard_axes))
     if isinstance(outer, OuterOptimizer):
-        for name, given, wanted in (
+        for name, given, allowed in (
             ("axis_name", outer.axis_name, (axis_name,)),
             ("island_axis", outer.island_axis, (None, *inner_axes)),
         ):
-            if given not in wanted and mesh.size > 1:
+            if given not in allowed and mesh.size > 1:
                 raise ValueError(
-                    f"{name} of the outer optimizer must be {' or '.join(map(repr, wanted))} on this mesh, got {given!r}. "
+                    f"{name} of the outer optimizer must be {' or '.join(map(repr, allowed))} on this mesh, got {given!r}. "
                     "Build both for the same axes."
                 )
         outer.pool(int(mesh.shape[axis_name]))  # raises for a mixing matrix of another size

@@ -89,11 +89,11 @@ def spice_mix(
       theta, y, mix: as in `gasloc_round`; a row is a chunk, of 4096 entries in the paper.
       e: residual, of the shape of theta, 0 at first.
     """
-    waiting = beta * e + theta - y
-    mask = jnp.argsort(jnp.argsort(-jnp.abs(waiting))) < k
+    accumulated = beta * e + theta - y
+    mask = jnp.argsort(jnp.argsort(-jnp.abs(accumulated))) < k
     sent = y - mask * beta * e
     weights = mix[:, :, None, None] * (mask[None] | jnp.eye(len(mix), dtype=bool)[:, :, None, None])
-    return (weights * sent[None]).sum(1) / weights.sum(1), jnp.where(mask, 0, waiting)
+    return (weights * sent[None]).sum(1) / weights.sum(1), jnp.where(mask, 0, accumulated)
 
 
 def _modulo_mix(y: Array, mix: Array, rotation: Array, sampled: Array) -> Array:

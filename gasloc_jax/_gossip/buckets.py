@@ -83,11 +83,11 @@ def pack(tree: PyTree) -> tuple[list[jax.Array], Callable[[list[jax.Array]], Any
     leaves, treedef = jax.tree.flatten(tree)
     by_type: dict[Any, list[dict[int, int]]] = {}
     for i, x in enumerate(leaves):
-        same = by_type.setdefault((x.dtype, jax.typeof(x).manual_axis_type.varying), [])
-        if not same or sum(same[-1].values()) + x.size > _MAX_PACKED:
-            same.append({})
-        same[-1][i] = x.size
-    groups = [sizes for same in by_type.values() for sizes in same]
+        groups_of_type = by_type.setdefault((x.dtype, jax.typeof(x).manual_axis_type.varying), [])
+        if not groups_of_type or sum(groups_of_type[-1].values()) + x.size > _MAX_PACKED:
+            groups_of_type.append({})
+        groups_of_type[-1][i] = x.size
+    groups = [sizes for groups_of_type in by_type.values() for sizes in groups_of_type]
 
     def unpack(buffers: list[jax.Array]) -> Any:
         pieces: dict[int, jax.Array] = {}

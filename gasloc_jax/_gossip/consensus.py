@@ -45,22 +45,22 @@ def cyclic_growth(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) ->
 def laplacian_moments(laplacians: Sequence[tuple[np.ndarray, np.ndarray]]) -> np.ndarray:
     """Returns l1 and l2 as (2, W - 1), from the columns and values (K, W) of the nonzero entries in the rows of each L."""
     num_workers = laplacians[0][0].shape[1]
-    first, second = np.zeros((2, num_workers, num_workers))
+    mean_l, mean_ltl = np.zeros((2, num_workers, num_workers))
     for columns, values in laplacians:
-        np.add.at(first, (np.arange(num_workers), columns), values / len(laplacians))
-        np.add.at(second, (columns[:, None], columns), values[:, None] * values / len(laplacians))
+        np.add.at(mean_l, (np.arange(num_workers), columns), values / len(laplacians))
+        np.add.at(mean_ltl, (columns[:, None], columns), values[:, None] * values / len(laplacians))
     # The mean over the workers has eigenvalue 0 of E[L], all others at most 2. Adding 4 puts it last, to be left out.
-    ones = np.full((num_workers, num_workers), 1.0 / num_workers)
-    _, modes = np.linalg.eigh(0.5 * (first + first.T) + 4.0 * ones)
+    averaging = np.full((num_workers, num_workers), 1.0 / num_workers)
+    _, modes = np.linalg.eigh(0.5 * (mean_l + mean_l.T) + 4.0 * averaging)
     modes = modes[:, :-1]
-    return np.array([np.sum(modes * (x @ modes), axis=0) for x in (first, second)])
+    return np.array([np.sum(modes * (x @ modes), axis=0) for x in (mean_l, mean_ltl)])
 
 
 def random_growth(of_laplacian: np.ndarray, carried: np.ndarray, mixed: np.ndarray) -> float:
     """Returns the expected per-round factor of the squared consensus distance, given the `laplacian_moments`."""
     l1, l2 = of_laplacian[:, :, None, None]
-    once = np.kron(carried, mixed) + np.kron(mixed, carried)
-    moments = np.kron(carried, carried) + l1 * once + l2 * np.kron(mixed, mixed)
+    cross_terms = np.kron(carried, mixed) + np.kron(mixed, carried)
+    moments = np.kron(carried, carried) + l1 * cross_terms + l2 * np.kron(mixed, mixed)
     return float(np.abs(np.linalg.eigvals(moments)).max())
 
 
@@ -84,11 +84,11 @@ def distances_until_consensus(matrices: Matrices) -> list[float]:
     It is the root mean square over random starts. The list is empty if consensus is never exact.
     """
     num_workers = len(matrices[0])
-    ones, left = np.full((num_workers, num_workers), 1.0 / num_workers), []
-    product = np.eye(num_workers) - ones
+    averaging, distances = np.full((num_workers, num_workers), 1.0 / num_workers), []
+    product = np.eye(num_workers) - averaging
     for number in range(num_workers * len(matrices)):  # a product that ever becomes 0 does so by then
-        product = (matrices[number % len(matrices)] - ones) @ product
-        left.append(float(np.linalg.norm(product)) / math.sqrt(max(1, num_workers - 1)))
-        if left[-1] < 1e-12:
-            return left
+        product = (matrices[number % len(matrices)] - averaging) @ product
+        distances.append(float(np.linalg.norm(product)) / math.sqrt(max(1, num_workers - 1)))
+        if distances[-1] < 1e-12:
+            return distances
     return []

@@ -119,6 +119,6 @@ def _acts_as_optimizer(update_fns: tuple[Any, ...], treedef: PyTreeDef, leaf_typ
 
     # Another thread is outside of the caller's trace and mesh, so it gets concrete values.
     with contextlib.suppress(Exception), ThreadPoolExecutor(1) as thread:
-        found = thread.submit(lambda: jax.device_get(jax.jit(probe)())).result()
-        return bool(found.sum() < 0 and (found != -1).any())
+        responses = thread.submit(lambda: jax.device_get(jax.jit(probe)())).result()
+        return bool(responses.sum() < 0 and (responses != -1).any())
     return False

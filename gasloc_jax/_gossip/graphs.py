@@ -68,10 +68,10 @@ class Graph:
 
     def pairs(self) -> tuple[tuple[int, int], ...] | None:
         """Returns the pairs of a graph that is a perfect matching, or None for any other graph."""
-        to = dict(self.messages[0]) if len(self.messages) == 1 else {}
-        if len(to) < self.self_weights.size or any(to[to[i]] != i for i in to):
+        peer = dict(self.messages[0]) if len(self.messages) == 1 else {}
+        if len(peer) < self.self_weights.size or any(peer[peer[i]] != i for i in peer):
             return None
-        return tuple((i, j) for i, j in sorted(to.items()) if i < j)
+        return tuple((i, j) for i, j in sorted(peer.items()) if i < j)
 
     def matchings(self) -> tuple[tuple[tuple[tuple[int, int], ...], ...], np.ndarray] | None:
         """Decomposes a graph of even-length rings into two perfect matchings, or returns None for any other graph.
@@ -149,11 +149,11 @@ def both_directions(pairs: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], 
 
 def as_matchings(graph: Graph) -> Graph:
     """Returns a graph of even-length rings with a perfect matching as each message, and any other graph as it is."""
-    if (found := graph.matchings()) is None:
+    if (decomposed := graph.matchings()) is None:
         return graph
-    matchings, brought = found
+    matchings, matching_of = decomposed
     messages = tuple(map(both_directions, matchings))
-    return Graph(messages, np.take_along_axis(graph.receive_weights, brought, 0), graph.self_weights)
+    return Graph(messages, np.take_along_axis(graph.receive_weights, matching_of, 0), graph.self_weights)
 
 
 def reversed_graph(graph: Graph) -> Graph:
@@ -275,11 +275,11 @@ class Pool:
         says nothing; this is then counted from round 0.
         """
         if self._consensus_distances:
-            return 1.0 + next(n for n, left in enumerate(self._consensus_distances) if left <= 0.5)
-        left = 1.0 - self._spectral_gap
-        if left <= 0.0:
+            return 1.0 + next(n for n, remaining in enumerate(self._consensus_distances) if remaining <= 0.5)
+        remaining = 1.0 - self._spectral_gap
+        if remaining <= 0.0:
             return 1.0
-        return math.inf if left >= 1.0 - 1e-12 else max(1.0, 2.0 * math.log(2.0) / -math.log(left))
+        return math.inf if remaining >= 1.0 - 1e-12 else max(1.0, 2.0 * math.log(2.0) / -math.log(remaining))
 
     @functools.cached_property
     def _laplacian_moments(self) -> np.ndarray:

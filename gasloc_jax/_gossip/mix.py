@@ -163,8 +163,8 @@ class Mixer:
         flags = None
         if self.payload.of_drifts_only:
             flags = touched.to_words(list(map(touched.flags_of, leaves)), workers)
-        shares = [(x + e[0]).reshape(workers, -1) for x, e in zip(shards, residual, strict=True)]
-        means, residual, flags = self._quantized_all_reduce(shares, flags)
+        by_owner = [(x + e[0]).reshape(workers, -1) for x, e in zip(shards, residual, strict=True)]
+        means, residual, flags = self._quantized_all_reduce(by_owner, flags)
         mean = buckets.join(means, tree)
         if flags is None:
             return mean, residual
@@ -181,6 +181,7 @@ class Mixer:
         """Returns the bytes per round of the flags that mark all-zero rows. Leaves may be ShapeDtypeStructs."""
         if workers == 1 or not self.payload.of_drifts_only:
             return 0
+        # They are words of 4 bytes, in both the all-to-all and the all-gather.
         return 2 * (workers - 1) * 4 * touched.num_words([x.shape for x in jax.tree.leaves(tree)], workers)
 
     def bucketing(self, pool: Pool) -> Bucketing:
@@ -195,13 +196,13 @@ class Mixer:
     def _modulo_gossip(self, tree: PyTree, pool: Pool, index: jax.Array, round: jax.Array) -> Any:
         """Sends a sample against each edge of graph `index`, and mixes in the four-bit answers that come along it."""
         pool = dataclasses.replace(pool, graphs=list(map(as_matchings, pool.graphs)))
-        along = functools.partial(
+        send_along = functools.partial(
             send_replicated, index=index, axis=self.axis_name, island_axis=self.island_axis
         )
         own = modulo.rotate(tree, round)
-        samples = along(modulo.sample(own), list(map(reversed_graph, pool.graphs)))
+        samples = send_along(modulo.sample(own), list(map(reversed_graph, pool.graphs)))
         answers = [
-            along(modulo.quantize(own, sample), [single_message(graph, k) for graph in pool.graphs])[0]
+            send_along(modulo.quantize(own, sample), [single_message(graph, k) for graph in pool.graphs])[0]
             for k, sample in enumerate(samples)
         ]
         weights = pool.receive_table[index, :, lax.axis_index(self.axis_name)]
@@ -212,19 +213,19 @@ class Mixer:
 
     def _quantized_all_reduce(self, shards: list[jax.Array], flags: Any) -> tuple[list[jax.Array], Any, Any]:
         """Averages arrays with a row per owner by quantized collectives, and returns (means, residual, or-ed flags)."""
-        payload, me = self.payload, lax.axis_index(self.axis_name)
+        payload, worker = self.payload, lax.axis_index(self.axis_name)
         encode, decode = jax.vmap(payload.encode), jax.vmap(payload.decode)
         sent = list(map(encode, shards))
         received, flags = self._all_to_all((sent, flags))
         reduced, residual = [], []
         for x, local, others in zip(shards, sent, received, strict=True):
             # An owner's local shard is not quantized.
-            mean = jnp.mean(decode(others).at[me].set(x[me]), axis=0)
+            mean = jnp.mean(decode(others).at[worker].set(x[worker]), axis=0)
             reduced.append(payload.encode(mean))
             # The error of quantizing the mean enters the owner's residual W times, so that later means compensate for it.
             # Low-bit payloads drop it; see `Payload.feedback`.
             owner_error = len(x) * (mean - payload.decode(reduced[-1])) if payload.feedback == 1 else 0.0
-            residual.append(payload.feedback * (x - decode(local)).at[me].set(owner_error).reshape(1, -1))
+            residual.append(payload.feedback * (x - decode(local)).at[worker].set(owner_error).reshape(1, -1))
         flags = None if flags is None else functools.reduce(jnp.bitwise_or, list(flags))
         reduced, flags = self._all_gather((reduced, flags))
         return [decode(x).reshape(-1) for x in reduced], tuple(residual), flags
@@ -274,8 +275,6 @@ class Mixer:
         ]
         return mixed, tuple(residual[None] for _, _, residual in offers)
 
-    # Messages -----------------------------------------------------------------------------------------------------
-
     def _psum(self, tree: PyTree) -> Any:
         assert self.axis_name is not None
         return low_latency.psum(tree, self.axis_name)
@@ -303,8 +302,8 @@ class Mixer:
         """Applies a collective to each array, packed into one under gloo, which would pay a round trip for each."""
         axis = self.axis_name
         assert axis is not None
-        each = functools.partial(jax.tree.map, lambda x: plain(x, axis))
+        per_array = functools.partial(jax.tree.map, lambda x: plain(x, axis))
         if has_varying_types(tree, axis) or not low_latency.is_between_processes(axis):
-            return each(tree)
-        joined = functools.partial(gloo.map_packed, lambda x: on_gloo(x, axis))
-        return lax.platform_dependent(tree, cpu=joined, default=each)
+            return per_array(tree)
+        packed = functools.partial(gloo.map_packed, lambda x: on_gloo(x, axis))
+        return lax.platform_dependent(tree, cpu=packed, default=per_array)

@@ -116,10 +116,10 @@ def sample(own: Rotated) -> jax.Array:
 def quantize(own: Rotated, peer_sample: jax.Array) -> Message:
     """Returns the second message, for the peer that has sent this sample of the same round."""
     own_sample = sample(own)
-    distance, size = _rms(peer_sample - own_sample), _rms(jnp.maximum(abs(peer_sample), abs(own_sample)))
+    distance, magnitude = _rms(peer_sample - own_sample), _rms(jnp.maximum(abs(peer_sample), abs(own_sample)))
     # On this coarse grid a pair agrees on the step even if its two sums round differently.
     steps = lax.reduce_precision(_STEP * distance, exponent_bits=8, mantissa_bits=_STEP_BITS - 1)
-    steps = jnp.where(jnp.isfinite(steps) & (distance > _RESOLUTION * size), steps, 0.0)
+    steps = jnp.where(jnp.isfinite(steps) & (distance > _RESOLUTION * magnitude), steps, 0.0)
     symbols = []
     for x, step in zip(own.chunks, _by_leaf(steps, own), strict=True):
         planes = (_low_bits(plane, step) << 4 * i for i, plane in enumerate(jnp.split(x, _PER_WORD, axis=1)))
@@ -147,13 +147,13 @@ def quantize_on_host(offered: Sequence[np.ndarray], peer_sample: np.ndarray) -> 
 @np.errstate(all="ignore")
 def _host_steps(sample: np.ndarray, peer_sample: np.ndarray) -> np.ndarray:
     """Returns each chunk's step. It stays non-finite, for the peer to refuse, where 0 would pass for an equal chunk."""
-    distance, size = (
+    distance, magnitude = (
         np.sqrt(np.mean(np.square(x), axis=1))
         for x in (peer_sample - sample, np.maximum(abs(peer_sample), abs(sample)))
     )
     mantissa, exponent = np.frexp(_STEP * distance)
     steps = np.ldexp(np.rint(np.ldexp(mantissa, _STEP_BITS)), exponent - _STEP_BITS)
-    return np.where(np.isfinite(size) & (distance <= _RESOLUTION * size), 0, steps)
+    return np.where(np.isfinite(magnitude) & (distance <= _RESOLUTION * magnitude), 0, steps)
 
 
 @np.errstate(all="ignore")

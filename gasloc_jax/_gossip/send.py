@@ -27,13 +27,13 @@ def has_varying_types(tree: PyTree, axis_name: str | None) -> bool:
 
 def send(messages: Any, graphs: Sequence[Graph], index: jax.Array, axis: str | None) -> tuple[Any, ...]:
     """Sends messages along each permutation of graph `index`, and returns those received, with zeros for none."""
-    typed = has_varying_types(messages, axis)
+    checks_vma = has_varying_types(messages, axis)
     if is_simulated(axis):
         return _read_peer_messages(messages, graphs, index, axis)
 
     def branch(graph: Graph):
         permuted = lambda x: tuple(lax.ppermute(x, axis, pairs) for pairs in graph.messages)  # noqa: E731
-        if typed or not graph.messages or not jax.tree.leaves(messages):
+        if checks_vma or not graph.messages or not jax.tree.leaves(messages):
             return permuted
         return lambda x: lax.platform_dependent(x, cpu=_make_gloo_sender(graph, axis), default=permuted)
 

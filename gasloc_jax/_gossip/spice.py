@@ -93,7 +93,7 @@ class Sparse(Payload):
         if not messages or not z.size:
             return z
 
-        def add(sums: Any, peer: tuple[Message, jax.Array]) -> tuple[Any, None]:
+        def add_peer(sums: Any, peer: tuple[Message, jax.Array]) -> tuple[Any, None]:
             message, weight = peer
             columns = _unpack_12_bit_indices(message.low, message.high).reshape(-1, self.keep)
             # Both sides are quantized, so that parameters on which the workers agree stay as they are.
@@ -104,8 +104,8 @@ class Sparse(Payload):
 
         # Peer after peer: a scatter that meets an entry twice adds in any order, and a resumed run would differ.
         stacked = jax.tree.map(lambda *x: jnp.stack(x), *messages)
-        (pull, total), _ = lax.scan(add, [jnp.zeros_like(z)] * 2, (stacked, weights))
-        return z + pull / jnp.where(total > 0, own_weight + total, 1.0)
+        (pull, peers_weight), _ = lax.scan(add_peer, [jnp.zeros_like(z)] * 2, (stacked, weights))
+        return z + pull / jnp.where(peers_weight > 0, own_weight + peers_weight, 1.0)
 
     def _encode_selected(self, z: jax.Array, columns: jax.Array) -> tuple[jax.Array, ...]:
         values = z.at[_flat_indices(columns, self.granularity)].get(mode="promise_in_bounds")

@@ -164,6 +164,7 @@ def random_ring(seed: int = 0, pool: int = 64, *, peers: int = 2) -> Topology:
     def make(size: int) -> Pool:
         if size == 1:
             return _single_worker_pool("random_ring")
+        # There are (W-1)!/2 different rings, which from 12 workers on is more than any practical pool.
         num_rings = min(pool, max(1, math.factorial(size - 1) // 2)) if size < 12 else pool
         rings: dict[tuple[int, ...], None] = {}
         for number in itertools.count():

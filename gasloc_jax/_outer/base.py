@@ -100,10 +100,10 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
         if num_workers == 1:
             return f"{pool.name}, 1 worker: nobody to exchange with"
         squared, mixing = "squared", f"disagreement halves in {pool.rounds_to_halve():.1f} rounds"
-        if (last := pool.rounds_to_agree()) is not None:
+        if (rounds := pool.rounds_to_agree()) is not None:
             squared, mixing = (
                 "disagreement squared",
-                f"all agree after {'a round' if last == 1 else f'{last} rounds'}",
+                f"all agree after {'a round' if rounds == 1 else f'{rounds} rounds'}",
             )
         if isinstance(payload := self.mixer.payload, Sparse):
             mixing = f"SPICE with {payload.keep} of every {CHUNK} entries"
@@ -195,19 +195,19 @@ def make_outer(
                 "the outer step needs the round's anchor: call update(anchor - local, state, anchor)."
             )
         count, memory, residual, skipped = state
-        bad = any_nonfinite(updates) if nonfinite is None else jnp.asarray(nonfinite).astype(jnp.int32)
-        delta = jax.tree.map(lambda d: jnp.where(bad == 0, d.astype(jnp.float32), 0.0), updates)
+        is_bad = any_nonfinite(updates) if nonfinite is None else jnp.asarray(nonfinite).astype(jnp.int32)
+        delta = jax.tree.map(lambda d: jnp.where(is_bad == 0, d.astype(jnp.float32), 0.0), updates)
         anchor = jax.tree.map(lambda p: p.astype(jnp.float32), params)
         if proposal is None:
             proposal = jax.tree.map(jnp.subtract, anchor, delta)
         else:  # a round has it already, which spares a pass and two roundings
-            or_anchor = lambda y, a: jnp.where(bad == 0, y.astype(jnp.float32), a)  # noqa: E731
+            or_anchor = lambda y, a: jnp.where(is_bad == 0, y.astype(jnp.float32), a)  # noqa: E731
             proposal = jax.tree.map(or_anchor, proposal, anchor)
         step = OuterStep(
             updates, delta, anchor, proposal, count, mixer, residual, count if round is None else round, turn
         )
         new_updates, memory, residual = rule(step, memory, params, extra_args)
-        return new_updates, state_type(optax.safe_increment(count), memory, residual, skipped + bad)
+        return new_updates, state_type(optax.safe_increment(count), memory, residual, skipped + is_bad)
 
     return OuterOptimizer.build(
         init, update, mixer, trees_sent=trees_sent, _stability=stability, **attributes

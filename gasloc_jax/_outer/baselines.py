@@ -242,6 +242,6 @@ def noloco(
         # (theta, m) without local steps: m <- mu m - k (theta - mix(theta)), theta <- theta + m. The rate plays no part.
         return [[1.0, mu], [0.0, mu]], [[-k, 0.0], [-k, 0.0]]
 
-    known = None if callable(pull) else recursion(momentum, pull)
-    stability = StabilityCheck(mixer, lambda: known, lambda x: (f"momentum={x}, pull=0.7", recursion(x, 0.7)))
-    return make_outer(NoLoCoState, mixer, init_velocity, rule, stability, trees_sent=2, recursion=known)
+    fixed = None if callable(pull) else recursion(momentum, pull)
+    stability = StabilityCheck(mixer, lambda: fixed, lambda x: (f"momentum={x}, pull=0.7", recursion(x, 0.7)))
+    return make_outer(NoLoCoState, mixer, init_velocity, rule, stability, trees_sent=2, recursion=fixed)

@@ -214,11 +214,11 @@ def nesterov_gossip(
             mixed = jax.tree.map(lambda a, d: a - rate * d, step.anchor, mean)
         else:
             mixed, residual = step.mix(proposal)
-        moved = mixed if momentum == "mixed" else proposal
+        current = mixed if momentum == "mixed" else proposal
         updates = jax.tree.map(
-            lambda z, m, before, a: z + gamma * (m - before) - a, mixed, moved, previous, step.anchor
+            lambda z, m, before, a: z + gamma * (m - before) - a, mixed, current, previous, step.anchor
         )
-        return step.cast(updates), moved, residual
+        return step.cast(updates), current, residual
 
     def recursion(gamma: float) -> Recursion:
         # (theta, z or y of the last round) without steps, where z = theta - L theta and y = theta. The rate plays no part.

@@ -100,7 +100,7 @@ def _identify_recursion(chain: optax.GradientTransformation) -> Recursion | None
     initial = chain.init(zeros)
     has_count = bool(optax.tree.get_all_with_path(initial, "count"))
 
-    def respond(count: int) -> np.ndarray:
+    def impulse_response(count: int) -> np.ndarray:
         state, updates = initial, []
         for gradient in (impulses, zeros, zeros, zeros):
             state = optax.tree.set(state, count=np.int32(count)) if has_count else state
@@ -109,7 +109,7 @@ def _identify_recursion(chain: optax.GradientTransformation) -> Recursion | None
         return np.array(updates)
 
     counts = [2**power - 1 for power in range(16)] if has_count else [0]
-    response = max(map(respond, counts), key=lambda x: abs(x[0, 0]))
+    response = max(map(impulse_response, counts), key=lambda x: abs(x[0, 0]))
     first, second, third, _ = response[:, 0]
     momentum = third / second if second else 0.0
     is_linear = np.allclose(response[:, 1], [first, second, third, third * momentum], rtol=1e-3)

@@ -76,17 +76,17 @@ class Fragments:
 
         def put(path, leaf, new):
             rows, new = _at_least_1d(leaf), new.astype(leaf.dtype)
-            at, runs = self._select_rows(path_name(path), leaf, number, stack)
-            if at:
-                groups = lax.dynamic_update_index_in_dim(self._group(rows), new[:at], number, 1)
+            offset, runs = self._select_rows(path_name(path), leaf, number, stack)
+            if offset:
+                groups = lax.dynamic_update_index_in_dim(self._group(rows), new[:offset], number, 1)
                 rows = lax.dynamic_update_slice_in_dim(rows, lax.collapse(groups, 0, 2), 0, 0)
             for start, first, length in runs:
-                part = new[at : at + length]
+                part = new[offset : offset + length]
                 if rows.shape[0] % self.count:
-                    belongs = start + jnp.arange(length) >= first
-                    belongs = belongs.reshape(-1, *[1] * (rows.ndim - 1))
-                    part = jnp.where(belongs, part, _slice_rows(rows, start, length))
-                rows, at = lax.dynamic_update_slice_in_dim(rows, part, start, 0), at + length
+                    is_own = start + jnp.arange(length) >= first
+                    is_own = is_own.reshape(-1, *[1] * (rows.ndim - 1))
+                    part = jnp.where(is_own, part, _slice_rows(rows, start, length))
+                rows, offset = lax.dynamic_update_slice_in_dim(rows, part, start, 0), offset + length
             return rows.reshape(leaf.shape)
 
         return jax.tree_util.tree_map_with_path(put, tree, fragment)
@@ -115,12 +115,12 @@ class Fragments:
         run that would end past the leaf starts earlier, with rows of another fragment.
         """
         size = _at_least_1d(leaf).shape[0]
-        share = -(-size // self.count)
+        per_fragment = -(-size // self.count)
         if self.stacked(name) and size:
             grouped = 0 if name in stack else size // self.count
-            firsts, length = [number + self.count * j for j in range(grouped, share)], 1
+            firsts, length = [number + self.count * j for j in range(grouped, per_fragment)], 1
         else:
-            grouped, firsts, length = 0, [number * share], share
+            grouped, firsts, length = 0, [number * per_fragment], per_fragment
         return grouped, [(jnp.minimum(first, size - length), first, length) for first in firsts]
 
 

@@ -96,8 +96,6 @@ class RoundBuilder:
         arguments = (specs.params, specs.inner, layout.batches)
         return jax.jit(layout.shard_map(fn, arguments, layout.per_worker, local=True))
 
-    # Parts --------------------------------------------------------------------------------------------------------
-
     def _make_init(self, params: Params, rest: Rest) -> tuple[Callable, RoundState]:
         """Returns `WorkerRound.init` mapped over all workers, and the PartitionSpecs of its result."""
         layout = self._layout
@@ -127,11 +125,11 @@ class RoundBuilder:
             state, metrics = self._worker.local(state._replace(arrival=arrival), batches, steps)
             return state._replace(anchor=None) if anchor_outside else state, metrics
 
-        before = specs._replace(outer=None)
+        in_specs = specs._replace(outer=None)
         mapped = layout.shard_map(
             self._with_collective_checks("local", on_worker),
-            (before, layout.batches, layout.per_worker, layout.per_worker),
-            (_specs_with_anchor(before), layout.per_worker),
+            (in_specs, layout.batches, layout.per_worker, layout.per_worker),
+            (_specs_with_anchor(in_specs), layout.per_worker),
             local=True,
         )
 
@@ -145,7 +143,7 @@ class RoundBuilder:
 
     def _make_exchange_half(self, specs: RoundState) -> Callable[[RoundState], RoundState]:
         """Returns the function that takes the outer step, for which offloaded state moves to the devices."""
-        after = _specs_with_anchor(specs) if self._worker.keeps_anchor else specs._replace(anchor=None)
+        out_specs = _specs_with_anchor(specs) if self._worker.keeps_anchor else specs._replace(anchor=None)
 
         def on_worker(state: RoundState) -> RoundState:
             # Workers that share a device then choose one fragment and one graph for all of them.
@@ -154,7 +152,7 @@ class RoundBuilder:
             )
 
         mapped = self._layout.shard_map(
-            self._with_collective_checks("exchange", on_worker), (_specs_with_anchor(specs),), after
+            self._with_collective_checks("exchange", on_worker), (_specs_with_anchor(specs),), out_specs
         )
 
         def exchange(state: RoundState) -> RoundState:

@@ -39,8 +39,6 @@ class Layout:
     def island_size(self) -> int:
         return math.prod(self.mesh.shape[name] for name in self.inner_axes)
 
-    # PartitionSpecs -----------------------------------------------------------------------------------------------
-
     @property
     def per_worker(self) -> PartitionSpec:
         """Returns the spec of arrays with a leading worker axis."""
@@ -74,8 +72,6 @@ class Layout:
         per_sender = (*outer_lead, senders) if senders else outer_lead
         specs["outer"] = state_specs(state.outer, outer_lead, per_sender, replica)
         return RoundState(**specs)
-
-    # Use ----------------------------------------------------------------------------------------------------------
 
     def sharding(self, spec: PartitionSpec) -> NamedSharding:
         return NamedSharding(device_mesh(self.mesh), spec)

@@ -129,21 +129,21 @@ def make_local_step(
         rest, opt_state = EMPTY_REST, state
         if isinstance(state, InnerState):
             opt_state, rest = state.opt_state, jax.tree.map(lambda x: x[0], state.rest)
-        found = compute_gradients(params, rest, batch, share)
-        value = found.loss
+        local = compute_gradients(params, rest, batch, share)
+        value = local.loss
         if _island.get() and reads_loss(opt_state):  # its devices must all decide alike
             with jax.named_scope(NO_GRADIENTS):
                 value = jax.lax.pmean(value, _island.get())
         if apply is not None:
-            params, opt_state = apply(found.grads, opt_state, params, value=value)
+            params, opt_state = apply(local.grads, opt_state, params, value=value)
         else:
-            updates, opt_state = update(found.grads, opt_state, params, value=value)
+            updates, opt_state = update(local.grads, opt_state, params, value=value)
             params = optax.apply_updates(params, updates)
         if isinstance(state, InnerState):
-            state = InnerState(opt_state, jax.tree.map(lambda x: x[None], apply_changes(rest, found.changes)))
+            state = InnerState(opt_state, jax.tree.map(lambda x: x[None], apply_changes(rest, local.changes)))
         else:
             state = opt_state
-        return params, state, {"loss": found.loss} | ({"aux": found.aux} if has_aux else {})
+        return params, state, {"loss": local.loss} | ({"aux": local.aux} if has_aux else {})
 
     for name in ("batch_weight", "batch_on_host"):
         if hasattr(loss_fn, name):

@@ -49,7 +49,7 @@ class PayloadCheck:
         self._before, self._wait = None, 2
 
     def after_exchange(self, state: RoundState) -> None:
-        """Reads a block of each leaf if it is due, which waits for the devices three times in a run."""
+        """Samples the parameters when that is due, and warns if they moved too little. It syncs three times in a run."""
         self._wait -= 1
         if self._is_done or self._wait > 0 or isinstance(state.round, jax.core.Tracer):
             return
@@ -74,14 +74,15 @@ class PayloadCheck:
 
     def _median_movement(self, before: list[np.ndarray], after: list[np.ndarray], sizes: list[int]) -> float:
         """Returns the RMS movement in quantization steps of the median parameter, or NaN if none has moved."""
-        found = []
+        movements = []
         for old, new, size in zip(before, after, sizes, strict=True):
+            # bfloat16 has 8 significant bits, so its step is between 2^-8 and 2^-7 of a value.
             step = np.abs(new).max() / 127 if self._codec.dtype == jnp.int8 else _rms(new) * 2**-7.5
             if 0 < step < np.inf and (moved := _rms(new - old)) > 0:
-                found.append((moved / step, size))
-        if not found:
+                movements.append((moved / step, size))
+        if not movements:
             return np.nan
-        ratios, weights = zip(*sorted(found), strict=True)
+        ratios, weights = zip(*sorted(movements), strict=True)
         return float(ratios[np.searchsorted(np.cumsum(weights), sum(weights) / 2)])
 
 

@@ -48,6 +48,7 @@ def axes_of_collectives(jaxpr: Jaxpr) -> set[str]:
 
 
 def _collect_collective_axes(jaxpr: Jaxpr, inside: set[str], outside: set[str], in_loop: bool) -> None:
+    """Adds the axes of a jaxpr's collectives to `inside` if they are in a loop, and else to `outside`."""
     for eqn in jaxpr.eqns:
         name = eqn.primitive.name
         if NO_GRADIENTS in str(eqn.source_info.name_stack):

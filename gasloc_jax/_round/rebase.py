@@ -29,8 +29,8 @@ class EditTracker:
     def remember(self, state: RoundState) -> RoundState:
         """Keeps the parameters for as long as the rest of this state lives. The next round donates them anyway."""
         returned = self._returned = []
-        if (witness := _first_remembered_weight(state)) is not None:
-            returned += weakref.ref(witness, lambda _: returned.clear()), jax.tree.leaves(state.params)
+        if (state_array := _first_remembered_weight(state)) is not None:
+            returned += weakref.ref(state_array, lambda _: returned.clear()), jax.tree.leaves(state.params)
         return state
 
     def rebase(self, state: RoundState) -> RoundState:
@@ -60,21 +60,21 @@ def rebase(worker: WorkerRound, state: RoundState, before: Params) -> RoundState
     anchor = before if state.anchor is None else state.anchor
     if not _differ(state.params, before):
         return state
-    moved = _shift(anchor, before, state.params)
+    new_anchor = _shift(anchor, before, state.params)
     # DiLoCo averages only pseudo-gradients, so its anchors must stay equal. Behind optax's wrappers only they can tell.
     outer, workers = worker.outer, len(state.round)
     may_average = not isinstance(outer, OuterOptimizer) or outer.pool(workers).all_reduce
-    if state.anchor is not None and may_average and _is_replicated(anchor) and not _is_replicated(moved):
-        moved = _worker_mean(moved)
+    if state.anchor is not None and may_average and _is_replicated(anchor) and not _is_replicated(new_anchor):
+        new_anchor = _worker_mean(new_anchor)
 
     def shift_memory(node: Any) -> Any:
         if not _remembers_weights(node):
             return node
-        old, new = (_by_fragment(worker.fragments, x) for x in (anchor, moved))
+        old, new = (_by_fragment(worker.fragments, x) for x in (anchor, new_anchor))
         return node._replace(previous=_place_like(_shift(node.previous, old, new), node.previous))
 
     return state._replace(
-        anchor=None if state.anchor is None else _place_like(moved, anchor),
+        anchor=None if state.anchor is None else _place_like(new_anchor, anchor),
         outer=jax.tree.map(shift_memory, state.outer, is_leaf=_remembers_weights),
     )
 

@@ -61,8 +61,6 @@ class Round:
         self._reductions = Reductions(self._layout, self._one_at_a_time)
         self._placed_steps: dict[tuple[int, ...], jax.Array] = {}
 
-    # Rounds -------------------------------------------------------------------------------------------------------
-
     def init(self, params: Params) -> RoundState:
         """Checks the parameters and makes the state of all workers, each worker's on its own devices.
 
@@ -188,8 +186,6 @@ class Round:
         traced = self._build.build_jit("round", state).trace(state, batches, steps)
         return traced.lower(lowering_platforms=platforms)
 
-    # Data ---------------------------------------------------------------------------------------------------------
-
     def place(self, batches: Batch) -> Any:
         """Shards host arrays over the workers' devices, and leaves jax.Arrays as they are.
 
@@ -206,8 +202,6 @@ class Round:
     def batch_sharding(self) -> NamedSharding:
         """Returns the sharding of the leaves of `batches`, for `jax.make_array_from_process_local_data`."""
         return self._layout.sharding(self._layout.batches)
-
-    # The model and its metrics ------------------------------------------------------------------------------------
 
     def mean_params(self, state: RoundState) -> Any:
         """Returns the replicated mean of the workers' models, which is the one to evaluate or export.
@@ -268,8 +262,6 @@ class Round:
         self._state_checker.remember_model(params)
         return self._abstract_state(params, rest)
 
-    # Programs -----------------------------------------------------------------------------------------------------
-
     def _abstract_state(self, params: Params, rest: Rest) -> RoundState:
         self._check_params(params)
         like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
@@ -287,8 +279,6 @@ class Round:
         if self._bytes is None:
             self._bytes = self._bytes_per_round(per_worker_structs(state.params))
         return self._edits.remember(state), metrics | {"wire_bytes": self._bytes}
-
-    # Arguments ----------------------------------------------------------------------------------------------------
 
     def _check_params(self, params: Params) -> None:
         check_floating(params)

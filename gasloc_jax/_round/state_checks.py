@@ -37,7 +37,7 @@ class StateChecker:
     def check(self, state: OptState) -> None:
         """Raises ValueError if `state` belongs to another round, and says what differs."""
         comparable = _drop_transient_fields(state)
-        if (kind := tree_signature(comparable)) in self._known:
+        if (signature := tree_signature(comparable)) in self._known:
             return
         if np.shape(state.round) != (self._num_workers,):
             raise ValueError(
@@ -46,26 +46,26 @@ class StateChecker:
                 "round.init(old_round.mean_params(state))."
             )
         like = self._like(self._validate_params(state), _non_trainable_structs(state))
-        differs = describe_mismatch(comparable, _drop_transient_fields(like))
-        if differs is None and like.anchor is not None and state.anchor is None:
-            differs = "it lacks the anchor, which rounds with fragments or a delay keep"
-        if differs:
+        mismatch = describe_mismatch(comparable, _drop_transient_fields(like))
+        if mismatch is None and like.anchor is not None and state.anchor is None:
+            mismatch = "it lacks the anchor, which rounds with fragments or a delay keep"
+        if mismatch:
             raise ValueError(
-                f"the state belongs to other optimizers or another model than this round's: {differs}. Use what "
+                f"the state belongs to other optimizers or another model than this round's: {mismatch}. Use what "
                 "init(params) or the round before returned."
             )
-        self._known.add(kind)
+        self._known.add(signature)
 
     def check_resizable(self, state: OptState) -> RoundState:
         """Validates a state of any number of workers, and returns the ShapeDtypeStructs that it would have here."""
         _drop_transient_fields(state)
         like = self._like(self._validate_params(state), _non_trainable_structs(state))
-        differs = describe_mismatch(per_worker_structs(state.inner), per_worker_structs(like.inner))
-        if differs is None and _outer_state_structure(state.outer) != _outer_state_structure(like.outer):
-            differs = f"its outer state is a {type(state.outer).__name__} of another optimizer"
-        if differs:
+        mismatch = describe_mismatch(per_worker_structs(state.inner), per_worker_structs(like.inner))
+        if mismatch is None and _outer_state_structure(state.outer) != _outer_state_structure(like.outer):
+            mismatch = f"its outer state is a {type(state.outer).__name__} of another optimizer"
+        if mismatch:
             raise ValueError(
-                f"the state cannot be resized, since it belongs to other optimizers or another model: {differs}. Build "
+                f"the state cannot be resized, since it belongs to other optimizers or another model: {mismatch}. Build "
                 "this round with the same arguments as the one that made the state, except for the mesh."
             )
         return like
@@ -107,15 +107,15 @@ def _outer_state_structure(outer: OptState) -> list[Any]:
     """Returns the structure and types of an outer state, ignoring residuals, which depend on the number of workers."""
     has_residual = lambda x: bool(getattr(type(x), "per_worker", ()))  # noqa: E731
     nodes, treedef = jax.tree.flatten(outer, is_leaf=has_residual)
-    kinds: list[Any] = [treedef]
+    structure: list[Any] = [treedef]
     for node in filter(has_residual, nodes):
-        rest = [
+        other_fields = [
             _outer_state_structure(getattr(node, name))
             for name in node._fields
             if name not in node.per_worker
         ]
-        kinds.append((type(node), rest))
-    return kinds
+        structure.append((type(node), other_fields))
+    return structure
 
 
 def _drop_transient_fields(state: OptState) -> RoundState:

@@ -136,7 +136,7 @@ class WorkerRound:
             anchor, params = lax.optimization_barrier((anchor, params))
             anchor = jax.device_put(anchor, jax.memory.Space.Device)
 
-        params, inner, bad = reset_if_nonfinite(params, inner, anchor, select_backups(state.inner))
+        params, inner, dropped = reset_if_nonfinite(params, inner, anchor, select_backups(state.inner))
 
         if self.drift_weight == "steps":
             weight = steps.astype(jnp.float32) / self.reference_steps
@@ -159,9 +159,9 @@ class WorkerRound:
             arrival=None,
             round=state.round + 1 if self.delay else state.round,
             steps=state.steps + steps,
-            skipped=state.skipped + bad,
+            skipped=state.skipped + dropped,
         )
-        return add_leading_axis((state, metrics | {"local_steps": steps, "skipped": bad}))
+        return add_leading_axis((state, metrics | {"local_steps": steps, "skipped": dropped}))
 
     def exchange(self, state: RoundState) -> RoundState:
         """Exchanges this round's fragment, and applies the outer step to it."""
@@ -200,8 +200,6 @@ class WorkerRound:
         params, inner, batch = drop_leading_axis((params, inner, drop_leading_axis(batches)))
         loss = self.local_step.step(params, inner, batch)[2]["loss"].astype(jnp.float32)
         return (lax.pmean(loss, self.inner_axes) if self.inner_axes else loss)[None]
-
-    # Parts --------------------------------------------------------------------------------------------------------
 
     def _target_weights(self, batches: Batch) -> "Weights | None":
         """Returns the target weights of each local step, or None if batches are unweighted.

@@ -73,13 +73,13 @@ def batch_specs(
       ValueError: the rows differ between arrays, or do not divide.
     """
     arrays = [i for i, x in enumerate(values) if is_array(x) and x.shape and not is_raw_key(x)]
-    given = [spec or PartitionSpec() for spec in placed]
-    sharded = {i for i in arrays if axes[0] in axes_in(given[i])}
-    rows = {names[i]: values[i].shape[_batch_axis(given[i], axes[0])] for i in arrays}
-    batch = {rows[names[i]] for i in sharded}
-    shared = [i for i in arrays if sharded and i not in sharded and placed[i] is not None]
-    unplaced = {rows[names[i]] for i in arrays if i not in (*sharded, *shared)}
-    if len(unplaced) > 1 or (sharded and not unplaced <= batch | {values[i].shape[0] for i in sharded}):
+    user_specs = [spec or PartitionSpec() for spec in placed]
+    sharded = {i for i in arrays if axes[0] in axes_in(user_specs[i])}
+    rows = {names[i]: values[i].shape[_batch_axis(user_specs[i], axes[0])] for i in arrays}
+    batch_rows = {rows[names[i]] for i in sharded}
+    replicated = [i for i in arrays if sharded and i not in sharded and placed[i] is not None]
+    unplaced = {rows[names[i]] for i in arrays if i not in (*sharded, *replicated)}
+    if len(unplaced) > 1 or (sharded and not unplaced <= batch_rows | {values[i].shape[0] for i in sharded}):
         raise ValueError(
             f"all arrays of a batch must have equally many rows, got {rows} in the step's arguments. Bind an array that "
             "every worker needs in full by functools.partial."
@@ -87,20 +87,20 @@ def batch_specs(
 
     def specs(whole: Collection[int]) -> list[PartitionSpec]:
         return [
-            given[i]
+            user_specs[i]
             if i in whole
-            else _shard_rows(x, names[i], given[i], mesh, axes)
+            else _shard_rows(x, names[i], user_specs[i], mesh, axes)
             if i in arrays
             else PartitionSpec()
             for i, x in enumerate(values)
         ]
 
-    unclear = [i for i in shared if rows[names[i]] in batch]
+    ambiguous = [i for i in replicated if rows[names[i]] in batch_rows]
     # A worker's single row would broadcast against all rows, so tracing could not tell.
-    sizes = [len(unclear)] if mesh.shape[axes[0]] in batch else range(len(unclear) + 1)
-    if len(unclear) > _MAX_UNCLEAR:
+    sizes = [len(ambiguous)] if mesh.shape[axes[0]] in batch_rows else range(len(ambiguous) + 1)
+    if len(ambiguous) > _MAX_UNCLEAR:
         sizes = sorted({sizes[0], sizes[-1]})
-    return [specs(set(shared) - set(x)) for n in sizes for x in itertools.combinations(unclear, n)]
+    return [specs(set(replicated) - set(x)) for n in sizes for x in itertools.combinations(ambiguous, n)]
 
 
 def trace_first_that_fits(
@@ -129,14 +129,15 @@ def _batch_axis(spec: PartitionSpec, axis: str) -> int:
 
 
 def _shard_rows(x: Any, name: str, spec: PartitionSpec, mesh: Mesh, axes: Sequence[str]) -> PartitionSpec:
-    entries, at = [axes_in(PartitionSpec(entry)) for entry in spec] or [()], _batch_axis(spec, axes[0])
+    """Returns `spec` with the batch dimension of `x` sharded over the workers. Raises ValueError unless it divides."""
+    entries, dim = [axes_in(PartitionSpec(entry)) for entry in spec] or [()], _batch_axis(spec, axes[0])
     # The workers' axis comes first, so that the rows of a worker are consecutive.
-    entries[at] = (axes[0], *[a for a in entries[at] if a != axes[0]]) if axes_in(spec) else tuple(axes)
-    num_shards = math.prod(mesh.shape[a] for a in entries[at])
-    if x.shape[at] % num_shards:
+    entries[dim] = (axes[0], *[a for a in entries[dim] if a != axes[0]]) if axes_in(spec) else tuple(axes)
+    num_shards = math.prod(mesh.shape[a] for a in entries[dim])
+    if x.shape[dim] % num_shards:
         raise ValueError(
-            f"the rows of a batch must be divisible by the {num_shards} devices along {entries[at]}, got "
-            f"{x.shape[at]} in argument {name!r}. Use a multiple of {num_shards}, or bind an array without rows by "
+            f"the rows of a batch must be divisible by the {num_shards} devices along {entries[dim]}, got "
+            f"{x.shape[dim]} in argument {name!r}. Use a multiple of {num_shards}, or bind an array without rows by "
             "functools.partial."
         )
     return PartitionSpec(*[entry or None for entry in entries])

@@ -102,6 +102,7 @@ class _Flow:
         return interpret(jaxpr, arguments, self._evaluate, lambda _: self._combine())
 
     def _evaluate(self, _: int, eqn: JaxprEqn, operands: list[_Value]) -> Sequence[_Value]:
+        """Returns the `_Value`s of an equation's results, and records what differentiated functions read."""
         name, scope = eqn.primitive.name, str(eqn.source_info.name_stack)
         if "jvp(" in scope or "transpose(" in scope:
             self.reads += [x for x in operands if x.origin not in self._gradients]
@@ -121,6 +122,7 @@ class _Flow:
         return [self._result(eqn, operands, x.aval) for x in eqn.outvars]
 
     def _combine(self, *values: _Value) -> _Value:
+        """Returns a new value that is computed from `values`. If it is a weight's update, it trains only that weight."""
         origin, trains = next(self._origins), frozenset().union(*(x.trains for x in values))
         if trains and origin in self._owners:
             trains = self._owners[origin] if _ANY in trains else trains
@@ -137,18 +139,19 @@ class _Flow:
         return dataclasses.replace(updates[0], sources=merged.sources, conditions=conditions)
 
     def _result(self, eqn: JaxprEqn, operands: list[_Value], aval: Any) -> _Value:
-        name, counted = eqn.primitive.name, operands
+        """Returns the `_Value` of a primitive's result of type `aval`, recognizing norms, differences and master weights."""
+        name, relevant = eqn.primitive.name, operands
         # A test for overflow, a global norm or a loss scale would connect everything.
         if name == "is_finite" or _is_flag(aval):
-            counted = []
+            relevant = []
         elif getattr(aval, "shape", ()) and name not in ("reshape", "broadcast_in_dim"):
-            counted = [x for x, v in zip(operands, eqn.invars, strict=True) if getattr(v.aval, "shape", ())]
-        result = self._combine(*counted)
+            relevant = [x for x, v in zip(operands, eqn.invars, strict=True) if getattr(v.aval, "shape", ())]
+        result = self._combine(*relevant)
         is_square = name in ("mul", "dot_general") and operands[0].origin == operands[1].origin
-        is_reduced = (
+        is_norm = (
             name == "dot_general" if is_square else name.startswith("reduce_") and operands[0].is_magnitude
         )
-        if is_reduced and result.trains:  # a gradient's norm is a statistic, and no update
+        if is_norm and result.trains:  # a gradient's norm is a statistic, and no update
             return _Value(result.origin, result.sources | {_DATA})
         is_sum = name == "add" and all(x.is_magnitude for x in operands)
         if is_square or is_sum or name in ("abs", "square", "integer_pow"):
@@ -176,6 +179,7 @@ def find_roles(jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]) 
     reads, new = {x.sources for x in flow.reads if not x.trains}, flow.new
     read, changed = set().union(*reads), {i for i in floats if new[i].origin != i}
 
+    # The other changed arrays of the same shape from which array i is computed.
     def peers(i: int) -> list[int]:
         return [j for j in new[i].sources & changed if j != i and like[j].shape == like[i].shape]
 
@@ -189,6 +193,7 @@ def find_roles(jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]) 
     # A target network that is set to the weights now and then has their origin, under more conditions.
     for i in sorted(weights, key=lambda i: -len(new[i].conditions)):
         owners[new[i].origin] = frozenset([i])
+    # The second pass knows the updated weights, and so tells which of them each update belongs to.
     owned = _Flow(jaxpr, first, len(like), owners).new
     moments = {i for i in changed - read if new[i].trains}
     trained = {i for i in weights if owned[i].trains & {i, _ANY}}

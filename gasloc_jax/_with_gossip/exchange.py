@@ -78,6 +78,7 @@ class Exchange:
         )
 
     def _write(self, gossip: GossipState, state: RoundState) -> GossipState:
+        """Returns the gossip state with the round's anchors, outer state and counters. It is the inverse of `read`."""
         (stored, treedef), like = (
             jax.tree.flatten((gossip.anchor, gossip.outer)),
             jax.tree.leaves(self._stored),

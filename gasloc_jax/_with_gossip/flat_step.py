@@ -57,16 +57,16 @@ class FlatStep:
                 "first, as in with_gossip(functools.partial(step, config=config), ...) or by a lambda."
             ) from error
         state, result = _extract_state(state, result, self.holder)
-        state = [state[q] for q in self.order]
+        state = [state[position] for position in self.order]
         result = jax.tree.map(
             lambda x: StatePlaceholder(self.order.index(x.position)) if _is_placeholder(x) else x,
             result,
             is_leaf=_is_placeholder,
         )
-        structure, found = split(state)
+        structure, new_leaves = split(state)
         # Variables that the call has added to a module, such as intermediate values, are dropped.
         before = dict(zip(self.structure.names(), leaves, strict=True))
-        after = {name: x for name, x in zip(structure.names(), found, strict=True) if name in before}
+        after = {name: x for name, x in zip(structure.names(), new_leaves, strict=True) if name in before}
         after = {name: x if is_key(x) else jnp.asarray(x) for name, x in after.items()}
         check_same_types("arguments", before, after)
         return [after[name] for name in before], result
@@ -81,10 +81,10 @@ class FlatStep:
                 jaxpr = jax.make_jaxpr(lambda *args: self(*args)[0])(leaves, values).jaxpr
         except NameError:  # a collective over the workers, which its program refuses with a better message
             return specs
-        positions = {id(x): i for xs in (jaxpr.invars, jaxpr.outvars) for i, x in enumerate(xs)}
+        positions = {id(x): i for atoms in (jaxpr.invars, jaxpr.outvars) for i, x in enumerate(atoms)}
         for eqn in jaxpr.eqns:
-            for xs, key in ((eqn.invars, "in_shardings"), (eqn.outvars, "out_shardings")):
-                for x, sharding in zip(xs, eqn.params.get(key, ()), strict=False):
+            for atoms, key in ((eqn.invars, "in_shardings"), (eqn.outvars, "out_shardings")):
+                for x, sharding in zip(atoms, eqn.params.get(key, ()), strict=False):
                     if id(x) in positions and isinstance(sharding, NamedSharding):
                         specs[positions[id(x)]] = sharding.spec
         return specs
@@ -140,13 +140,13 @@ def _extract_state(state: list[Any], result: PyTree, holder: int) -> tuple[list[
     exact = [any(_has_same_types(x, old) for x in parts) for old in state]
     for position in sorted(range(len(state)), key=lambda i: not exact[i]):
         old = state[position]
-        like = [i for i, x in enumerate(parts) if _has_same_structure(x, old)]
+        matches = [i for i, x in enumerate(parts) if _has_same_structure(x, old)]
         # A counter and a loss have one structure. Where none has the types too, a later error names the leaf that changed.
-        like.sort(key=lambda i: not is_nnx_object(old) and _leaf_types(parts[i]) != _leaf_types(old))
+        matches.sort(key=lambda i: not is_nnx_object(old) and _leaf_types(parts[i]) != _leaf_types(old))
         if not is_nnx_object(old):
-            _check_unambiguous(old, position, [parts[i] for i in like], state[position:])
-        if like:
-            new[position], parts[like[0]] = parts[like[0]], StatePlaceholder(position)
+            _check_unambiguous(old, position, [parts[i] for i in matches], state[position:])
+        if matches:
+            new[position], parts[matches[0]] = parts[matches[0]], StatePlaceholder(position)
         elif not is_nnx_object(old) and (position == holder or exact[position] or _may_contain(parts, old)):
             raise TypeError(
                 f"the step must return each argument that was given to step.init, but no part of its result has the "

@@ -58,12 +58,12 @@ def jit_local_step(
             try:
                 closed = traced_once.trace(consts, leaves, values).jaxpr
             except NameError as error:
-                if not (found := re.search(r"unbound axis name: (\w+)", str(error))):
+                if not (match := re.search(r"unbound axis name: (\w+)", str(error))):
                     raise
                 raise _CommunicationError(
-                    f"the step communicates over the axis {found[1]!r}, as under pmap, but workers train alone between "
+                    f"the step communicates over the axis {match[1]!r}, as under pmap, but workers train alone between "
                     "their exchanges. Give that axis the size 1 by passing "
-                    f"jax.vmap(step, None, None, axis_name={found[1]!r}, axis_size=1) to with_gossip."
+                    f"jax.vmap(step, None, None, axis_name={match[1]!r}, axis_size=1) to with_gossip."
                 ) from error
             _check_no_worker_collectives(closed, axis_name)
             on_trace(closed.jaxpr, len(consts))
@@ -86,7 +86,7 @@ def jit_local_step(
                 _struct_like(x, x.shape[1:], spec[1:]) for x, spec in zip(leaves, state_specs, strict=True)
             ]
             return state, [
-                _local_shard_struct(*found, axis_name) for found in zip(values, value_specs, strict=True)
+                _local_shard_struct(*match, axis_name) for match in zip(values, value_specs, strict=True)
             ]
 
         with on_mesh(mesh.abstract_mesh):

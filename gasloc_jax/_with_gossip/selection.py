@@ -39,12 +39,12 @@ def select(
     copies = {i: j for i, j in copies.items() if all(i in x.copies for x in programs if j in x.changed)}
     changed = set().union(*(x.changed for x in programs))
     if is_explicit:
-        seen = {copies.get(i, i) for i in slots.indices}
+        known_trained = {copies.get(i, i) for i in slots.indices}
     else:
-        seen = set().union(*(_trained_indices(x, slots) for x in programs))
-    trained = seen | (slots.plausible - changed if has_flags and not is_explicit else set())
-    borrowed = {j: i for i, j in copies.items() if i in slots.indices}
-    exchanged = {i if i in slots.indices else borrowed.get(i, i): i for i in trained}
+        known_trained = set().union(*(_trained_indices(x, slots) for x in programs))
+    trained = known_trained | (slots.plausible - changed if has_flags and not is_explicit else set())
+    slot_of_master = {j: i for i, j in copies.items() if i in slots.indices}
+    exchanged = {i if i in slots.indices else slot_of_master.get(i, i): i for i in trained}
     held = {i: slot for slot, i in before.exchanged.items()}  # an array keeps its slot, where its anchor is
     for i in sorted(set(exchanged) - slots.indices):
         spare = held.get(i, None if has_flags else slots.find_spare(i, {*exchanged, *before.exchanged}))
@@ -54,7 +54,7 @@ def select(
         ask(
             slots,
             f"the step trains {slots.paths(missing)}, which step.init could not tell from the state",
-            seen,
+            known_trained,
         )
     if not exchanged:
         ask(slots, "the step updates no array of its state from the gradient of that array", slots.indices)
@@ -63,6 +63,7 @@ def select(
 
 
 def _trained_indices(roles: Roles, slots: Slots) -> set[int]:
+    """Returns the arrays that one program trains. Raises AmbiguousStep if its dataflow does not tell."""
     if not roles.differentiates:
         why = "the step does not call jax.grad, so it is unknown which arrays are parameters"
         if not slots.is_first_model:
@@ -77,7 +78,7 @@ def _trained_indices(roles: Roles, slots: Slots) -> set[int]:
         ask(slots, why, roles.changed & slots.candidates)
     if slots.are_all_tracked:  # also those whose gradients are written by hand
         return roles.trained | {
-            i for i, xs in roles.learning.items() if i in slots.indices and slots.has_moment(i, xs)
+            i for i, sources in roles.learning.items() if i in slots.indices and slots.has_moment(i, sources)
         }
     if unclear := {j for i, j in roles.coupled if {i, j} <= slots.indices}:
         why = f"the step couples its parameters with {slots.paths(unclear)}, which may be weights too, or moments"

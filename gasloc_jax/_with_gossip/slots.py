@@ -50,8 +50,8 @@ class Slots:
             for prefix in _prefixes(self.names[i]):
                 self._below[prefix].add(i)
 
-        first = self._first_model(args[0], trees[0], None if paths else wrt, filters[0])
-        tracked, wanted = self._tracked_shapes(args), _indices(first)
+        first_model = self._first_model(args[0], trees[0], None if paths else wrt, filters[0])
+        tracked, wanted = self._tracked_shapes(args), _indices(first_model)
         if paths:
             wanted = set().union(*map(self._select, paths))
         elif not names_entry and (not wanted or len(optimizers) > 1 or not tracked <= self._shapes(wanted)):
@@ -69,8 +69,8 @@ class Slots:
                 "parameters by wrt=."
             )
         # Stored states have the layout of the first model, and an outer optimizer's mask may follow it.
-        self.is_first_model = wanted == _indices(first)
-        self.tree = first if self.is_first_model else {self.names[i]: i for i in wanted}
+        self.is_first_model = wanted == _indices(first_model)
+        self.tree = first_model if self.is_first_model else {self.names[i]: i for i in wanted}
         self.indices = wanted
         self.plausible = {i for i in wanted if not tracked or leaves[i].shape in (*tracked, ())}
         self._flat = (sum(leaves[i].size for i in wanted),)  # as optax.flatten has it
@@ -81,12 +81,12 @@ class Slots:
 
     def dtypes(self) -> dict[int, Any]:
         """Returns each slot's dtype. It is float32 where a master weight may have to take the slot of its copy."""
-        wide = self._shapes(
+        float32_shapes = self._shapes(
             [i for i in self.restorable - self.indices if self._leaves[i].dtype == jnp.float32]
         )
         arrays = {i: self._leaves[i] for i in self.indices}
         return {
-            i: jnp.promote_types(x.dtype, jnp.float32) if x.shape in wide else x.dtype
+            i: jnp.promote_types(x.dtype, jnp.float32) if x.shape in float32_shapes else x.dtype
             for i, x in arrays.items()
         }
 
@@ -156,9 +156,9 @@ class Slots:
                 )
             tree = entries.get("params", tree) if name is None else entries[str(name)]
             tree = None if holds_optimizer(tree) else _filter_variables(tree, wrt if name is None else None)
-        found = jax.tree.leaves_with_path(tree, is_leaf=lambda x: x is None)
-        floats = {path_name(path): i for path, i in found if i in self.floats}
-        return tree if len(floats) == len(found) else floats  # outer optimizers take floats alone
+        leaves = jax.tree.leaves_with_path(tree, is_leaf=lambda x: x is None)
+        floats = {path_name(path): i for path, i in leaves if i in self.floats}
+        return tree if len(floats) == len(leaves) else floats  # outer optimizers take floats alone
 
 
 def _indices(tree: PyTree) -> set[int]:

@@ -69,13 +69,13 @@ def flatten_one_level(node: PyTree) -> tuple[list[tuple[Any, Any]], Any]:
 def split(args: Sequence[Any]) -> tuple[Structure, list[Any]]:
     """Flattens the state arguments into (structure, arrays), leaving out the gossip state."""
     # The user's step must see its objects as they were.
-    held = {id(x): (x, getattr(x, _ATTRIBUTE)) for x in args if _has_gossip_state(x)}.values()
-    for x, _ in held:
+    detached = {id(x): (x, getattr(x, _ATTRIBUTE)) for x in args if _has_gossip_state(x)}.values()
+    for x, _ in detached:
         delattr(x, _ATTRIBUTE)
     try:
         return flatten.split([x.inner if isinstance(x, GossipState) else x for x in args])
     finally:
-        for x, gossip in held:
+        for x, gossip in detached:
             setattr(x, _ATTRIBUTE, nnx().data(gossip))
 
 

@@ -94,8 +94,8 @@ class StateManager:
         params = jax.tree.map(lambda i: leaves[i].astype(dtypes[i]), self._slots.tree)
         first = self._make_round(self._slots.tree).init(params)
         gossip = GossipState(None, first.params, first.outer, first.round, first.steps, first.skipped)
-        describe = lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding)  # noqa: E731
-        self._gossip = jax.tree.map(describe, gossip)
+        to_struct = lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding)  # noqa: E731
+        self._gossip = jax.tree.map(to_struct, gossip)
         return self.ops.broadcast(leaves, self._specs), gossip
 
     def find_roles(self, jaxpr: Jaxpr, first: int) -> Roles:
@@ -226,11 +226,11 @@ class StateManager:
                 self._is_last(j, leaves[i]) for i, j in zip(new, old, strict=True)
             )
 
-        found = [
+        positions = [
             p if is_from(new, new) else next((q for q, old in enumerate(arrays) if is_from(new, old)), p)
             for p, new in enumerate(arrays)
         ]
-        return tuple(found) if len(set(found)) == len(found) else None
+        return tuple(positions) if len(set(positions)) == len(positions) else None
 
     def exchange(self, leaves: list[Any], gossip: GossipState) -> tuple[list[Any], GossipState]:
         """Ends a round with the outer step, donating the arrays and the gossip state."""

@@ -127,7 +127,9 @@ class WorkerAxisOps:
         return jax.jit(shard_map_any_mesh(mean, self.mesh, (spread,), list(specs), check_vma=False))
 
     def _make_reset(self, param_shardings: tuple[Any, ...], rest_shardings: tuple[Any, ...]) -> Any:
-        def drop(*args: Any) -> Any:
+        """Jits `reset_if_nonfinite` for all workers, which also counts the dropped rounds in `skipped`."""
+
+        def reset(*args: Any) -> Any:
             params, rest, anchor, skipped, backups = drop_leading_axis(args)
             params, rest, bad = reset_if_nonfinite(params, rest, anchor, backups)
             return add_leading_axis((params, rest, skipped + bad))
@@ -137,7 +139,7 @@ class WorkerAxisOps:
         results = list(param_shardings), list(rest_shardings), self.sharding(PartitionSpec())
         specs = jax.tree.map(lambda x: x.spec, results)
         fn = shard_map_any_mesh(
-            drop,
+            reset,
             self.mesh,
             per_worker,
             per_worker,

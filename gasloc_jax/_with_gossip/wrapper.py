@@ -113,9 +113,7 @@ class GossipStep:
         self._manager: StateManager | None = None
         self._programs: dict[Any, _Program] = {}
         self._order: tuple[int, ...] = ()  # see `FlatStep`
-        self._first: Roles | None = (
-            None  # of the first program, until the second call has confirmed that order
-        )
+        self._first: Roles | None = None  # of the first program, until that order is confirmed
 
     def __str__(self) -> str:
         if self._manager is None or not self._programs:
@@ -215,11 +213,11 @@ class GossipStep:
     def _prepare_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[_Program, list[Any], Any]:
         """Returns the program for these arguments, the batch's values, and the validated state."""
         manager = self._require_manager()
-        given, values = flatten_batch_args(args[manager.count :], kwargs)
+        batch, values = flatten_batch_args(args[manager.count :], kwargs)
         structure, leaves, gossip, _ = state = manager.read(args[: manager.count], values)
-        step = FlatStep(self._step, structure, given, manager.holder, self._order)
+        step = FlatStep(self._step, structure, batch, manager.holder, self._order)
         trace = functools.partial(self._trace, leaves=leaves, steps=gossip.steps, values=values)
-        key = (structure, given, *[(np.shape(x), placement(x)) for x in values])
+        key = (structure, batch, *[(np.shape(x), placement(x)) for x in values])
         if self._first is not None and manager.has_stepped:
             self._check_order(step, self._first, manager.origins(structure, leaves), trace, key)
         if key not in self._programs:
@@ -227,7 +225,7 @@ class GossipStep:
         return self._programs[key], values, state
 
     def _add_program(self, step: FlatStep, trace: _Trace, key: Any) -> None:
-        """Adds the step. If it is ambiguous at first, its results may be in another order than its arguments."""
+        """Traces the step and caches its program. If it is ambiguous, other orders of its results are tried."""
         manager, has_flags = self._require_manager(), bool(step.batch_structure.static)
         program, roles = trace(step)
         try:
@@ -235,6 +233,7 @@ class GossipStep:
         except AmbiguousStep:
             orders = [] if self._programs else other_orders(step.structure, manager.like, manager.holder)
             traced = [(order, *trace(dataclasses.replace(step, order=order))) for order in orders]
+            # In the right order, more arrays are computed from their own old values.
             if not (better := [x for x in traced if x[2].carried > roles.carried]):
                 raise
             order, program, roles = max(better, key=lambda x: x[2].carried)
@@ -246,7 +245,7 @@ class GossipStep:
     def _check_order(
         self, step: FlatStep, first: Roles, origins: tuple[int, ...] | None, trace: _Trace, key: Any
     ) -> None:
-        """Follows the order in which the loop hands the first call's results back, which shapes alone cannot tell."""
+        """Retraces the step if the user's loop passes the first call's results back in another order, given by `origins`."""
         manager = self._require_manager()
         order = step.order if origins is None else tuple(step.order[q] for q in origins)
         if order != step.order:
@@ -290,7 +289,7 @@ class GossipStep:
             return specs, program, results, traces[-1]
 
         choices = batch_specs(values, names, placed, mesh, manager.axes)
-        specs, program, results, jaxpr = trace_first_that_fits(trace, choices, names)
-        roles = manager.find_roles(*jaxpr)
+        specs, program, results, jaxpr_and_offset = trace_first_that_fits(trace, choices, names)
+        roles = manager.find_roles(*jaxpr_and_offset)
         constant = unreturned_arrays(step.structure, results)
         return build(specs, constant) if constant else program, roles

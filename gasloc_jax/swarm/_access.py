@@ -52,14 +52,14 @@ class Address(NamedTuple):
 
 def parse_address(text: Any, name: str = "address", protocol: str = "tcp") -> Address:
     """Reads tcp/HOST:PORT, tls/HOST:PORT, or HOST:PORT, which has the given protocol."""
-    found = _ADDRESS.fullmatch(text.strip()) if isinstance(text, str) else None
-    if found is None or not 0 < int(found[3]) < 65536:
+    match = _ADDRESS.fullmatch(text.strip()) if isinstance(text, str) else None
+    if match is None or not 0 < int(match[3]) < 65536:
         raise ValueError(
             f"{name} must be HOST:PORT, tcp/HOST:PORT or tls/HOST:PORT with a port from 1 to 65535, got {text!r}. Write "
             "one such as 127.0.0.1:7447."
         )
     # Members must agree on which of localhost's addresses is meant.
-    return Address(found[1] or protocol, "127.0.0.1" if found[2] == "localhost" else found[2], int(found[3]))
+    return Address(match[1] or protocol, "127.0.0.1" if match[2] == "localhost" else match[2], int(match[3]))
 
 
 def free_address(protocol: str = "tcp") -> Address:

@@ -84,7 +84,10 @@ class Arrivals:
         self._expected.append(_PendingProposal(request, weight))
 
     def collect(self, round: int, longest_secs: float, least_secs: float) -> tuple[list[Arrival], list[str]]:
-        """Waits within the deadlines. Returns the proposals that are there, and the names of peers that are given up."""
+        """Waits for each peer until its deadline, and returns the proposals that came and the names of missed peers.
+
+        A deadline is at most `longest_secs`, but the wait is at least `least_secs`.
+        """
         now = time.monotonic()
         for x in self._expected:
             if x.ready_at is None:
@@ -116,14 +119,14 @@ class Arrivals:
 
     def _pop_arrived_and_missed(self, round: int) -> tuple[list[Arrival], list[str]]:
         """Returns the new proposals, and the names of the peers whose proposals failed or became too old."""
-        arrivals, missed, expected = [], [], []
+        arrivals, missed, still_open = [], [], []
         closed = []
         for x in self._expected:
             request = x.request
             is_done = request.done.is_set()
-            parcel = request.message() if is_done and not x.is_given_up else None
-            if parcel is not None:
-                arrivals.append(Arrival(request.peer, x.weight, parcel))
+            message = request.message() if is_done and not x.is_given_up else None
+            if message is not None:
+                arrivals.append(Arrival(request.peer, x.weight, message))
                 self._newest_round = max(self._newest_round, request.round)
             elif not x.is_given_up and (is_done or request.round <= round - self._max_age):
                 x.is_given_up = True
@@ -131,13 +134,14 @@ class Arrivals:
             if is_done or (x.is_given_up and request.begun_at is None):
                 closed.append(x)
             else:
-                expected.append(x)
+                still_open.append(x)
         for x in sorted(closed, key=lambda x: x.request.last_at):
             self._close_and_record_timing(x)
-        self._expected = expected
+        self._expected = still_open
         return arrivals, missed
 
     def _close_and_record_timing(self, x: _PendingProposal) -> None:
+        """Ends a request. If it is complete, it records the transfer time and how long this member waited for it."""
         request = x.request
         self._settle(request)
         if request.is_complete and request.begun_at is not None:

@@ -41,9 +41,9 @@ def check_round_supported(worker: WorkerRound) -> None:
 
 def shared_settings(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age: int) -> dict[str, str]:
     """Returns the settings that all members must share. `learned` has the shapes of parameters, anchor and outer state."""
-    params, _, chain = learned
+    params, _, outer_state = learned
     mixer = worker.outer.mixer
-    payload, pool = modulo.for_parameters(mixer.payload), mixer.topology.build(64)
+    payload, pool = modulo.for_parameters(mixer.payload), mixer.topology.build(64)  # any fixed size
     values = payload.values if isinstance(payload, Sparse) else payload
     blocks = f" in blocks of {values.granularity}" if values.granularity > 1 else ""
     kept = f", {payload.keep} of {CHUNK}" if isinstance(payload, Sparse) else ""
@@ -51,7 +51,7 @@ def shared_settings(worker: WorkerRound, learned: tuple[Any, Any, Any], max_age:
     return {
         "protocol": PROTOCOL,
         "model": tree_fingerprint(params),
-        "outer state": tree_fingerprint(chain),
+        "outer state": tree_fingerprint(outer_state),
         "payload": "int4" if isinstance(payload, modulo.Modulo) else f"{values.dtype}{blocks}{kept}",
         "topology": f"{pool.name} (peers {neighbours}, graphs {len(pool.graphs)}, seed {pool.seed})",
         "fragments": str(worker.fragments.count),

@@ -38,8 +38,6 @@ class Health:
         self._best: float | None = None  # loss since it was last in company
         self.objections: tuple[Objection, ...] = ()
 
-    # Its own rounds -----------------------------------------------------------------------------------------------
-
     def record(self, round: int, drift: Drift, others: Sequence[Drift]) -> bool:
         """Records a round, and returns whether it was harmful, so that the member needs another member's model."""
         self.objections = tuple(x for x in self.objections if x.round >= round - self._lead)
@@ -63,7 +61,7 @@ class Health:
         return self._stalls >= _IN_A_ROW
 
     def has_worsened(self, is_alone: bool) -> bool:
-        """Returns whether this member's loss has degraded while it was cut off from all peers."""
+        """Updates the best loss since this member last had peers, and returns whether its recent losses are much worse."""
         losses = [x.loss for x in self._rounds if x.loss is not None][-_IN_A_ROW:]
         if not losses or (is_alone and self._best is None):
             return False
@@ -107,16 +105,14 @@ class Health:
         self._fresh_from = round + 1
         return True
 
-    # Its peers' proposals -----------------------------------------------------------------------------------------
-
     def proposal_share(self, peer: Status, round: int, drift: Drift | None, distance: float) -> float:
         """Returns the fraction of its weight that a peer's proposal gets, and records an objection if that is low."""
-        own = self._rounds[-1]
+        last_round = self._rounds[-1]
         loss = None if drift is None else drift.loss
         share, reason = _outliers.weigh_proposal(drift, loss, distance, self._rounds)
         self.objections = tuple(x for x in self.objections if x.id != peer.id)
         # Compared with a stalled round, every healthy one looks like an outlier.
-        if share < _WARN_BELOW_SHARE and not self._stalls and own.moved > _ROUNDING * own.size:
+        if share < _WARN_BELOW_SHARE and not self._stalls and last_round.moved > _ROUNDING * last_round.size:
             self.objections += (Objection(peer.id, round, share, reason),)
             fate = f"gets {share:.1%} of its weight" if share else "is refused"
             text = f"the proposal of {peer.name} {fate}: {reason}"

@@ -41,10 +41,10 @@ class Leader:
             except (ValueError, OSError) as error:
                 text, problem = json.dumps({"problem": str(error)[:600]}), error
         sent = np.frombuffer(text.encode().ljust(_DECISION_BYTES), np.uint8)
-        found = json.loads(np.asarray(multihost_utils.broadcast_one_to_all(sent), np.uint8).tobytes())
-        if "problem" in found:
-            raise problem or ValueError(found["problem"])
-        return found["value"]
+        result = json.loads(np.asarray(multihost_utils.broadcast_one_to_all(sent), np.uint8).tobytes())
+        if "problem" in result:
+            raise problem or ValueError(result["problem"])
+        return result["value"]
 
     def mean(self, tree: PyTree) -> Any:
         """Averages a pytree over the workers in float32 onto one local device. Integers come from worker 0."""
@@ -107,12 +107,12 @@ def global_norm(tree: PyTree) -> jax.Array:
 def _drift_statistics(before: Params, after: Params) -> jax.Array:
     """Returns the norms of the pseudo-gradient and of the new parameters, and the fraction by which leaves shrank."""
     xs, ys = (jax.tree.leaves(_mean_over_workers(tree)) for tree in (before, after))
-    old, new = (jnp.stack([global_norm(x) for x in leaves]) for leaves in (xs, ys))
+    old_norms, new_norms = (jnp.stack([global_norm(x) for x in leaves]) for leaves in (xs, ys))
     # Weighted by size, not by norm: norm scales have few entries, but a larger norm than all matrices together.
     shares = np.array([x.size for x in xs], np.float32)
-    shrunk = jnp.where(new < old, 1 - new / old, 0.0) @ (shares / shares.sum())
+    shrunk = jnp.where(new_norms < old_norms, 1 - new_norms / old_norms, 0.0) @ (shares / shares.sum())
     return jnp.nan_to_num(
-        jnp.stack([global_norm(list(map(jnp.subtract, ys, xs))), global_norm(new), shrunk]), nan=1e30
+        jnp.stack([global_norm(list(map(jnp.subtract, ys, xs))), global_norm(new_norms), shrunk]), nan=1e30
     )
 
 

@@ -55,8 +55,6 @@ class Member:
         self._missing: collections.Counter[int] = collections.Counter()  # of `needs`, while it is a guest
         self._fetches, self._ended_at = 0, time.monotonic()
 
-    # A round ------------------------------------------------------------------------------------------------------
-
     def donors(self, round: int = 0) -> list[Status]:
         """Returns the members from which this one must copy a model, or [] if it keeps its own."""
         work = self._max_work_in_sync() if self._missing else self.membership.me.work
@@ -81,35 +79,35 @@ class Member:
     def begin(self, round: int, most_steps: int, make_graph: Callable[[int], Graph]) -> int:
         """Asks the round's peers for their proposals; returns how many local steps to take."""
         self.membership.check_frozen_weights()
-        fellows, now = self.membership.refresh_peers(), time.monotonic()
+        peers, now = self.membership.refresh_peers(), time.monotonic()
         me = dataclasses.replace(self.membership.me, round=round)
         self._needs_model = needs_model = bool(self.donors(round))
         if not needs_model and not me.origin:  # those whose model it wanted are gone
             me = dataclasses.replace(me, origin=self._last_origin)
-        level = [] if needs_model else _roster.in_sync_peers(me, fellows, self._lead)
+        in_sync = [] if needs_model else _roster.in_sync_peers(me, peers, self._lead)
         hosts = [x for x in self._unrejected_peers() if x.phase != "joining" and x.origin == me.origin]
         if self._health.is_stalled and not self._missing:
             self._missing = collections.Counter(dict(enumerate(self._needs)))
         if not hosts:  # a guest then has the best model there is
             self._missing.clear()
         phase = "joining" if needs_model or self._missing else "training"
-        work = _roster.work_after(me, level) if phase == "training" else me.work
+        work = _roster.work_after(me, in_sync) if phase == "training" else me.work
         if self._health.has_worsened(is_alone=not hosts):
             work = 0  # so that its model replaces nobody's when it is back
-        steps, timed = self._pace.begin(
-            dataclasses.replace(self.membership.status(), round=round), level, most_steps, now
+        steps, full_secs = self._pace.begin(
+            dataclasses.replace(self.membership.status(), round=round), in_sync, most_steps, now
         )
         self.membership.update_status(
-            round=round, origin=me.origin, work=work, began_at=now, phase=phase, full_secs=timed
+            round=round, origin=me.origin, work=work, began_at=now, phase=phase, full_secs=full_secs
         )
         if phase == "training":
             chosen = _roster.peers(
-                me, [x for x in level if x.phase == "training" or x.round > round], make_graph
+                me, [x for x in in_sync if x.phase == "training" or x.round > round], make_graph
             )
         else:
             asked = {number % len(self._needs) for number in self._arrivals.rounds()}
-            is_free = not needs_model and round % len(self._needs) in self._missing.keys() - asked
-            chosen = [(hosts[round % len(hosts)], 1.0)] if is_free else []
+            may_ask = not needs_model and round % len(self._needs) in self._missing.keys() - asked
+            chosen = [(hosts[round % len(hosts)], 1.0)] if may_ask else []
         self.peers_weight = sum(weight for _, weight in chosen)
         for peer, weight in chosen:
             if not self._arrivals.is_backlogged(peer):
@@ -183,9 +181,9 @@ class Member:
         """
         swarm, me, began = self._swarm, self.membership.me, time.monotonic()
         round, steps = me.round, self._pace.steps
-        parcel = Message(message, round, steps, steps * swarm.tokens_per_step, me.drift)
+        proposal = Message(message, round, steps, steps * swarm.tokens_per_step, me.drift)
         sample = Message(message[:1], round) if self._sends_samples else None
-        self.membership.server.offer(round, parcel if self.offers else None, self._lead, sample)
+        self.membership.server.offer(round, proposal if self.offers else None, self._lead, sample)
         if self._missing:  # otherwise a fast one would run ahead of its hosts
             self._arrivals.wait_for_begin(self._lead + 1)
         longest_secs = swarm.patience * self._pace.local_secs
@@ -253,16 +251,16 @@ class Member:
         self.membership.update_status(phase="joining")
         self._arrivals.forget()
         self.membership.server.offer(self.membership.me.round, None, 0)
-        parcel = self._await_reply(self.membership.ask(donor, "state", form))
-        if parcel is None:
+        reply = self._await_reply(self.membership.ask(donor, "state", form))
+        if reply is None:
             self._swarm.note(f"{donor.name} did not hand over its model")
             return None
         same_origin = [
             x for x in self.membership.compatible_peers() if x.origin == donor.origin and x.phase != "joining"
         ]
-        front = max((x.round for x in same_origin), default=0)
-        round = parcel.round if front - parcel.round <= self._swarm.max_age else front
-        self._swarm.note(f"took the model of {donor.name} after round {parcel.round}")
+        latest_round = max((x.round for x in same_origin), default=0)
+        round = reply.round if latest_round - reply.round <= self._swarm.max_age else latest_round
+        self._swarm.note(f"took the model of {donor.name} after round {reply.round}")
         if self._pretrained_origin not in (None, donor.origin):
             self._swarm.note(
                 "the parameters that this member started from are not used: the swarm had begun, or had been brought "
@@ -271,8 +269,8 @@ class Member:
         round = self._jump_to_round(round, origin=donor.origin, work=donor.work)
         self._health.reset_from_donor(round, donor)
         self._pretrained_origin = None
-        self._missing = collections.Counter(dict(enumerate(self._needs)) if round > parcel.round else {})
-        return parcel, round
+        self._missing = collections.Counter(dict(enumerate(self._needs)) if round > reply.round else {})
+        return reply, round
 
     def _jump_to_round(self, round: int, **fields: Any) -> int:
         """Advances to at least the next round and returns it. Requests for the skipped rounds get no proposal."""
@@ -289,33 +287,34 @@ class Member:
         is_healthy = self.offers
         if is_healthy:
             self.membership.server.put(keep=True, final=own)
-        level = self.donors() or _roster.in_sync_peers(
+        partners = self.donors() or _roster.in_sync_peers(
             self.membership.me, self._unrejected_peers(), self._lead + 1
         )
         self.membership.update_status(round=round, phase="finished" if is_healthy else "joining")
-        requests = [self.membership.ask(other, "final", form) for other in level]
-        found = [(x.peer, parcel) for x in requests if (parcel := self._await_reply(x)) is not None]
+        requests = [self.membership.ask(other, "final", form) for other in partners]
+        models = [(x.peer, reply) for x in requests if (reply := self._await_reply(x)) is not None]
         # Whoever still receives would lose this member's share of the mean.
         self.membership.update_status(phase="leaving")
-        ids = {peer.id for peer, _ in found} | (self._joining_ids() if is_healthy else set())
+        ids = {peer.id for peer, _ in models} | (self._joining_ids() if is_healthy else set())
 
         def is_needed() -> bool:
             return any(x.id in ids and x.phase != "leaving" for x in self.membership.compatible_peers())
 
+        # Keep waiting for the receivers for as long as bytes still go out.
         sent = -1
         while sent != (sent := self.membership.server.bytes_sent) and not wait_until(
             lambda: not is_needed(), 3 * LEASE_SECS
         ):
             pass
-        found += [(self.membership.me, own)] if is_healthy or not found else []
-        found.sort(key=lambda x: x[0].seniority)  # all add in the same order
-        self._swarm.note(f"the last model is the mean of {', '.join(peer.name for peer, _ in found)}")
-        return [parcel for _, parcel in found]
+        models += [(self.membership.me, own)] if is_healthy or not models else []
+        models.sort(key=lambda x: x[0].seniority)  # all add in the same order
+        self._swarm.note(f"the last model is the mean of {', '.join(peer.name for peer, _ in models)}")
+        return [reply for _, reply in models]
 
     def _await_reply(self, request: Request) -> Message | None:
-        """Waits for the reply of a member that may have to finish a few rounds first."""
-        parcel = request.after_rounds(self._lead + 2)
+        """Returns a peer's reply, which may take a few of its rounds, or None. A peer with an invalid reply is shunned."""
+        reply = request.after_rounds(self._lead + 2)
         self.membership.settle(request)
         if request.problem:
             self.membership.shunned.add(request.peer.id)
-        return parcel
+        return reply

@@ -121,12 +121,12 @@ class Membership:
 
     def refresh_peers(self) -> list[Status]:
         """Returns the compatible peers, after resolving slot conflicts and reporting who joined, left or is rejected."""
-        fellows = {other.id: other for other in self.compatible_peers()}
-        for id in fellows.keys() - self._company.keys():
-            self._swarm.note(f"{fellows[id].name} is in the swarm")
-        for id in self._company.keys() - fellows.keys():
+        peers = {other.id: other for other in self.compatible_peers()}
+        for id in peers.keys() - self._company.keys():
+            self._swarm.note(f"{peers[id].name} is in the swarm")
+        for id in self._company.keys() - peers.keys():
             self._swarm.note(f"{self._company[id].name} is gone")
-        self._company = fellows
+        self._company = peers
         self._strangers = {
             other.id: self._strangers.get(other.id) or self.ask(other, "about", None)
             for other in self._network.others()
@@ -136,9 +136,9 @@ class Membership:
             if request.done.is_set():
                 differences = self._about.differences(Metadata.read(request.message()))
                 self._log_once(f"{request.peer.name} is refused: {differences}")
-        if (slot := _roster.free_slot(self.me, list(fellows.values()))) != self.me.slot:
+        if (slot := _roster.free_slot(self.me, list(peers.values()))) != self.me.slot:
             self.update_status(slot=slot)
-        return list(fellows.values())
+        return list(peers.values())
 
     def ask(self, peer: Status, kind: Kind, form: MessageSpec | None, round: int = 0) -> Request:
         """Sends a request to a peer without waiting. `form` has the shapes and dtypes that the answer must have."""
@@ -164,8 +164,6 @@ class Membership:
             self._said.append(text)
             self._swarm.note(text)
 
-    # Coming and going ---------------------------------------------------------------------------------------------
-
     def _connect(self) -> bool:
         """Opens the network. Returns whether somebody is expected to be there."""
         swarm = self._swarm
@@ -174,14 +172,14 @@ class Membership:
             hooks = self._log_once, self.me.id, self.status, self.server.on_question
             self._network = Network(swarm.access, listen, [x for x in join if x != listen], *hooks)
 
-        is_near = all(address.is_loopback for address in swarm.join)
-        if swarm.listen is None and len(swarm.join) == 1 and is_near:
+        is_local = all(address.is_loopback for address in swarm.join)
+        if swarm.listen is None and len(swarm.join) == 1 and is_local:
             try:
                 open_network(swarm.join[0], ())
                 return False
             except OSError:  # a member is there already
                 pass
-        open_network(swarm.listen or (free_address(swarm.access.protocol) if is_near else None), swarm.join)
+        open_network(swarm.listen or (free_address(swarm.access.protocol) if is_local else None), swarm.join)
         return bool(swarm.join) and swarm.listen not in swarm.join
 
     def _join_swarm(self, must_find: bool) -> None:
@@ -222,12 +220,10 @@ class Membership:
 
     def _has_quorum(self) -> bool:
         """Returns whether enough members have joined, each with its own slot and a decision on whose model to use."""
-        fellows = self.refresh_peers()
-        slots = {
-            other.slot for other in fellows if other.phase != "joining" or other.origin != self.me.origin
-        }
+        peers = self.refresh_peers()
+        slots = {other.slot for other in peers if other.phase != "joining" or other.origin != self.me.origin}
         return len(slots | {self.me.slot}) >= self._swarm.wait_for or any(
-            x.round > self.me.round for x in fellows
+            x.round > self.me.round for x in peers
         )
 
     def close(self) -> None:

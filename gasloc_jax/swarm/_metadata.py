@@ -29,11 +29,11 @@ class Metadata(NamedTuple):
     def read(cls, parcel: Message | None) -> "Metadata | None":
         """Parses a peer's metadata, or returns None if the reply is missing or malformed."""
         try:
-            found = {} if parcel is None else json.loads(parcel.arrays[0].tobytes())
-            terms = dict(found["terms"])
+            fields = {} if parcel is None else json.loads(parcel.arrays[0].tobytes())
+            terms = dict(fields["terms"])
         except (ValueError, KeyError, TypeError, RecursionError):
             return None
-        return cls(terms, found.get("user")) if all(map(is_text, [*terms, *terms.values()])) else None
+        return cls(terms, fields.get("user")) if all(map(is_text, [*terms, *terms.values()])) else None
 
     def differences(self, other: "Metadata | None") -> str:
         """Names the terms that differ, with both values."""

@@ -145,11 +145,11 @@ class Network:
         if self.has_relay():
             reasons = ["The relay there has no members yet. Start one."]
         else:
-            known = (
+            obstacles = (
                 self._obstacles if set(self.join) <= self._obstacles.keys() else probe_addresses(self.join)
             )
             reasons = [
-                known[x]
+                obstacles[x]
                 or f"Port {x.port} of {x.host} is open, but the connection is not accepted. Use the same password or "
                 "certificates as the swarm, and check that the port is a member's."
                 for x in self.join
@@ -267,26 +267,26 @@ class Network:
 
     def _heartbeat_loop(self) -> None:
         """Sends statuses periodically, and reconnects to discovered members, which zenoh itself forgets."""
-        in_company = time.monotonic()
+        last_peer_at = time.monotonic()
         while True:
-            wishes = []
+            keep_running = []
             with contextlib.suppress(queue.Empty):
-                wishes.append(self._unsent.get(timeout=_HEARTBEAT_SECS if self._session else 0.5))
+                keep_running.append(self._unsent.get(timeout=_HEARTBEAT_SECS if self._session else 0.5))
                 while True:
-                    wishes.append(self._unsent.get_nowait())
+                    keep_running.append(self._unsent.get_nowait())
             self._send_status()
-            if not all(wishes):
+            if not all(keep_running):
                 return
             self._remember_addresses()
             if self._alive:
-                in_company = time.monotonic()
-            wanted = list(dict.fromkeys([*self.join, *self._known]))
-            has_more = not set(wanted) <= set(self._connect) or self._listen != self._own_address
+                last_peer_at = time.monotonic()
+            addresses = list(dict.fromkeys([*self.join, *self._known]))
+            can_try_more = not set(addresses) <= set(self._connect) or self._listen != self._own_address
             if self._is_unreachable_listener():
-                self._reopen_session(None, wanted)
-                in_company = time.monotonic()
-            elif self._session is None or (has_more and time.monotonic() - in_company > _ALONE_SECS):
-                self._reopen_session(self._own_address, wanted)
+                self._reopen_session(None, addresses)
+                last_peer_at = time.monotonic()
+            elif self._session is None or (can_try_more and time.monotonic() - last_peer_at > _ALONE_SECS):
+                self._reopen_session(self._own_address, addresses)
 
     def _reopen_session(self, listen: Address | None, connect: list[Address]) -> None:
         self._close_session()

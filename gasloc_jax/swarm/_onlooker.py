@@ -95,8 +95,8 @@ class Onlooker:
         form = MessageSpec(tuple((tuple(x.shape), np.dtype(np.float32)) for x in leaves))
         sums, senders = [np.zeros(x.shape, np.float32) for x in leaves], []
         for request in [self._query_member(member, "params", form) for member in members]:
-            if (parcel := request.after_rounds(2)) is not None:
-                sums = list(map(np.add, sums, parcel.arrays))
+            if (reply := request.after_rounds(2)) is not None:
+                sums = list(map(np.add, sums, reply.arrays))
                 senders.append(request.peer)
         if not senders:
             raise ConnectionError(

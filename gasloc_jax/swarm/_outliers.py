@@ -58,14 +58,14 @@ def is_worse(loss: float | None, other: float | None, share: float = _WORSE) -> 
 
 def outlier_score(drift: Drift, reference: Sequence[Drift]) -> tuple[float, str]:
     """Scores how far a round exceeds the reference rounds, where 1 is the limit, and describes what it did."""
-    shrunk = drift.shrunk - 3 * max(x.shrunk * _step_ratio(drift.steps, x) for x in reference)
-    reach = _max_expected_movement(reference, drift.steps)
-    times = drift.moved / max(reach, 1e-30)
-    if shrunk / _SHRUNK > times / _LONGER or (shrunk > _SHRUNK and times < 1 / _NOTHING):
-        words = f"shrank the parameters by {drift.shrunk:.0%}"
+    excess = drift.shrunk - 3 * max(x.shrunk * _step_ratio(drift.steps, x) for x in reference)
+    expected = _max_expected_movement(reference, drift.steps)
+    ratio = drift.moved / max(expected, 1e-30)
+    if excess / _SHRUNK > ratio / _LONGER or (excess > _SHRUNK and ratio < 1 / _NOTHING):
+        description = f"shrank the parameters by {drift.shrunk:.0%}"
     else:
-        words = f"moved the parameters {times:.3g} times as far as usual"
-    return max(shrunk / _SHRUNK, times / _LONGER), words
+        description = f"moved the parameters {ratio:.3g} times as far as usual"
+    return max(excess / _SHRUNK, ratio / _LONGER), description
 
 
 def needs_test(own: Drift, others: Sequence[Drift]) -> bool:
@@ -102,18 +102,18 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
       own: this member's recent rounds, the latest last.
     """
     share, reason, is_inflated = 1.0, "", False
-    is_cleared = peer is not None and peer.rise is not None and peer.rise < _NOISE
+    is_harmless = peer is not None and peer.rise is not None and peer.rise < _NOISE
     if peer is not None and (score := outlier_score(peer, own))[0] > 1:
         is_inflated = _is_inflated(peer, own[-1])
-        is_cleared = is_cleared and not is_inflated
+        is_harmless = is_harmless and not is_inflated
         # A round that has done its own loss no harm is cut to the limit. Any other counts the less, the longer it is.
-        share, reason = (1 / score[0]) ** (1 if is_cleared else 2), f"its round {score[1]}"
-    near = _FAR * _max_expected_movement(own, 0 if peer is None else peer.steps) + _ROUNDING * own[-1].size
-    if is_far := share * distance > near > 0:
-        share = near / distance
-        reason = f"it lies {_FAR * distance / near:.3g} rounds' worth of movement away"
+        share, reason = (1 / score[0]) ** (1 if is_harmless else 2), f"its round {score[1]}"
+    limit = _FAR * _max_expected_movement(own, 0 if peer is None else peer.steps) + _ROUNDING * own[-1].size
+    if is_far := share * distance > limit > 0:
+        share = limit / distance
+        reason = f"it lies {_FAR * distance / limit:.3g} rounds' worth of movement away"
     # Healthy models are far apart after a network partition. They converge at the pace of the limit.
-    is_extreme = is_far or is_inflated or (share < _NOTHING and not is_cleared)
+    is_extreme = is_far or is_inflated or (share < _NOTHING and not is_harmless)
     if is_extreme and is_worse(loss, own[-1].loss, 0.0 if is_inflated else _WORSE):
         loss_text = "not finite" if loss is None else f"{loss:.4g}"
         return Verdict(0.0, f"{reason}, and its loss is {loss_text} against {own[-1].loss:.4g}")

@@ -29,7 +29,10 @@ class Pace:
         self._reported_secs, self._reported_load = 0.0, 1
 
     def begin(self, me: Status, level: Sequence[Status], most: int, now: float) -> tuple[int, float]:
-        """Returns how many local steps to take, and how long a full round takes this member."""
+        """Returns how many local steps to take, at most `most`, and the seconds of a full round.
+
+        `level` are the peers that are in sync. It also sets the time until which `record_steps` sleeps.
+        """
         swarm, self._most = self._swarm, most
         if not self._step_secs:
             return most, 0.0

@@ -27,7 +27,7 @@ def donors(me: Status, others: Sequence[Status], lead: int) -> list[Status]:
     """Returns the members from which this one must copy a model, best first, or [] if it keeps its own.
 
     It gives way to whoever is more than `lead` rounds ahead, unless that one is a runaway. Models that have grown apart must
-    not be averaged. Among members that are level, the one with far more work counts, and of different origins the senior's.
+    not be averaged. Among members in sync, one with far more work wins, and of different origins the oldest member's.
     """
     ignored = runaways(me, others, lead)
     training = [other for other in others if other.phase != "joining" and other not in ignored]
@@ -39,8 +39,8 @@ def donors(me: Status, others: Sequence[Status], lead: int) -> list[Status]:
     is_foreign = senior.origin != me.origin and (senior.seniority < me.seniority or not me.origin)
     if front > me.round + lead or is_foreign:
         return same_origin
-    far_more = me.work + 2 * (lead + 1) * (len(others) + 1)
-    return [x for x in same_origin if x.origin == me.origin and x.work > far_more]
+    work_threshold = me.work + 2 * (lead + 1) * (len(others) + 1)
+    return [x for x in same_origin if x.origin == me.origin and x.work > work_threshold]
 
 
 def _same_origin_peers(me: Status, others: Sequence[Status]) -> list[Status]:

@@ -72,8 +72,6 @@ class SwarmRound(Round):
         self._residuals: dict[int, Any] = {}  # by fragment
         self._offers: dict[int, Any] = {}  # `Offer.own` of the rounds whose peers may still come
 
-    # Coming and going ---------------------------------------------------------------------------------------------
-
     def init(self, params: Params) -> RoundState:
         """Initializes the state like `Round.init`, and then joins the swarm."""
         return self.join(super().init(params))
@@ -131,9 +129,9 @@ class SwarmRound(Round):
 
         def fetch() -> tuple[int, bool] | None:
             """Returns the swarm's round and whether a peer's model was put into `taken`, or None if in step."""
-            if (found := self._member.catch_up(MessageSpec.of(leaves))) is None:
+            if (result := self._member.catch_up(MessageSpec.of(leaves))) is None:
                 return None
-            message, round = found
+            message, round = result
             if message is not None:
                 taken.extend(message.arrays)
                 self._residuals = {}
@@ -159,15 +157,13 @@ class SwarmRound(Round):
         leaves, treedef = jax.tree.flatten(self._publish_model(state, keep=True))
         mean = None
         if self._leader.is_first:
-            found = self._member.finish(
+            models = self._member.finish(
                 self.swarm.round, Message(leaves, self.swarm.round), MessageSpec.of(leaves)
             )
-            same = zip(*(message.arrays for message in found), strict=True)
-            mean = treedef.unflatten([sum(arrays) / np.float32(len(arrays)) for arrays in same])
-            del found, same
+            per_leaf = zip(*(message.arrays for message in models), strict=True)
+            mean = treedef.unflatten([sum(arrays) / np.float32(len(arrays)) for arrays in per_leaf])
+            del models, per_leaf
         return state._replace(params=self._leader.set_on_workers(state.params, mean))
-
-    # Rounds -------------------------------------------------------------------------------------------------------
 
     def __call__(
         self, state: RoundState, batches: Batch, local_steps: int | Sequence[int]
@@ -181,9 +177,9 @@ class SwarmRound(Round):
     ) -> tuple[RoundState, dict[str, Any]]:
         """Asks the peers for their proposals, and takes as many of the local steps as there is time for."""
         self._check_half(state, after_first=False)
-        held = check_batches(batches, self.num_workers, self.island_size)
+        batch_steps = check_batches(batches, self.num_workers, self.island_size)
         wanted = resolve_local_steps(
-            local_steps, num_workers=self.num_workers, held=held, delay=0, wanted=None
+            local_steps, num_workers=self.num_workers, held=batch_steps, delay=0, wanted=None
         )
         swarm, most = self.swarm, max(wanted)
         if self._frozen == PENDING:
@@ -231,17 +227,17 @@ class SwarmRound(Round):
             pulls.update(self._exchange_with_peers(self._encode_proposal(*means.pop())))
             return list(pulls), self._member.membership.server.is_asked_for("state", "params")
 
-        kinds, is_asked = leader.broadcast_result(meet)
-        if "now" in kinds:
+        pull_kinds, is_model_wanted = leader.broadcast_result(meet)
+        if "now" in pull_kinds:
             state = state._replace(params=leader.add_to_workers(state.params, pulls.pop("now", None)))
         state = jax.block_until_ready(super().exchange(state))
-        if "late" in kinds:
+        if "late" in pull_kinds:
             anchor = None if state.anchor is None else leader.add_to_workers(state.anchor, pulls.get("late"))
             state = state._replace(
                 params=leader.add_to_workers(state.params, pulls.get("late")), anchor=anchor
             )
         self.swarm.round += 1
-        if is_asked:
+        if is_model_wanted:
             self._publish_model(state)
         return state
 
@@ -250,8 +246,6 @@ class SwarmRound(Round):
         pool, like = self._pool(_LARGE), jax.eval_shape(lambda tree: tree, params)
         codec = make_codec(like, self._outer.mixer.payload, self.worker.fragments)
         return codec.exchange_bytes * (1 if pool.all_reduce else int(pool.graphs[0].sends().max()))
-
-    # The first process --------------------------------------------------------------------------------------------
 
     @property
     def _member(self) -> Member:
@@ -272,6 +266,7 @@ class SwarmRound(Round):
         return pool.graph(round // self._fragments if pool.in_turn else round)
 
     def _encode_proposal(self, proposal: Params, anchor: Params) -> Offer:
+        """Encodes this round's proposal, and stores its residual and what the peers' proposals are compared with."""
         codec, round = self._codec, self.swarm.round
         fragment = round % self._fragments
         residual = self._residuals.pop(fragment) if fragment in self._residuals else codec.init_residual()
@@ -289,9 +284,9 @@ class SwarmRound(Round):
         pulls = {}
         if on_time or offer.shift is not None:
             # Peers that are late are left out of the mean.
-            present = 1.0 - member.peers_weight + sum(x.weight for x in on_time)
+            total_weight = 1.0 - member.peers_weight + sum(x.weight for x in on_time)
             messages = [x.message.arrays for x in on_time]
-            weights = [x.share * x.weight / present for x in on_time]
+            weights = [x.share * x.weight / total_weight for x in on_time]
             pulls["now"] = codec.pull(offer.own, offer.shift, messages, weights, round)
         elif is_first:  # a pull of nothing, which compiles before anybody waits for this member
             zeros = [np.zeros(shape, dtype) for shape, dtype in codec.form.arrays]

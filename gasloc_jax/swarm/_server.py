@@ -76,13 +76,13 @@ class MessageServer:
 
     def on_question(self, query: Any) -> None:
         """Queues a peer's request, unless it is malformed, is for other settings, or too many are open."""
-        asked = parse_json_object(b"" if query.payload is None else query.payload.to_bytes())
-        asker, kind, round = (asked.get(name) for name in ("asker", "kind", "round"))
+        request = parse_json_object(b"" if query.payload is None else query.payload.to_bytes())
+        asker, kind, round = (request.get(name) for name in ("asker", "kind", "round"))
         fits = isinstance(asker, str) and ID.fullmatch(asker) and isinstance(kind, str) and is_count(round)
         with self._changed:
             if (
                 not fits
-                or (kind != "about" and asked.get("terms") != self._terms)
+                or (kind != "about" and request.get("terms") != self._terms)
                 or self._open[asker] >= MAX_QUESTIONS_OF_ONE  # type: ignore[index]
                 or self._open.total() >= MAX_QUESTIONS
             ):
@@ -173,9 +173,8 @@ class MessageServer:
                 break
             if time.monotonic() > until:
                 break
-            pending.query.reply(
-                pending.query.key_expr, b""
-            )  # or a slow sample would look like a stalled answer
+            # Without an empty reply, a slow sample would look like a stalled answer.
+            pending.query.reply(pending.query.key_expr, b"")
         return request.message()
 
     def _pieces(self, pending: _PendingQuery, message: Message) -> Iterator[np.ndarray]:

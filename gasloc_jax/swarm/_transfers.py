@@ -185,6 +185,10 @@ class Request:
             self.done.set()
 
     def _parse_message_header(self, text: bytes) -> None:
+        """Stores a reply's header and allocates the buffer for its data.
+
+        Raises ValueError if it does not fit the request.
+        """
         header = parse_json_object(text)
         if not all(is_count(header.get(name)) for name in HEADER) or header["round"] >= 2**31:
             raise ValueError("its header is malformed")
