@@ -69,9 +69,8 @@ class Admission:
                 why = candidate.unavailable or self._first_refusal or self._fault(candidate)
                 self._votes[variant] = (PLAIN, why) if why else (candidate.language, "")
         vote = self._votes[variant]
-        if (
-            variant not in self._decisions
-        ):  # without the lock, since threads may take turns differently on other hosts
+        # The lock is not held here, since threads may take turns differently on other hosts.
+        if variant not in self._decisions:
             self._decisions[variant] = self._agree(variant, vote) if jax.process_count() > 1 else vote
         choice, why = self._decisions[variant]
         if choice not in (PLAIN, vote[0]):
@@ -88,6 +87,7 @@ class Admission:
         return choice != PLAIN
 
     def _fault(self, x: Candidate) -> str | None:
+        """Returns what is wrong with a candidate's kernel, or None. Each variant is verified only once."""
         with self._lock:
             if (key := (x.language, x.variant)) not in self._faults:
                 name = f"the {x.language!r} kernel of {x.op}"
@@ -118,8 +118,8 @@ class Admission:
         """Waits until all processes have passed or one has decided. After one timeout it never waits again."""
         deadline = time.monotonic() + self._patience_secs
         while time.monotonic() < deadline:
-            found = dict(store.key_value_dir_get(key))
-            if f"{key}/decision" in found or len(found) >= jax.process_count():
+            entries = dict(store.key_value_dir_get(key))
+            if f"{key}/decision" in entries or len(entries) >= jax.process_count():
                 return
             time.sleep(0.1)
         self._patience_secs = 0.0

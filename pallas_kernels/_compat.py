@@ -108,9 +108,9 @@ def add_unused_pointers(kernel: Any, place: int, count: int) -> Any:
     # Triton reads the source of what it compiles; for code without a file Python looks in linecache.
     file = f"<{kernel.__module__}.{kernel.__name__}, {count} unused before {first}>"
     linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file
-    found: dict[str, Any] = {}
-    exec(compile(source, file, "exec"), function.__globals__, found)
-    return found[kernel.__name__]
+    namespace: dict[str, Any] = {}
+    exec(compile(source, file, "exec"), function.__globals__, namespace)
+    return namespace[kernel.__name__]
 
 
 @functools.cache
@@ -120,17 +120,17 @@ def patch_interpreter(interpreter: Any) -> None:
     Unpatched, it truncates instead of rounding to the nearest, and multiplies bfloat16 matrices as raw integers.
     """
     builder, handle = _require_attributes("Triton", interpreter, "interpreter_builder", "TensorHandle")
-    cut, dot = _require_attributes("Triton", builder, "create_fp_trunc", "create_dot")
+    old_truncate, old_dot = _require_attributes("Triton", builder, "create_fp_trunc", "create_dot")
 
     def truncate(x: Any, to: Any) -> Any:
         if (x.dtype.scalar.name, to.scalar.name) == ("fp32", "bf16"):
             return handle(x.data.astype(jnp.bfloat16).view(np.uint16), to.scalar)
-        return cut(x, to)
+        return old_truncate(x, to)
 
     def multiply(a: Any, b: Any, total: Any, *options: Any) -> Any:
         if a.dtype.scalar.name == "bf16":
             wide = [x.data.view(jnp.bfloat16).astype(np.float32) for x in (a, b)]
             a, b = (handle(x, total.dtype.scalar) for x in wide)
-        return dot(a, b, total, *options)
+        return old_dot(a, b, total, *options)
 
     builder.create_fp_trunc, builder.create_dot = truncate, multiply

@@ -98,12 +98,12 @@ def _kernel_abstract_eval(*types: Any, kernel: Callable, **_: Any) -> list[Any]:
 def _lower_kernel_or_plain(
     on_cpu: bool, ctx: Any, *args: Any, kernel: Callable, plain: Callable, is_placed: bool
 ) -> Any:
-    is_here = (
+    uses_kernel = (
         on_cpu
         and not ctx.module_context.lowering_parameters.for_export
         and (is_placed or not _is_auto_partitioned(ctx))
     )
-    return mlir.lower_fun(kernel if is_here else plain)(ctx, *args)
+    return mlir.lower_fun(kernel if uses_kernel else plain)(ctx, *args)
 
 
 def _kernel_batching_rule(
@@ -120,8 +120,8 @@ def _kernel_transpose_rule(cotangents: Any, *args: Any, plain: Callable, **_: An
         i: ad.instantiate_zeros(ad.Zero(x.aval)) for i, x in enumerate(args) if ad.is_undefined_primal(x)
     }
     back = jax.vjp(lambda unknown: plain(*(unknown.get(i, x) for i, x in enumerate(args))), unknown)[1]
-    (found,) = back([ad.instantiate_zeros(x) for x in cotangents])
-    return [found.get(i) for i in range(len(args))]
+    (gradients,) = back([ad.instantiate_zeros(x) for x in cotangents])
+    return [gradients.get(i) for i in range(len(args))]
 
 
 _kernel_p = Primitive("cpu_kernel")

@@ -160,27 +160,27 @@ def capability() -> float | None:
     """Returns the lowest compute capability of this process's NVIDIA GPUs, or None if it has none or no backend yet."""
     if not _compat.may_ask_devices() or jax.default_backend() != "gpu":
         return None
-    found = [str(getattr(device, "compute_capability", "")) for device in jax.local_devices()]
+    versions = [str(getattr(device, "compute_capability", "")) for device in jax.local_devices()]
     # Others than NVIDIA's have names.
-    numbers = [float(text) for text in found if re.fullmatch(r"\d+\.\d+", text)]
+    numbers = [float(text) for text in versions if re.fullmatch(r"\d+\.\d+", text)]
     return min(numbers, default=None)
 
 
 def old_gpu_reason() -> str | None:
     """Returns why this process's GPUs are too old for the kernels, or None if they are not or are unknown."""
-    found = capability()
-    if found is None or found >= MIN_CAPABILITY:
+    lowest = capability()
+    if lowest is None or lowest >= MIN_CAPABILITY:
         return None
-    return f"Triton needs GPUs of compute capability {MIN_CAPABILITY} or higher, this one has {found}"
+    return f"Triton needs GPUs of compute capability {MIN_CAPABILITY} or higher, this one has {lowest}"
 
 
 def _no_mosaic_reason() -> str | None:
     """Returns why Mosaic GPU kernels cannot be used, or None on Hopper, the only target testable without a card."""
-    found, device = capability(), jax.sharding.get_abstract_mesh().abstract_device
-    if found is None and device is not None and device.platform != "cpu":
+    lowest, device = capability(), jax.sharding.get_abstract_mesh().abstract_device
+    if lowest is None and device is not None and device.platform != "cpu":
         is_hopper = bool(re.search(r"\bG?H\d", device.device_kind))
     else:
-        is_hopper = found in (None, 9.0)
+        is_hopper = lowest in (None, 9.0)
     return None if is_hopper else "on this JAX the kernel is for GPUs of compute capability 9.0 only"
 
 
@@ -213,11 +213,11 @@ def partitioning_obstacle() -> str | None:
 
 def _is_auto_partitioned(ctx: Any) -> bool:
     """Returns whether XLA partitions the operation that is being lowered over several devices."""
-    where = ctx.module_context.axis_context
-    mesh = getattr(where, "mesh", None)
+    context = ctx.module_context.axis_context
+    mesh = getattr(context, "mesh", None)
     if mesh is None:
-        return (getattr(where, "num_devices", None) or 1) > 1
-    return mesh.size > 1 and not set(mesh.axis_names) <= set(where.manual_axes)
+        return (getattr(context, "num_devices", None) or 1) > 1
+    return mesh.size > 1 and not set(mesh.axis_names) <= set(context.manual_axes)
 
 
 # `_is_auto_partitioned` as a constant of the program, so that XLA keeps one branch of a choice.
@@ -228,6 +228,7 @@ mlir.register_lowering(_partitioned_p, lambda ctx: mlir.lower_fun(lambda: [_is_a
 
 
 def _lower_without_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str, unverified: Any) -> list[Any]:
+    """Lowers to the identity, or raises if what follows in the program (`before`) is a kernel that the user named."""
     if before == "named kernel":
         platforms = ctx.platforms or ctx.module_context.platforms
         raise NotImplementedError(
@@ -238,6 +239,10 @@ def _lower_without_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str, 
 
 
 def _lower_on_cuda(ctx: Any, x: Any, *, op: str, reason: str, before: str, unverified: Any) -> list[Any]:
+    """Lowers to the identity, after verifying the kernel, logging a fallback or refusing a partitioned kernel.
+
+    `before` names what follows in the program: the reference, a kernel, or the choice between them.
+    """
     if unverified and _has_card():
         _admission.this_process.require(unverified)
     if before == "reference":

@@ -74,9 +74,9 @@ def call(
     into = {i: x if keep_shapes else jnp.ravel(x) for i, x in (into or {}).items()}
     arrays = equally_varying([*map(jnp.ravel, operands), *into.values()])
     shapes = [into[i].shape if i in into else (size,) for i, (size, _) in enumerate(outputs)]
-    kind = jax.typeof(arrays[0]).manual_axis_type
+    axis_type = jax.typeof(arrays[0]).manual_axis_type
     out_shape = [
-        jax.ShapeDtypeStruct(shape, dtype, manual_axis_type=kind)
+        jax.ShapeDtypeStruct(shape, dtype, manual_axis_type=axis_type)
         for shape, (_, dtype) in zip(shapes, outputs, strict=True)
     ]
 
@@ -178,10 +178,10 @@ def pack_bits(bits: jax.Array) -> jax.Array:
 
 def popcount(words: jax.Array) -> jax.Array:
     """Counts the set bits of each word by bit tricks, since Triton cannot compile lax.population_count."""
-    halves = lambda x, by, mask: (x & mask) + (lax.shift_right_logical(x, jnp.uint32(by)) & mask)  # noqa: E731
-    fields = halves(words, 1, jnp.uint32(0x55555555))
-    fields = halves(fields, 2, jnp.uint32(0x33333333))
-    fields = halves(fields, 4, jnp.uint32(0x0F0F0F0F))
+    add_fields = lambda x, by, mask: (x & mask) + (lax.shift_right_logical(x, jnp.uint32(by)) & mask)  # noqa: E731
+    fields = add_fields(words, 1, jnp.uint32(0x55555555))
+    fields = add_fields(fields, 2, jnp.uint32(0x33333333))
+    fields = add_fields(fields, 4, jnp.uint32(0x0F0F0F0F))
     return lax.shift_right_logical(fields * jnp.uint32(0x01010101), jnp.uint32(24)).astype(jnp.int32)
 
 
@@ -217,9 +217,9 @@ def fill_rest(
     """Pads a row's output with `value` if it has fewer set bits than it keeps. The output begins at `first`."""
     count = jnp.sum(popcount(words))
     slot = lax.iota(jnp.int32, pl.next_power_of_2(rows.k))
-    rest = (slot >= count) & (slot < keeps(row, rows))
-    at = jnp.where(rest, row * rows.k + slot, rows.kept)
-    plt.store(out_ref.at[first + at], jnp.full(slot.shape, value, out_ref.dtype), mask=rest)
+    is_unused = (slot >= count) & (slot < keeps(row, rows))
+    at = jnp.where(is_unused, row * rows.k + slot, rows.kept)
+    plt.store(out_ref.at[first + at], jnp.full(slot.shape, value, out_ref.dtype), mask=is_unused)
 
 
 def keeps(row: jax.Array, rows: Rows) -> jax.Array:

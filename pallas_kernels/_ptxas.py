@@ -22,11 +22,11 @@ def find() -> str | None:
 def version() -> tuple[int, ...] | None:
     """Returns the version of that ptxas, or None if there is none that tells it."""
     try:
-        done = subprocess.run([find() or "ptxas", "--version"], capture_output=True, text=True, timeout=60)
+        result = subprocess.run([find() or "ptxas", "--version"], capture_output=True, text=True, timeout=60)
     except (OSError, subprocess.TimeoutExpired):
         return None
-    found = re.search(r"V(\d+)\.(\d+)\.(\d+)", done.stdout)
-    return tuple(map(int, found.groups())) if found else None
+    match = re.search(r"V(\d+)\.(\d+)\.(\d+)", result.stdout)
+    return tuple(map(int, match.groups())) if match else None
 
 
 def check_version() -> None:

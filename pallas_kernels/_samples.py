@@ -108,6 +108,7 @@ def compaction(name: str, x: jax.Array, *_: jax.Array, rows: Rows) -> Sample:
 
 
 def select_rows(x: jax.Array, *_: jax.Array, rows: Rows, num_rows: int | None, given_k: bool) -> Sample:
+    """Samples `select_rows`. Its variant has ties and entries that are not finite."""
     draw, rows = _Draw(), _few_rows(rows)
     window = [np.int32(1)] * bool(num_rows) + [rows.k + np.arange(3, dtype=np.int32)] * given_k
     options = {"rows": rows, "num_rows": num_rows and 3, "given_k": given_k}
@@ -116,6 +117,7 @@ def select_rows(x: jax.Array, *_: jax.Array, rows: Rows, num_rows: int | None, g
 
 
 def moment_pass(h: jax.Array, g: jax.Array, *others: jax.Array, rows: Rows, **options: Any) -> Sample:
+    """Samples `moment_pass`. Its variant has a mask with fewer set bits than the rows keep."""
     draw, rows, buffers = _Draw(), _few_rows(rows), others[3:]
     first = _OFFSET * len(buffers)  # a new buffer is undefined outside the leaf's entries
     size = rows.kept + 2 * first
@@ -129,6 +131,7 @@ def moment_pass(h: jax.Array, g: jax.Array, *others: jax.Array, rows: Rows, **op
 
 
 def select_moment(h: jax.Array, g: jax.Array, *_: jax.Array, rows: Rows, **options: Any) -> Sample:
+    """Samples `select_moment`. Its variant has ties and entries that are not finite."""
     draw, rows = _Draw(), _few_rows(rows)
     arrays = [draw.values(rows.size), draw.values(rows.size, g.dtype), draw.mask(rows)]
     arrays += [
@@ -144,6 +147,7 @@ def select_moment(h: jax.Array, g: jax.Array, *_: jax.Array, rows: Rows, **optio
 
 
 def apply_pass(*given: jax.Array, rows: Rows, **options: Any) -> Sample:
+    """Samples `apply_pass`. Its variants are a skipped step, and gradients with many ties."""
     draw, rows = _Draw(), _few_rows(rows)
     _, theta, h, g, _, _, total, *others = given
     # As in `pack_scalars`. All differ, and the learning rate is so large that the update shows in the parameters.

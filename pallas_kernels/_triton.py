@@ -146,10 +146,10 @@ def call(
         if interpret:
             outs = interpret_kernel(kernel, programs, flat, old, shapes, constants)
         else:
-            first = [jnp.ravel(x) for x in after]
+            waits_for = [jnp.ravel(x) for x in after]
             options = {"grid": (programs,), "name": name, "num_warps": num_warps, "num_stages": 1}
             outs = _call_with_jax_triton(
-                kernel, first, flat, old, shapes, {**options, **constants}, registers
+                kernel, waits_for, flat, old, shapes, {**options, **constants}, registers
             )
     # For shard_map's check_vma: a kernel's outputs come back typed as equal on all devices.
     return [as_varying_as(jnp.ravel(x), *flat, *old.values()) for x in outs]
@@ -172,6 +172,7 @@ def _call_with_jax_triton(
     arguments: Mapping[str, Any],
     registers: int,
 ) -> Sequence[jax.Array]:
+    """Launches a kernel by either line of jax-triton. `old` maps outputs to the arrays that they overwrite."""
     jax_triton = _import_patched_jax_triton()
     if _OLD_LINE:
         # It gives a kernel the replaced arrays in addition to the outputs that take their places.

@@ -46,6 +46,7 @@ def find_fault(name: str, kernel: Function, reference: Function, sample: Sample)
 
 
 def _cached_fault(name: str, kernel: Function, reference: Function, sample: Sample, card: Any) -> str | None:
+    """Returns what is wrong with a kernel on one GPU, or None. The verdict is read from disk, or stored there."""
     subject = f"{name} on the {card.device_kind}"
     key = repr((subject, str(sample), jax.config.values["jax_enable_x64"], _versions()))
     file = cache_folder() / "gpu-kernels" / f"{hashlib.sha256(key.encode()).hexdigest()[:24]}.json"
@@ -86,13 +87,13 @@ def _store(file: Path, fault: str | None) -> bool:
 @functools.cache
 def _versions() -> str:
     """Hashes the sources of the kernels and the versions of all that compiles and launches them."""
-    found: list[Any] = [file.read_bytes() for file in sorted(Path(__file__).parent.rglob("*.py"))]
+    parts: list[Any] = [file.read_bytes() for file in sorted(Path(__file__).parent.rglob("*.py"))]
     for package in _PACKAGES:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            found.append((package, importlib.metadata.version(package)))
+            parts.append((package, importlib.metadata.version(package)))
     with contextlib.suppress(OSError):
-        found.append(Path("/proc/driver/nvidia/version").read_bytes())
-    return hashlib.sha256(repr((found, _ptxas.version(), os.environ.get("XLA_FLAGS"))).encode()).hexdigest()
+        parts.append(Path("/proc/driver/nvidia/version").read_bytes())
+    return hashlib.sha256(repr((parts, _ptxas.version(), os.environ.get("XLA_FLAGS"))).encode()).hexdigest()
 
 
 def _host_or(card: Any) -> Any:
@@ -122,6 +123,7 @@ def _run(function: Function, sample: Sample, device: Any) -> dict[str, np.ndarra
 
 
 def _mismatch(results: dict[str, np.ndarray], expected: dict[str, np.ndarray]) -> str | None:
+    """Describes the first result that differs from the expected one by more than the tolerance, or returns None."""
     for (name, got), want in zip(results.items(), expected.values(), strict=True):
         if (got.shape, got.dtype) != (want.shape, want.dtype):
             return f"gives {got.dtype} {got.shape} as {name}, and plain JAX {want.dtype} {want.shape}"

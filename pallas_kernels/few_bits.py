@@ -80,8 +80,8 @@ def from_bits(message: jax.Array, bits: int = 1) -> jax.Array:
     scale = lax.bitcast_convert_type(trailer & np.uint32(0xFFFF0000), jnp.float32)
     planes = jnp.split(message[..., :-1], bits, axis=-1)
     code = sum(unpack(x, 32 * x.shape[-1]).astype(jnp.float32) * 2**i for i, x in enumerate(planes))
-    found = _dequantize(code, scale, bits)
-    return jnp.concatenate([first, found[..., 1:]], axis=-1)
+    values = _dequantize(code, scale, bits)
+    return jnp.concatenate([first, values[..., 1:]], axis=-1)
 
 
 def _dequantize(code: jax.Array, scale: jax.Array, bits: int) -> jax.Array:

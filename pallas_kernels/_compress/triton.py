@@ -45,6 +45,7 @@ def entries(ptr, number, row, column, height: tl.constexpr, width: tl.constexpr,
 def low_rank(
     left_ptr, right_ptr, matrix, row, column, exists, long: tl.constexpr, short: tl.constexpr, rank: tl.constexpr
 ):  # fmt: skip
+    # One tile of left right^T, summed over the rank in steps of 16, the least that tensor cores take.
     total = tl.zeros((strip_rows, tile_columns), tl.float32)
     for first in range(0, rank, 16):
         i, j = first + tl.arange(0, 16)[None, :], first + tl.arange(0, 16)[:, None]
@@ -138,6 +139,7 @@ def quantize_strips(
     matrices: tl.constexpr, long: tl.constexpr, short: tl.constexpr, is_wide: tl.constexpr, rows: tl.constexpr,
     per_matrix: tl.constexpr, rank: tl.constexpr, bits: tl.constexpr, row_bytes: tl.constexpr,
 ):  # fmt: skip
+    # Quantizes a strip of the remainder, and packs its codes as `codes.pack_codes` does.
     matrix, block, row, block_row, exists = locate(long, rows, per_matrix, matrices)
     row_inverse = load_scale(row_scales_ptr + block * rows + block_row, exists, -1)
     half: tl.constexpr = 1 << (bits - 1)
@@ -310,20 +312,21 @@ def encode(
         rank=left.shape[2],
         owned=blocks.num_owned,
     )
-    before, after = ((rows[:, i], columns.sum(1)[:, i]) for i in range(2))
-    scales = blocks.choose_scales(after)
+    of_x, of_rest = ((rows[:, i], columns.sum(1)[:, i]) for i in range(2))
+    scales = blocks.choose_scales(of_rest)
     output = blocks.stored_shape(count, blocks.rows, blocks.row_bytes), jnp.uint8
     options: dict[str, Any] = {"rank": left.shape[2], "bits": blocks.bits, "row_bytes": blocks.row_bytes}
     (packed,) = _launch(quantize_strips, blocks, [x, left, right, *scales], [output], interpret, **options)
     return (
         owned,
-        *reference.active_lines(blocks.join_squares(before), blocks.join_squares(after)),
+        *reference.active_lines(blocks.join_squares(of_x), blocks.join_squares(of_rest)),
         packed,
         *scales,
     )
 
 
 def _launch_decode(operands: list[Any], x: jax.Array | None, blocks: Blocks, interpret: bool) -> jax.Array:
+    """Launches `decode_strips`, which decodes into a new array, or subtracts from `x` in place if that is given."""
     output = blocks.stored_shape(blocks.matrices, blocks.long, blocks.short), jnp.float32
     options: dict[str, Any] = {
         "rank": operands[3].shape[2],

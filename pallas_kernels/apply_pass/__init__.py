@@ -165,9 +165,9 @@ def apply_pass(
             "next_k must be int32 (2,), the entries to keep in a full row and in the last row, got the shape "
             f"{np.shape(next_k)}."
         )
-    further = [*(() if next_k is None else next_k), *(() if g_scale is None else (g_scale,))]
+    extra_scalars = [*(() if next_k is None else next_k), *(() if g_scale is None else (g_scale,))]
     arrays = [
-        reference.pack_scalars(scalars, further),
+        reference.pack_scalars(scalars, extra_scalars),
         *(x.reshape(-1) for x in (theta, h, g)),
         last,
         words,

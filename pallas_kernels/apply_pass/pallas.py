@@ -103,7 +103,7 @@ def update(
         x = None if theta_ref is None else load(theta_ref)
         place, kept = _pallas.ranks(words, row, rows, before, first_ref[0])
         place = jnp.where(kept, place, 0)  # a constant, which saves a register
-        there = plt.load(total_ref.at[place], mask=kept, other=jnp.zeros((), total_ref.dtype))
+        summed = plt.load(total_ref.at[place], mask=kept, other=jnp.zeros((), total_ref.dtype))
         tau_power = None
         for ref, power_ref in zip(age_ref, table_refs, strict=True):
             age = load(ref).astype(jnp.int32)
@@ -111,7 +111,7 @@ def update(
             plt.store(ref.at[at], older(age, kept, s.ok).astype(jnp.uint8), mask=inside)
         had_m = _pallas.unpack_bits(last)
         out, new_h = new_entries(
-            x, old_h, g, had_m, kept, there.astype(jnp.float32), tau_power, s, settings, out_ref.dtype, rest
+            x, old_h, g, had_m, kept, summed.astype(jnp.float32), tau_power, s, settings, out_ref.dtype, rest
         )
         plt.store(out_ref.at[at], out, mask=inside)
         plt.store(h_ref.at[at], new_h, mask=inside)

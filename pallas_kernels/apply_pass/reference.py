@@ -140,23 +140,23 @@ def update(
 ) -> tuple[jax.Array, ...]:
     """Updates one leaf like `pallas.update`, and returns (parameters or update, h, mask[, age])."""
     s = scalars_of(packed[:NUM_SCALARS])
-    rest = packed[-1] * s.rule.rest1 if settings.scaled else s.rule.rest1
+    g_weight = packed[-1] * s.rule.rest1 if settings.scaled else s.rule.rest1
     aging = aging[: len(aging) - after]
     mask = unpack(words, rows.size)
     kept = compact.scatter(jnp.zeros((rows.size,), bool), jnp.ones((rows.kept,), bool), words, rows=rows)
-    there = jax.lax.dynamic_slice_in_dim(total, first, rows.kept).astype(jnp.float32)
-    spread = compact.scatter(jnp.zeros((rows.size,), jnp.float32), there, words, rows=rows)
-    had_m = unpack(last, rows.size)
+    kept_sums = jax.lax.dynamic_slice_in_dim(total, first, rows.kept).astype(jnp.float32)
+    dense_sums = compact.scatter(jnp.zeros((rows.size,), jnp.float32), kept_sums, words, rows=rows)
+    holds_m = unpack(last, rows.size)
     age, tau_power = (aging[0].astype(jnp.int32), aging[1][aging[0]]) if aging else (None, None)
     x = theta if theta.size or not settings.update else None
     out, new_h = new_entries(
-        x, h, g.astype(jnp.float32), had_m, kept, spread, tau_power, s, settings, dtype, rest
+        x, h, g.astype(jnp.float32), holds_m, kept, dense_sums, tau_power, s, settings, dtype, g_weight
     )
     if settings.select:
-        score = semi_updated(h, g.astype(jnp.float32), had_m, s.rule.b1, rest, settings.finite)
+        score = semi_updated(h, g.astype(jnp.float32), holds_m, s.rule.b1, g_weight, settings.finite)
         k = packed[NUM_SCALARS + (jnp.arange(rows.count) == rows.count - 1)].astype(jnp.int32)
         new_last = jnp.where(s.ok, select_words(score, k, rows=rows, given_k=True), pack(mask))
     else:
-        new_last = pack(jnp.where(s.ok, mask, had_m))
+        new_last = pack(jnp.where(s.ok, mask, holds_m))
     new_age = [] if age is None else [older(age, kept, s.ok).astype(jnp.uint8)]
     return out, new_h, new_last, *new_age

@@ -66,6 +66,8 @@ def apply_pass(
     part: tl.constexpr,
     scaled: tl.constexpr = False,
 ):
+    # A program updates `part` entries of one row. `packed_ptr` holds ok, scale, clip, eta and decay, then from index 5 on
+    # the `Coefficients`; see `reference.pack_scalars`.
     row = tl.program_id(0) // (block // part)
     start = tl.program_id(0) % (block // part) * (part // 32)
     row_words: tl.constexpr = block // 32

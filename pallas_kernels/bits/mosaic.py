@@ -50,12 +50,12 @@ def _make_tiled_kernel(
     def kernel(program, *refs):
         row = lax.div(program, jnp.int32(tiles))
         tile = program - row * tiles
-        at = lambda word: (row * size + word * 32, row * words + word)  # noqa: E731
+        offsets = lambda word: (row * size + word * 32, row * words + word)  # noqa: E731
         if full_tiles:
-            pl.when(tile < full_tiles)(lambda: on_tile(*at(tile * WORDS), *refs))
+            pl.when(tile < full_tiles)(lambda: on_tile(*offsets(tile * WORDS), *refs))
         if tiles > full_tiles:
-            last = lambda word: on_word(*at(word), jnp.minimum(size - word * 32, 32), *refs)  # noqa: E731
-            pl.when(tile == full_tiles)(lambda: _mosaic.for_each(full_tiles * WORDS, words, last))
+            on_tail = lambda word: on_word(*offsets(word), jnp.minimum(size - word * 32, 32), *refs)  # noqa: E731
+            pl.when(tile == full_tiles)(lambda: _mosaic.for_each(full_tiles * WORDS, words, on_tail))
 
     return kernel, math.prod(shape) // size * tiles
 

@@ -46,12 +46,12 @@ def unpack(
     words: jax.Array, size: int, block: int, *, into: jax.Array | None = None, interpret: bool = False
 ) -> jax.Array:
     """Unpacks uint32 (..., ceil(size / 32)) to bool (..., size), or into the flat buffer `into`."""
-    *lead, num = words.shape
+    *lead, length = words.shape
 
     def kernel(words_ref, mask_ref):
         _, row, part = _program_block(size, block)
         word = part * (block // 32) + lax.iota(jnp.int32, block // 32)
-        packed = plt.load(words_ref.at[row * num + word], mask=word < num, other=jnp.uint32(0))
+        packed = plt.load(words_ref.at[row * length + word], mask=word < length, other=jnp.uint32(0))
         bits = _pallas.unpack_bits(packed).reshape(block)
         column = part * block + lax.iota(jnp.int32, block)
         plt.store(mask_ref.at[row * size + column], bits, mask=column < size)

@@ -93,10 +93,10 @@ def mask(
             value = plt.load(columns_ref.at[at], mask=j < rows.k, other=jnp.zeros((), columns_ref.dtype))
             return jnp.where(j < rows.k, value.astype(jnp.int32), NO_COLUMN)
 
-        def halve(i, found):
+        def halve(i, num_below):
             # The number of columns below the word, bit by bit from the highest.
-            trial = found + lax.shift_left(jnp.int32(1), rows.k.bit_length() - 1 - i)
-            return jnp.where((trial <= rows.k) & (column_at(trial - 1) < word * 32), trial, found)
+            trial = num_below + lax.shift_left(jnp.int32(1), rows.k.bit_length() - 1 - i)
+            return jnp.where((trial <= rows.k) & (column_at(trial - 1) < word * 32), trial, num_below)
 
         first = lax.fori_loop(0, rows.k.bit_length(), halve, jnp.zeros((rows.row_words,), jnp.int32))
 

@@ -98,6 +98,7 @@ def row_indices(words: jax.Array, k: int, starts: jax.Array | None = None) -> ja
     start, word = (a.reshape(-1).at[flat].get(mode="promise_in_bounds") for a in (starts, words))
     rank = (jnp.arange(k, dtype=jnp.int32)[None, :] - start).astype(jnp.uint32)
     position = jnp.zeros_like(rank)
+    # Bisect the word for its set bit number `rank`.
     for half in (16, 8, 4, 2, 1):
         low = word & jnp.uint32((1 << half) - 1)
         below = lax.population_count(low)
@@ -129,8 +130,8 @@ def in_turn(turn: jax.Array, fn: Callable[..., Any], *args: Any) -> Any:
 
     def never(*_: Any) -> Any:
         def zeros(x: Any) -> jax.Array:
-            kind = x.manual_axis_type
-            axes = tuple(kind.varying) if kind else ()
+            axis_type = x.manual_axis_type
+            axes = tuple(axis_type.varying) if axis_type else ()
             value = jnp.zeros(x.shape, x.dtype)
             return lax.pcast(value, axes, to="varying") if axes else value
 
@@ -222,15 +223,15 @@ def _kept_columns(words: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
     keeps = jnp.full((rows.count, 1), rows.k, jnp.int32)
     if rows.count:
         keeps = keeps.at[-1].set(rows.keeps_last)
-    there = jnp.arange(rows.k, dtype=jnp.int32)[None, :] < jnp.minimum(count, keeps)
-    return row_indices(words, rows.k), there
+    is_valid = jnp.arange(rows.k, dtype=jnp.int32)[None, :] < jnp.minimum(count, keeps)
+    return row_indices(words, rows.k), is_valid
 
 
 def _kept_indices(words: jax.Array, rows: Rows) -> jax.Array:
     """Returns the flat indices of the kept entries, padded with the out-of-bounds index `rows.size`."""
-    columns, there = _kept_columns(words, rows)
+    columns, is_valid = _kept_columns(words, rows)
     start = jnp.arange(rows.count, dtype=jnp.int32)[:, None] * rows.block
-    return jnp.where(there, start + columns, rows.size).reshape(-1)[: rows.kept]
+    return jnp.where(is_valid, start + columns, rows.size).reshape(-1)[: rows.kept]
 
 
 def compact(x: jax.Array, words: jax.Array, *, rows: Rows) -> jax.Array:
@@ -245,8 +246,8 @@ def scatter(buffer: jax.Array, values: jax.Array, words: jax.Array, *, rows: Row
 
 def indices(words: jax.Array, *, rows: Rows) -> jax.Array:
     """Converts a packed mask to uint16 column indices, padding short rows with NO_COLUMN."""
-    columns, there = _kept_columns(words, rows)
-    return jnp.where(there, columns, NO_COLUMN).astype(jnp.uint16).reshape(-1)[: rows.kept]
+    columns, is_valid = _kept_columns(words, rows)
+    return jnp.where(is_valid, columns, NO_COLUMN).astype(jnp.uint16).reshape(-1)[: rows.kept]
 
 
 def mask(columns: jax.Array, *, rows: Rows) -> jax.Array:

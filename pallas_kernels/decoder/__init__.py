@@ -28,13 +28,13 @@ def attention(
     (batch, length, heads, size), plain = q.shape, functools.partial(reference.attention, window=window)
     documents = jnp.broadcast_to(0 if documents_BxL is None else documents_BxL, (batch, length))
     documents = documents.astype(jnp.int32)
-    fits = has_kernels_for(q, k, v) and k.shape == v.shape == (batch, length, k.shape[2], size)
-    if not fits or heads % k.shape[2]:
+    is_supported = has_kernels_for(q, k, v) and k.shape == v.shape == (batch, length, k.shape[2], size)
+    if not is_supported or heads % k.shape[2]:
         return plain(q, k, v, documents)
-    seen = np.int32(min(window or length, length))
+    span = np.int32(min(window or length, length))
     forward, back = LIBRARY.kernel("attention", q), LIBRARY.kernel("attention_back", (q, k, v))
     return run_with_gradient(
-        lambda *x: forward(*x, seen), lambda *x: back(*x, seen), plain, q, k, v, documents
+        lambda *x: forward(*x, span), lambda *x: back(*x, span), plain, q, k, v, documents
     )
 
 

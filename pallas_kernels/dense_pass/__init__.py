@@ -19,5 +19,6 @@ def adam(scalars: reference.Numbers, g: Array, theta: Array, m: Array, *v: Array
     if not LIBRARY.is_available() or not g.size or not are_alike:
         return reference.adam(*args)
     results = args[2:]
+    # The results overwrite theta and the moments, but an update (`change`) must leave theta as it is.
     kernel = LIBRARY.kernel("adam", results, {2 + i: i for i in range(scalars.change, len(results))})
     return run_on_own_device(kernel, reference.adam, *args)

@@ -121,10 +121,10 @@ def select(
         program = pl.program_id(0)
         row = first_ref[0] + program
         at, inside = _pallas.tile(row, rows), _pallas.tile(row, rows) < rows.size
-        old = plt.load(h_ref.at[at], mask=inside, other=jnp.float32(0))
-        new = plt.load(g_ref.at[at], mask=inside, other=jnp.zeros((), g_ref.dtype)).astype(jnp.float32)
+        h_row = plt.load(h_ref.at[at], mask=inside, other=jnp.float32(0))
+        g_row = plt.load(g_ref.at[at], mask=inside, other=jnp.zeros((), g_ref.dtype)).astype(jnp.float32)
         had_m = _pallas.unpack_bits(_pallas.load_words(last_ref, row, rows))
-        score = semi_updated(old, new, had_m, rates_ref[0], rates_ref[1], finite)
+        score = semi_updated(h_row, g_row, had_m, rates_ref[0], rates_ref[1], finite)
         chosen = largest(score.reshape(rows.block), inside.reshape(rows.block), k_ref[program])
         word = program * rows.row_words + lax.iota(jnp.int32, rows.row_words)
         plt.store(words_ref.at[word], _pallas.pack_bits(chosen.reshape(-1, 32)))

@@ -48,12 +48,12 @@ def payload(
     g32 = g.astype(jnp.float32)
     taken = (g32 if rest.size == 1 else rest[1] * g32) + jnp.where(unpack(last, rows.size), 0.0, h) / rest[0]
     kept = compact.compact(taken, words, rows=rows).astype(dtype)
-    whole = buffer[0] if buffer else jnp.zeros((size,), dtype)
-    out = kept if size == rows.kept else lax.dynamic_update_slice(whole, kept, (first,))
+    target = buffer[0] if buffer else jnp.zeros((size,), dtype)
+    out = kept if size == rows.kept else lax.dynamic_update_slice(target, kept, (first,))
     if not squares:
         return (out,)
-    short = rows.count * rows.block - rows.size
-    grid = jnp.pad(g32, (0, short)).reshape(rows.count, rows.block)
+    padding = rows.count * rows.block - rows.size
+    grid = jnp.pad(g32, (0, padding)).reshape(rows.count, rows.block)
     return out, jnp.sum(jnp.square(grid), axis=1)
 
 

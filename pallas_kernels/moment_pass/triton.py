@@ -47,6 +47,7 @@ def moment_pass(
     slots: tl.constexpr,
     scaled: tl.constexpr = False,
 ):
+    # One program gathers g + e / (1-b1) on the mask of one row. `pallas.payload` describes the buffers.
     row = tl.program_id(0)
     row_words: tl.constexpr = block // 32
     words = load_words(words_ptr, row * row_words, row_words, size)
@@ -121,6 +122,7 @@ def select_moment(
     size: tl.constexpr,
     block: tl.constexpr,
 ):
+    # One program selects in one row of the window. `pallas.select` describes the buffers.
     program = tl.program_id(0)
     row = tl.load(first_row_ptr) + program
     row_words: tl.constexpr = block // 32

@@ -26,12 +26,12 @@ def encode(
     k: int,
 ) -> tuple[jax.Array, jax.Array]:
     """Updates the local residual to decay r + H (factor g) minus what is sent, and returns it with the message."""
-    grown = decay * residual + hadamard_transform(
+    accumulated = decay * residual + hadamard_transform(
         jnp.pad(factor * g.reshape(-1), (0, residual.size - g.size)).reshape(residual.shape)
     )
-    block = _get_current_block(grown, count, k)
+    block = _get_current_block(accumulated, count, k)
     message, sent = to_bits(block)
-    return jnp.where(ok, _set_current_block(grown, count, block - sent), residual), message
+    return jnp.where(ok, _set_current_block(accumulated, count, block - sent), residual), message
 
 
 def combine(

@@ -33,6 +33,7 @@ def leading(x):
 
 @triton.jit
 def parts(x):
+    # Three bfloat16 that add up to the float32 x, smallest first, so that tensor cores lose no precision.
     high = leading(x)
     middle = leading(x - high)
     return (x - high - middle).to(tl.bfloat16), middle.to(tl.bfloat16), high.to(tl.bfloat16)
@@ -40,6 +41,7 @@ def parts(x):
 
 @triton.jit
 def numbers(last):
+    # The scale and the first entry, from the last word of a message.
     return (last >> 16 << 16).to(tl.float32, bitcast=True), (last << 16).to(tl.float32, bitcast=True)
 
 
@@ -55,10 +57,12 @@ def sign(x):
 
 @triton.jit
 def send(message_ptr, x, start, k: tl.constexpr, height: tl.constexpr, width: tl.constexpr):
+    # Stores `few_bits.to_bits` of the k entries of x from `start` on, and returns them dequantized, with 0 elsewhere.
     place = places(height, width, width) - start
     others = (place > 0) & (place < k)
     first, sizes = tl.sum(tl.where(place == 0, x, 0.0)), tl.where(others, tl.abs(x), 0.0)
     total = tl.sum(sizes)
+    # Whether the first entry holds nearly all of the squares, and so is sent as a float.
     is_all = first * first > (first * first + tl.sum(sizes * sizes)) * nearly_all
     scale = tl.where(is_all, total * (1 / (k - 1)), (total + tl.abs(first)) * (1 / k))
     first = tl.where(is_all, first, tl.where(first >= 0, scale, -scale))
@@ -83,6 +87,7 @@ def survey_bits(
     height: tl.constexpr,
     width: tl.constexpr,
 ):
+    # One program stores a tile's sum of squares, and flags its rows and columns that have a nonzero entry.
     down: tl.constexpr = (rows + height - 1) // height
     across: tl.constexpr = (columns + width - 1) // width
     program, i, j = tl.program_id(0), tl.arange(0, height), tl.arange(0, width)
@@ -130,6 +135,7 @@ def encode_bits(
     width: tl.constexpr,
     norm: tl.constexpr,
 ):
+    # One program rotates a row of the gradient, adds it to the decayed residual, and sends one block of that.
     row: tl.constexpr = height * width
     rows: tl.constexpr = (size + row - 1) // row
     program, place = tl.program_id(0).to(tl.int64), places(height, width, width)
@@ -189,6 +195,7 @@ def combine_bits(
     row: tl.constexpr,
     k: tl.constexpr,
 ):
+    # One program averages the senders' messages for one row, updates its momentum, and quantizes the direction.
     words: tl.constexpr = k // 32 + 1
     program, place = tl.program_id(0).to(tl.int64), places(k // 32, 32, 32)
     worker, total = program // rows, tl.zeros((k // 32, 32), tl.float32)
@@ -236,6 +243,7 @@ def decode_bits(
     height: tl.constexpr,
     width: tl.constexpr,
 ):
+    # One program rotates a row's signs back. The first entry may be a float, so its term is added apart.
     written: tl.constexpr = height * width // signs_a_word
     program = tl.program_id(0).to(tl.int64)
     start = tl.load(step_ptr + 2 * (program // rows)) * k

@@ -72,8 +72,8 @@ def select_rows(
                 "k_last cannot be combined with an array k. Leave k_last out, and put the last row's count into k."
             )
         rows = Rows(x.size, block, block)
-        each = rows.count if num_rows is None else num_rows
-        window.append(jnp.broadcast_to(jnp.asarray(k, jnp.int32), (each,)))
+        num_selected = rows.count if num_rows is None else num_rows
+        window.append(jnp.broadcast_to(jnp.asarray(k, jnp.int32), (num_selected,)))
     else:
         rows = Rows(x.size, block, int(k), k_last)
     options = dict(rows=rows, num_rows=num_rows, given_k=given_k)

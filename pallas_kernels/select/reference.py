@@ -75,21 +75,21 @@ def _narrow(key: jax.Array, need: jax.Array, interval: _Interval, few: int) -> _
         return jnp.log(jnp.maximum(count, 0.5).astype(jnp.float32) / jnp.maximum(need, 0.5))
 
     def step(state):
-        i, now, excess, lack, was_enough = state
-        guess = _bits_to_float(now.low) + (_bits_to_float(now.high) - _bits_to_float(now.low)) * (
+        i, current, excess, lack, was_enough = state
+        guess = _bits_to_float(current.low) + (_bits_to_float(current.high) - _bits_to_float(current.low)) * (
             excess / (excess - lack)
         )
         guess = lax.bitcast_convert_type(guess, jnp.int32)
-        trial = jnp.where(i < _GUESSES, guess, now.low + (now.high - now.low) // 2)
-        trial = jnp.clip(trial, now.low + 1, jnp.maximum(now.high - 1, now.low + 1))
+        trial = jnp.where(i < _GUESSES, guess, current.low + (current.high - current.low) // 2)
+        trial = jnp.clip(trial, current.low + 1, jnp.maximum(current.high - 1, current.low + 1))
         count = _count_per_row(key.shape[1], lambda at: key[:, at] >= trial[:, None])
         enough, ratio = count >= need, log_ratio(count)
-        raise_low, drop_high = (now.needs_narrowing(need, few) & side for side in (enough, ~enough))
+        raise_low, drop_high = (current.needs_narrowing(need, few) & side for side in (enough, ~enough))
         new = _Interval(
-            jnp.where(raise_low, trial, now.low),
-            jnp.where(drop_high, trial, now.high),
-            jnp.where(raise_low, count, now.reached),
-            jnp.where(drop_high, count, now.above),
+            jnp.where(raise_low, trial, current.low),
+            jnp.where(drop_high, trial, current.high),
+            jnp.where(raise_low, count, current.reached),
+            jnp.where(drop_high, count, current.above),
         )
         lack = jnp.where(enough, jnp.where(was_enough, lack / 2, lack), ratio)
         excess = jnp.where(enough, ratio, jnp.where(was_enough, excess, excess / 2))
@@ -137,8 +137,8 @@ def select(x: jax.Array, k: jax.Array | int, valid: jax.Array | None = None) -> 
 
     few = min(_FEW, width)
     interval = _narrow(key, need, interval, few)
-    rest, below = _finish_search(key, need, interval, few)
-    threshold = jnp.where(need == 0, jnp.iinfo(jnp.int32).max, rest)
+    kth_key, num_reached = _finish_search(key, need, interval, few)
+    threshold = jnp.where(need == 0, jnp.iinfo(jnp.int32).max, kth_key)
 
     # Rows that reach more than they need have a tie at the threshold: keep those of index <= last.
     column = jnp.arange(width, dtype=jnp.int32)[None, :]
@@ -156,10 +156,10 @@ def select(x: jax.Array, k: jax.Array | int, valid: jax.Array | None = None) -> 
         n = _count_per_row(width, lambda at: chosen(at, trial - 1))
         return bit - 1, jnp.where(n < need, trial, last)
 
-    exact = jnp.all(below == need)
-    steps = jnp.where(exact, -1, index_bits - 1)
+    has_no_ties = jnp.all(num_reached == need)
+    steps = jnp.where(has_no_ties, -1, index_bits - 1)
     _, last = lax.while_loop(lambda s: s[0] >= 0, halve_index, (steps, start(0)))
-    return chosen(slice(None), jnp.where(exact, width, last))
+    return chosen(slice(None), jnp.where(has_no_ties, width, last))
 
 
 def _finish_search(
@@ -169,14 +169,14 @@ def _finish_search(
     num_rows, width = key.shape
     words = pack((key >= interval.low[:, None]) & (key < interval.high[:, None]))
     row = jnp.arange(num_rows, dtype=jnp.int32)[:, None]
-    left = key.reshape(-1).at[row * width + row_indices(words, few)].get(mode="promise_in_bounds")
-    number = jnp.sum(lax.population_count(words), axis=1, keepdims=True).astype(jnp.int32)
-    left = jnp.where(jnp.arange(few, dtype=jnp.int32)[None, :] < number, left, -1)
-    rest = _Interval(
+    candidates = key.reshape(-1).at[row * width + row_indices(words, few)].get(mode="promise_in_bounds")
+    count = jnp.sum(lax.population_count(words), axis=1, keepdims=True).astype(jnp.int32)
+    candidates = jnp.where(jnp.arange(few, dtype=jnp.int32)[None, :] < count, candidates, -1)
+    remaining = _Interval(
         interval.low, interval.high, interval.reached - interval.above, jnp.zeros_like(interval.above)
     )
-    rest = _narrow(left, need - interval.above, rest, 0)
-    return rest.low, rest.reached + interval.above
+    remaining = _narrow(candidates, need - interval.above, remaining, 0)
+    return remaining.low, remaining.reached + interval.above
 
 
 def select_words(
@@ -189,8 +189,8 @@ def select_words(
     """
     if not rows.count:
         return jnp.zeros(((num_rows or 0) * rows.row_words,), jnp.uint32)
-    short = rows.block - rows.last
-    grid = jnp.pad(x, (0, short), constant_values=jnp.nan).reshape(rows.count, rows.block)
+    padding = rows.block - rows.last
+    grid = jnp.pad(x, (0, padding), constant_values=jnp.nan).reshape(rows.count, rows.block)
     row = jnp.arange(rows.count if num_rows is None else num_rows, dtype=jnp.int32)
     if num_rows is not None:
         row = row + window[0]

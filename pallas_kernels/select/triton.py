@@ -121,6 +121,7 @@ def select_rows(
     block: tl.constexpr,
     key_bits: tl.constexpr,
 ):
+    # One program selects in one row. `pallas.select` describes the buffers.
     program = tl.program_id(0)
     row = program
     if windowed:
