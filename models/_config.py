@@ -126,12 +126,12 @@ class DecoderConfig:
         """Checks the width where each head gets `width // n_heads` entries."""
         unit = self.n_heads * self.head_multiple
         if self.width % unit:
-            of, why = "n_heads", ""
+            divisor, why = "n_heads", ""
             if self.head_multiple > 1:
-                of = f"{self.head_multiple} x n_heads"
+                divisor = f"{self.head_multiple} x n_heads"
                 why = " Rotary embeddings turn pairs of a head's entries."
             raise ValueError(
-                f"{owner}.width must be a multiple of {of}, got width {self.width} and n_heads {self.n_heads}."
+                f"{owner}.width must be a multiple of {divisor}, got width {self.width} and n_heads {self.n_heads}."
                 f"{why} Use {unit * max(1, round(self.width / unit))}, or other heads."
             )
 

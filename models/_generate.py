@@ -47,18 +47,18 @@ def extend(model: Decoder, cache: Cache, tokens_BxL: Array, start_B: Array) -> t
     harmless as long as the next call starts where the padding began.
     """
     config, length = model.config, tokens_BxL.shape[1]
-    at_BxL = start_B[:, None] + jnp.arange(length)[None]
+    pos_BxL = start_B[:, None] + jnp.arange(length)[None]
     x_BxLxD = model.embed(tokens_BxL, config.dtype)
     rotary = None
     if isinstance(config, GPTConfig):
-        x_BxLxD += model.positions.embedding[...].at[at_BxL].get(mode="clip").astype(config.dtype)
+        x_BxLxD += model.positions.embedding[...].at[pos_BxL].get(mode="clip").astype(config.dtype)
     else:
-        rotary = rotary_at(config, at_BxL)
+        rotary = rotary_at(config, pos_BxL)
     positions = cache.keys.shape[2]
-    ago_Bx1xLxS = at_BxL[:, None, :, None] - jnp.arange(positions)[None, None, None]
-    seen_Bx1xLxS = ago_Bx1xLxS >= 0
+    ago_Bx1xLxS = pos_BxL[:, None, :, None] - jnp.arange(positions)[None, None, None]
+    mask_Bx1xLxS = ago_Bx1xLxS >= 0
     if (window := config.window_in(positions)) is not None:
-        seen_Bx1xLxS &= ago_Bx1xLxS < window
+        mask_Bx1xLxS &= ago_Bx1xLxS < window
     row_Bx1 = jnp.arange(tokens_BxL.shape[0])[:, None]
     graphdef, stacked = nnx.split(model.layers)
 
@@ -68,13 +68,13 @@ def extend(model: Decoder, cache: Cache, tokens_BxL: Array, start_B: Array) -> t
         def attend(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array) -> Array:
             nonlocal cache
             # The whole cache is the scan's carry, so that XLA updates it in place. Padding past its end is dropped.
-            where = (index, row_Bx1, at_BxL)
+            where = (index, row_Bx1, pos_BxL)
             cache = Cache(
                 cache.keys.at[where].set(k_BxLxKxE, mode="drop"),
                 cache.values.at[where].set(v_BxLxKxE, mode="drop"),
             )
             return jax.nn.dot_product_attention(
-                q_BxLxHxE, cache.keys[index], cache.values[index], mask=seen_Bx1xLxS, implementation="xla"
+                q_BxLxHxE, cache.keys[index], cache.values[index], mask=mask_Bx1xLxS, implementation="xla"
             )
 
         x = nnx.merge(graphdef, weights)(x, rotary, attend)
@@ -165,19 +165,19 @@ def _prefill_and_decode(
     start = place(np.zeros(len(rows), np.int32))
     cache, last_BxD = _jit_empty_cache(config, positions, sharding)(start)
     for begin in range(0, longest, _MAX_CHUNK):
-        piece = min(_MAX_CHUNK, _next_power_of_two(longest - begin, _MIN_CHUNK))
-        tokens = np.zeros((len(rows), piece), np.int32)
+        chunk = min(_MAX_CHUNK, _next_power_of_two(longest - begin, _MIN_CHUNK))
+        tokens = np.zeros((len(rows), chunk), np.int32)
         for row, ids in zip(tokens, rows, strict=True):
-            part = ids[begin : begin + piece]
+            part = ids[begin : begin + chunk]
             row[: part.size] = part
         cache, last_BxD = prefill(params, cache, last_BxD, place(tokens), start + begin, place(lengths))
     key, settings = jax.random.key(seed), tuple(np.float32(x) for x in sampling)
     token, at = pick(params, last_BxD, key, settings), place(lengths)
     for number in range(1, steps + 1):
-        shown = token
+        current = token
         if number < steps:
             token, cache, at = step(params, cache, token, at, jax.random.fold_in(key, number), settings)
-        yield np.asarray(shown)
+        yield np.asarray(current)
 
 
 def _next_power_of_two(number: int, minimum: int) -> int:
@@ -201,10 +201,10 @@ def _jit_empty_cache(config: Config, positions: int, sharding: jax.sharding.Shar
         cache = Cache(jnp.zeros(shape, config.dtype), jnp.zeros(shape, config.dtype))
         return cache, jnp.zeros((start_B.shape[0], config.width), config.dtype)
 
-    of_cache = sharding
+    by_rows = sharding
     if isinstance(sharding, jax.sharding.NamedSharding):
-        of_cache = jax.sharding.NamedSharding(sharding.mesh, jax.sharding.PartitionSpec(None, *sharding.spec))
-    return jax.jit(make, out_shardings=(of_cache, sharding))
+        by_rows = jax.sharding.NamedSharding(sharding.mesh, jax.sharding.PartitionSpec(None, *sharding.spec))
+    return jax.jit(make, out_shardings=(by_rows, sharding))
 
 
 @functools.lru_cache(maxsize=16)
@@ -243,8 +243,8 @@ def sample(logits_BxV: Array, key: Array, temperature: Array, top_k: Array, top_
     sorted_BxV, ids_BxV = jax.lax.top_k(logits_BxV / temperature, logits_BxV.shape[-1])
     rank_1xV = jnp.arange(logits_BxV.shape[-1])[None]
     sorted_BxV = jnp.where((rank_1xV < top_k) | (top_k == 0), sorted_BxV, -jnp.inf)
-    chance_BxV = jax.nn.softmax(sorted_BxV, axis=-1)
-    before_BxV = jnp.cumsum(chance_BxV, axis=-1) - chance_BxV
+    probs_BxV = jax.nn.softmax(sorted_BxV, axis=-1)
+    before_BxV = jnp.cumsum(probs_BxV, axis=-1) - probs_BxV
     # The likeliest token always stays: a tiny p, or rounding, must not leave none.
     sorted_BxV = jnp.where((before_BxV < top_p) | (rank_1xV == 0), sorted_BxV, -jnp.inf)
     drawn_Bx1 = jax.random.categorical(key, sorted_BxV)[:, None]

@@ -102,13 +102,13 @@ def export_hf(
     target = Path(folder)
     target.mkdir(parents=True, exist_ok=True)
     # Replaced atomically, so that a reader never sees half a file.
-    part = target / "model.safetensors.tmp"
-    part.unlink(missing_ok=True)
-    part.touch()
-    mode = part.stat().st_mode  # by the umask; safetensors makes files that only their owner can read
-    safetensors.numpy.save_file(tensors, part, metadata={"format": "pt"})
-    part.chmod(mode)
-    part.replace(target / "model.safetensors")
+    temporary = target / "model.safetensors.tmp"
+    temporary.unlink(missing_ok=True)
+    temporary.touch()
+    mode = temporary.stat().st_mode  # by the umask; safetensors makes files that only their owner can read
+    safetensors.numpy.save_file(tensors, temporary, metadata={"format": "pt"})
+    temporary.chmod(mode)
+    temporary.replace(target / "model.safetensors")
     # Written even if None: without the key transformers assumes the token of the original Llama or GPT-2.
     special = {"bos_token_id": end_of_text, "eos_token_id": end_of_text}
     for name, values in {
@@ -203,6 +203,7 @@ def _check_head(config: Config, tensors: dict[str, np.ndarray]) -> None:
 
 
 def _tensors_to_params(config: Config, tensors: dict[str, np.ndarray]) -> Params:
+    """Stacks a file's tensors into our parameter tree, emptying `tensors`. Raises ValueError unless they fit exactly."""
     abstract = abstract_params(config)
     params: Params = {}
     for name, paths, transposed in _tensor_name_map(config):

@@ -113,27 +113,27 @@ def config_to_hf(config: Config) -> dict[str, Any]:
 def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
     """Builds our config from the contents of config.json. `settings` override its fields."""
     compute = {k: v for k, v in (hf.get(_COMPUTE_KEY) or {}).items() if k in _COMPUTE}
-    kind = hf.get("model_type")
+    model_type = hf.get("model_type")
     if hf.get("quantization_config"):
         raise ValueError(
             "config.json has a quantization_config, and quantized weights cannot be read. Take the model that this one was "
             "made from."
         )
-    if kind == "gpt2":
+    if model_type == "gpt2":
         _check_supported_values(hf, _GPT_FIXED)
         fields = _map_hf_fields(hf, _GPT, _GPT_DEFAULTS)
         fields["ff_width"] = fields["ff_width"] or 4 * fields["width"]
         return GPTConfig(**{**fields, **compute, **settings})
-    if not isinstance(kind, str) or kind not in _LIKE_LLAMA:
+    if not isinstance(model_type, str) or model_type not in _LIKE_LLAMA:
         raise ValueError(
-            f"config.json must have one of the model types {', '.join(('gpt2', *_LIKE_LLAMA))}, got {kind!r}. Other "
+            f"config.json must have one of the model types {', '.join(('gpt2', *_LIKE_LLAMA))}, got {model_type!r}. Other "
             "families are not implemented."
         )
-    family = _LIKE_LLAMA[kind]
+    family = _LIKE_LLAMA[model_type]
     _check_supported_values(hf, family.fixed)
     theta, scaling = _rope_from_hf(hf)
     fields = _map_hf_fields({**hf, "rope_theta": theta}, _LLAMA, _LLAMA_DEFAULTS | family.defaults)
-    config = FAMILIES[kind](**{**fields, "rope_scaling": scaling, **compute, **settings})
+    config = FAMILIES[model_type](**{**fields, "rope_scaling": scaling, **compute, **settings})
     if isinstance(config, WindowedConfig):  # afterwards, since it counts with numbers that are checked by now
         return dataclasses.replace(config, sliding_window=settings.get("sliding_window", _window_from_hf(hf)))
     if (window := hf.get("sliding_window")) is not None and window < fields["max_length"]:
@@ -150,8 +150,8 @@ def _window_from_hf(hf: dict[str, Any]) -> int | None:
     window = hf.get("sliding_window", _WINDOW) if hf.get("use_sliding_window") or not is_qwen else None
     kinds = hf.get("layer_types")
     if kinds is None:
-        first = hf.get("max_window_layers", _FULL_LAYERS) if is_qwen else 0
-        kinds = [_SLIDING if window is not None and layer >= first else _FULL for layer in range(layers)]
+        num_full = hf.get("max_window_layers", _FULL_LAYERS) if is_qwen else 0
+        kinds = [_SLIDING if window is not None and layer >= num_full else _FULL for layer in range(layers)]
     if len(kinds) != layers or any(kind not in (_FULL, _SLIDING) for kind in kinds):
         raise ValueError(
             f"config.json's layer_types must be {_FULL!r} or {_SLIDING!r} for each of the {layers} layers, got {kinds}. "

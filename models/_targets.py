@@ -44,13 +44,13 @@ def in_vocab(tokens: Any, vocab_size: int) -> Any:
 def invalid_targets(tokens: Any, weight: Any, documents: Any, vocab_size: int) -> Any:
     """Returns a mask of the weighted targets that are out of vocabulary, or follow such an id in their document."""
     xp, known = _array_namespace(tokens), in_vocab(tokens, vocab_size)
-    places = xp.broadcast_to(xp.arange(weight.shape[-1], dtype=np.int32), weight.shape)
-    last_unknown = _cumulative_max(xp.where(known[..., :-1], -1, places))
-    begin = 0
+    positions = xp.broadcast_to(xp.arange(weight.shape[-1], dtype=np.int32), weight.shape)
+    last_unknown = _cumulative_max(xp.where(known[..., :-1], -1, positions))
+    document_start = 0
     if documents is not None:
         begins = xp.diff(documents, axis=-1, prepend=documents[..., :1]) != 0
-        begin = _cumulative_max(xp.where(begins, places, 0))
-    return (weight != 0) & (~known[..., 1:] | (last_unknown >= begin))
+        document_start = _cumulative_max(xp.where(begins, positions, 0))
+    return (weight != 0) & (~known[..., 1:] | (last_unknown >= document_start))
 
 
 def batch_weight(batch: dict[str, Any]) -> Array | None:

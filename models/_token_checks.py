@@ -68,10 +68,10 @@ def batch_on_host(
     if local_steps is not None:
         taken = np.arange(tokens.shape[1])[None] < np.asarray(local_steps)[:, None]
         weights_of_taken = np.where(taken[:, :, None, None], weights, 0)
-    wrong = np.argwhere(invalid_targets(tokens, weights_of_taken, on_host["documents"], vocab_size))
-    if wrong.size:
+    invalid = np.argwhere(invalid_targets(tokens, weights_of_taken, on_host["documents"], vocab_size))
+    if invalid.size:
         # The target, or the last id before it that is outside the vocabulary.
-        *row, target = wrong[0]
+        *row, target = invalid[0]
         up_to_target = tokens[tuple(row)][: target + 2]
         at = (*row, np.flatnonzero(~in_vocab(up_to_target, vocab_size))[-1])
         if tokens[at] != IGNORED:
