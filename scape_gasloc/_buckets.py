@@ -88,10 +88,10 @@ class BucketPath:
         """Returns the object's generation tag, which changes with its content, or "" if it does not exist."""
         if not self.key:
             return ""
-        found = self.call_with_retries(
+        result = self.call_with_retries(
             lambda: self._kvstore().read(self.key, byte_range=slice(0, 0)).result()
         )
-        return found.stamp.generation.hex() if found.state == "value" else ""
+        return result.stamp.generation.hex() if result.state == "value" else ""
 
     def is_file(self) -> bool:
         return bool(self.version())
@@ -109,31 +109,32 @@ class BucketPath:
         return sorted(x[len(prefix) :] for x in found if x.startswith(prefix) and not x.endswith("/"))
 
     def _list_keys(self) -> list[bytes]:
+        """Lists the keys below this folder. Like TensorStore, it raises ValueError if the service refuses."""
         import tensorstore
 
         # "0" comes after "/".
         below = tensorstore.KvStore.KeyRange(self._prefix, self.key and f"{self.key}0")
         before = _http_counts()
-        found = self._kvstore().list(below).result()
+        keys = self._kvstore().list(below).result()
         # TensorStore takes Google's refusal for a last page without names. Only its count of statuses tells them apart.
-        got = _http_counts() - before
-        for status in got if self.scheme == "gs" else ():
+        statuses = _http_counts() - before
+        for status in statuses if self.scheme == "gs" else ():
             if status in (401, 403):
                 raise ValueError("PERMISSION_DENIED: listing needs storage.objects.list on the whole bucket")
-            if status == 404 and not got[200]:  # else another thread has asked for an object
+            if status == 404 and not statuses[200]:  # else another thread has asked for an object
                 raise ValueError("NOT_FOUND: the bucket does not exist")
             if status >= 300 and status not in (404, *_RETRIED):
                 raise ValueError(f"UNKNOWN: its listing was refused with HTTP status {status}")
-        return found
+        return keys
 
     def read_bytes(self, start: int | None = None, stop: int | None = None) -> bytes:
         """Returns the object's content, or a byte range within it."""
-        found = self.call_with_retries(
+        result = self.call_with_retries(
             lambda: self._kvstore().read(self.key, byte_range=slice(start, stop)).result()
         )
-        if found.state != "value":
+        if result.state != "value":
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))
-        return found.value
+        return result.value
 
     def read_text(self) -> str:
         return self.read_bytes().decode()
@@ -159,9 +160,9 @@ class BucketPath:
             (self / name).unlink()
 
     def spec(self) -> dict[str, Any]:
-        """Returns the TensorStore spec of this folder. Wrap calls on the opened store in `tried`."""
+        """Returns the TensorStore spec of this folder. Wrap calls on the opened store in `call_with_retries`."""
         _set_timeouts()
-        retries = {"max_retries": 1, "initial_delay": "0.2s"}  # `tried` does the rest, and tells the user
+        retries = {"max_retries": 1, "initial_delay": "0.2s"}  # `call_with_retries` does the rest
         spec: dict[str, Any] = {"bucket": self.bucket, "path": self._prefix}
         if self.scheme == "gs":
             return {"driver": "gcs", "gcs_request_retries": retries, **spec}

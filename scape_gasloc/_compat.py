@@ -70,8 +70,8 @@ def set_cache_key_processor(processor: str) -> bytes | None:
     codec = ("compress_executable", "decompress_executable", "extract_executable_and_time")
     cache = _try_import("jax._src.compilation_cache", "_get_cache", *codec)
     compiler = _try_import("jax._src.compiler", "_cache_read")
-    taken = set(inspect.signature(compiler._cache_read).parameters) if compiler else set()
-    if not (keys and cache and {"cache_key", "backend", "executable_devices"} <= taken):
+    parameters = set(inspect.signature(compiler._cache_read).parameters) if compiler else set()
+    if not (keys and cache and {"cache_key", "backend", "executable_devices"} <= parameters):
         _warn_api_changed("JAX", "each process compiles for itself, at every start")
         return None
 
@@ -91,14 +91,14 @@ def share_cached_programs() -> None:
 
     def read_and_share(*arguments: Any, **named: Any) -> Any:
         program, secs = read(*arguments, **named)
-        given = inspect.signature(read).bind(*arguments, **named).arguments
-        if program is not None and not given["executable_devices"].is_fully_addressable:
+        bound = inspect.signature(read).bind(*arguments, **named).arguments
+        if program is not None and not bound["executable_devices"].is_fully_addressable:
             # From the file, since a program that was loaded loses its kernels when it is serialized again.
-            files, key, service = cache._get_cache(given["backend"]), given["cache_key"], coordination()
-            kept = files and files.get(key)
-            if not kept or service is None:
+            files, key, service = cache._get_cache(bound["backend"]), bound["cache_key"], coordination()
+            cached = files and files.get(key)
+            if not cached or service is None:
                 return None, None
-            data, _ = cache.extract_executable_and_time(cache.decompress_executable(kept))
+            data, _ = cache.extract_executable_and_time(cache.decompress_executable(cached))
             service[0].key_value_set_bytes(key, cache.compress_executable(data), allow_overwrite=True)
         return program, secs
 

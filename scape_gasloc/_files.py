@@ -50,13 +50,13 @@ def place(path: str | os.PathLike[str] | BucketPath) -> Place:
 
 def on_disk(path: str | os.PathLike[str], what: str) -> pathlib.Path:
     """Parses a path that must be local. `what` names it in the error."""
-    found = place(path)
-    if isinstance(found, BucketPath):
+    parsed = place(path)
+    if isinstance(parsed, BucketPath):
         raise ValueError(
-            f"{what} cannot be in a bucket, got {found}. Name a path on this machine, and copy from or to the bucket with "
+            f"{what} cannot be in a bucket, got {parsed}. Name a path on this machine, and copy from or to the bucket with "
             "`aws s3 sync` or `gcloud storage rsync`."
         )
-    return found
+    return parsed
 
 
 def names_below(folder: Place) -> list[str]:

@@ -49,8 +49,8 @@ def require_step(run: Place, step: int | None) -> int:
 def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
     """Makes `run.folder` a run at `step` of `origin`, and takes that back if it is refused. All processes must call it."""
     folder = place(config.run.folder)
-    at = int(from_first(lambda: str(require_step(origin, step))))
-    source, store = origin / CHECKPOINT_FOLDER / str(at), open_store(folder / CHECKPOINT_FOLDER)
+    branch_step = int(from_first(lambda: str(require_step(origin, step))))
+    source, store = origin / CHECKPOINT_FOLDER / str(branch_step), open_store(folder / CHECKPOINT_FOLDER)
 
     def claim() -> str:
         if (folder / CONFIG_FILE).exists() or not (folder / _UNFINISHED).exists():
@@ -60,14 +60,14 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
 
     def copy() -> str:
         store.remove_unfinished()
-        for left in store.committed_steps():
-            store.remove(left)
-        if is_first() or at in finished_steps(origin):  # a host that has joined since has none
-            store.copy_in(source, at)
+        for leftover in store.committed_steps():
+            store.remove(leftover)
+        if is_first() or branch_step in finished_steps(origin):  # a host that has joined since has none
+            store.copy_in(source, branch_step)
             for name in names_below(origin / KEPT_FOLDER):
                 write_whole(folder / KEPT_FOLDER / name, (origin / KEPT_FOLDER / name).read_bytes())
-            metrics._copy_until(origin, folder, at)
-            require_step(origin, at)  # a run that goes on may have pruned it meanwhile
+            metrics._copy_until(origin, folder, branch_step)
+            require_step(origin, branch_step)  # a run that goes on may have pruned it meanwhile
         return ""
 
     def commit() -> str:
@@ -88,8 +88,8 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
     try:
         yield folder
     except ValueError as error:
-        if disks.is_primary and store.committed_steps() in ([at], []):
-            store.remove(at)
+        if disks.is_primary and store.committed_steps() in ([branch_step], []):
+            store.remove(branch_step)
             for name in (
                 metrics.METRICS_FILE,
                 *(f"{KEPT_FOLDER}/{x}" for x in names_below(folder / KEPT_FOLDER)),

@@ -275,21 +275,21 @@ class Checkpoints:
         restarted = reader.restarted_leaves(init)  # first, so that two whole states are never in memory
         to_read, convert = make_resize(resize, to_resize, wanted) if resize and to_resize else (wanted, None)
         # A resize needs leaves of the saved shapes in their place.
-        given = {
+        not_read = {
             "params": {},
             "opt_state": zeros_of(to_read["opt_state"], restarted) if convert else restarted,
         }
         with self._explain_read_errors(saved.step):
-            found = {item: reader.read(item, tree, given[item]) for item, tree in to_read.items()}
+            restored = {item: reader.read(item, tree, not_read[item]) for item, tree in to_read.items()}
         notes = saved.change_notes(config) + reader.loss_notes()
         if convert:
-            found = convert(found)
-            found["opt_state"] = like(opt_state, by_path(found["opt_state"]) | restarted)
+            restored = convert(restored)
+            restored["opt_state"] = like(opt_state, by_path(restored["opt_state"]) | restarted)
             if saved.changes_workers(config):
                 notes.append(saved.resize_note(config))
         return Restored(
             step=saved.step,
-            **found,
+            **restored,
             data_state=saved.meta["data"],
             totals=saved.meta["totals"],
             told="\n".join(notes),

@@ -65,11 +65,11 @@ def require_first_is_newest(folder: Place, steps: Sequence[int], disks: Disks) -
 
     ahead = [int(step) for step in disks.on_each(step_ahead)]
     if (step := max(ahead)) > newest:
-        own = f"only reached step {newest}" if steps else "none"
+        first_has = f"only reached step {newest}" if steps else "none"
         later = f"the checkpoints after step {newest}" if steps else "all checkpoints"
         raise ValueError(
             f"process {ahead.index(step)} has a checkpoint of step {step} in its folder of this run, but process 0 has "
-            f"{own} (nothing was loaded or moved). To continue from step {step}, make that machine process 0 and the "
+            f"{first_has} (nothing was loaded or moved). To continue from step {step}, make that machine process 0 and the "
             f"coordinator. To give up these steps, move {later} out of the run's folder `{folder.name}` on that machine, "
             "and on any other that has them."
         )

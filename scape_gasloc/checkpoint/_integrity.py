@@ -35,10 +35,10 @@ def write_checksums(folder: Place, sums: Sums) -> None:
 def read_checksums(folder: Place) -> Sums:
     """Reads a checkpoint's stored checksums. Legacy checkpoints have none."""
     try:
-        found = json.loads((folder / FILE).read_text())
+        stored = json.loads((folder / FILE).read_text())
     except FileNotFoundError:
         return {}
-    return {str(name): (int(size), int(crc)) for name, (size, crc) in found.items()}
+    return {str(name): (int(size), int(crc)) for name, (size, crc) in stored.items()}
 
 
 def seal(folder: Path) -> None:
@@ -90,10 +90,10 @@ def find_damage(folder: Place, chosen: Callable[[list[str]], list[str]] = list) 
         raise
     except (ValueError, TypeError, AttributeError, RecursionError, OSError) as error:
         return f"{folder / FILE} cannot be read ({error})"
-    there = set(names_below(folder))
+    present = set(names_below(folder))
     for name in chosen(sorted(sums)):
         path, (size, crc) = folder / name, sums[name]
-        if name not in there:  # a name that is not listed could lead anywhere
+        if name not in present:  # a name that is not listed could lead anywhere
             return f"{path} is missing"
         try:
             found_size, found_crc = _checksum_file(path)

@@ -66,10 +66,10 @@ def differences(item: str, saved: Mapping[str, str], wanted: Mapping[str, str]) 
         ],
     }
     lines = []
-    for kind, found in kinds.items():
-        if found:
-            rest = f", and {len(found) - _SHOWN} more" if len(found) > _SHOWN else ""
-            lines.append(f"{item}, {kind}: {'; '.join(found[:_SHOWN])}{rest}")
+    for kind, leaves in kinds.items():
+        if leaves:
+            rest = f", and {len(leaves) - _SHOWN} more" if len(leaves) > _SHOWN else ""
+            lines.append(f"{item}, {kind}: {'; '.join(leaves[:_SHOWN])}{rest}")
     return lines
 
 

@@ -37,16 +37,14 @@ def write(
             for name, xs in arrays.items()
             if (unwritten := {p: x for p, x in xs.items() if blocks_of(x, [index]) - blocks_of(x, earlier)})
         }
-    alone = ocp.options.MultiprocessingOptions(primary_host=index, active_processes={index})
+    single_process = ocp.options.MultiprocessingOptions(primary_host=index, active_processes={index})
     handlers = ocp.handlers.DefaultCheckpointHandlerRegistry()
-    replica = (
-        None if disks.are_separate else 0
-    )  # None is Orbax's local checkpointing: whichever replica is here
-    handlers.add(None, ocp.args.PyTreeSave, _array_handler(leaves, alone, replica))
-    handlers.add(None, ocp.args.JsonSave, ocp.JsonCheckpointHandler(multiprocessing_options=alone))
+    replica = None if disks.are_separate else 0  # with None, Orbax writes whichever replica is here
+    handlers.add(None, ocp.args.PyTreeSave, _array_handler(leaves, single_process, replica))
+    handlers.add(None, ocp.args.JsonSave, ocp.JsonCheckpointHandler(multiprocessing_options=single_process))
     # In the background it would signal to all processes that the folders are made, under one key for all.
-    at_once = ocp.AsyncOptions(create_directories_asynchronously=False)
-    options = ocp.CompositeOptions(multiprocessing_options=alone, async_options=at_once)
+    synchronous = ocp.AsyncOptions(create_directories_asynchronously=False)
+    options = ocp.CompositeOptions(multiprocessing_options=single_process, async_options=synchronous)
     handler = ocp.CompositeCheckpointHandler(handler_registry=handlers, composite_options=options)
     chunks = {}
     if meta["config"]["outer.name"] != "none":
@@ -62,7 +60,7 @@ def write(
     # Orbax 1.0 replaces this interface; constraints.txt holds a version that has it.
     with (
         safe_path(folder.parent) as parent,
-        ocp.Checkpointer(handler, multiprocessing_options=alone) as checkpointer,
+        ocp.Checkpointer(handler, multiprocessing_options=single_process) as checkpointer,
     ):
         everything = ocp.args.Composite(**items, meta=ocp.args.JsonSave(dict(meta)))
         checkpointer.save(parent / folder.name, everything)

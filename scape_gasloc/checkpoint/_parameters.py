@@ -32,15 +32,15 @@ def restore(saved: Saved, read: Read, params: Params, config: Config) -> Any:
         wanted = _with_saved_dtypes(saved.meta, wanted)
     stacked = {path: jax.ShapeDtypeStruct((workers, *x.shape), x.dtype) for path, x in wanted.items()}
     saved.check_leaves({"params": stacked if workers else wanted}, config)
-    chosen = range(workers) if worker is None else range(worker, worker + 1)
-    found = read("params", wanted, chosen if workers else None)
+    averaged = range(workers) if worker is None else range(worker, worker + 1)
+    arrays = read("params", wanted, averaged if workers else None)
     if sharded:
-        found |= _restore_masters(read, saved.meta, by_path(params))
-    return like(params, found)
+        arrays |= _restore_masters(read, saved.meta, by_path(params))
+    return like(params, arrays)
 
 
 def describe_source(saved: Saved, config: Config) -> str:
-    """Describes the run, step and worker whose parameters `_restore_masters` reads."""
+    """Describes the run, step and worker whose parameters `restore` reads."""
     workers, worker = saved.workers, config.checkpoint.parameters_worker
     source = f"step {saved.step} of {saved.run}"
     if not workers:
@@ -72,23 +72,23 @@ def _restore_masters(read: Read, meta: Mapping[str, Any], params: Mapping[str, A
     first = next(iter(params.values()))
     wanted = {name: parse_leaf(params[path], saved[name]) for path, name in paths.items()}
     wanted[scale] = parse_leaf(first, saved[scale])
-    found = read("opt_state", wanted, None)
+    arrays = read("opt_state", wanted, None)
     config = meta["config"]
     skips_decay = path_predicate(tuple(config["optimizer.no_decay"]))
     decaying = [path for path in paths if not skips_decay(path)]
     shardings = {path: params[path].sharding for path in paths}
-    sizes = {path: params[path].shape for path in paths}
+    full_shapes = {path: params[path].shape for path in paths}
     splits = _saved_splits(config, paths)
 
     @functools.partial(jax.jit, out_shardings=shardings)
-    def assemble(found: dict[str, jax.Array]) -> dict[str, jax.Array]:
+    def assemble(arrays: dict[str, jax.Array]) -> dict[str, jax.Array]:
         result = {}
         for path, name in paths.items():
-            phi = _unshard_rows(found[name], sizes[path], splits[path])
-            result[path] = found[scale] * phi if path in decaying else phi
+            phi = _unshard_rows(arrays[name], full_shapes[path], splits[path])
+            result[path] = arrays[scale] * phi if path in decaying else phi
         return result
 
-    return assemble(found)
+    return assemble(arrays)
 
 
 # The (dimension, shard count) of each mesh axis that shards a leaf within a worker.
@@ -102,11 +102,11 @@ def _saved_splits(saved: Mapping[str, Any], paths: Iterable[str]) -> dict[str, S
     if division is None:
         return {path: [] for path in paths}
     specs, sizes = by_path(models.param_specs(config.model.build(), division)), dict(division.sizes)
-    found: dict[str, Splits] = {}
+    splits: dict[str, Splits] = {}
     for path in paths:
         entries = [(i, (x,) if isinstance(x, str) else x or ()) for i, x in enumerate(specs[path])]
-        found[path] = [(i, sizes[name]) for i, names in entries for name in names]
-    return found
+        splits[path] = [(i, sizes[name]) for i, names in entries for name in names]
+    return splits
 
 
 def _unshard_rows(rows: jax.Array, shape: tuple[int, ...], splits: Splits) -> jax.Array:

@@ -64,7 +64,7 @@ class Reader:
         self, item: str, tree: PyTree, given: Mapping[str, jax.Array], workers: range | None = None
     ) -> Any:
         """Reads an item with the shapes and shardings of `tree`, except for the `given` leaves; see `assemble`."""
-        found, default = dict(given), jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
+        arrays, default = dict(given), jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
         with _arrays.open_item(self._saved.folder / item) as open_array:
             for path, leaf in by_path(tree).items():
                 if path in given:
@@ -76,7 +76,7 @@ class Reader:
                 readers = self._scattered.readers(item, name) if self._scattered else everywhere
                 wanted = jax.ShapeDtypeStruct(raw.shape, raw.dtype, sharding=leaf.sharding or default)
                 x = assemble(wanted, open_array(name, shape, raw.dtype), readers, workers)
-                found[path] = jax.random.wrap_key_data(x, dtype=leaf.dtype) if is_key(leaf) else x
+                arrays[path] = jax.random.wrap_key_data(x, dtype=leaf.dtype) if is_key(leaf) else x
                 if workers:
                     trim_heap()  # each of TensorStore's threads would keep the chunks that it has freed
-        return like(tree, found)
+        return like(tree, arrays)

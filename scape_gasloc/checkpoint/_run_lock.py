@@ -136,13 +136,17 @@ class _Lease:
         self._lost_to = ""
 
     def acquire(self, stack: contextlib.ExitStack) -> str:
-        before, until = _read_text_or_empty(self._lock), time.monotonic() + _STALE_SECS
-        while before and time.monotonic() < until:
+        """Takes the lock once it is free or stale, renews it until `stack` closes, and returns `holder`.
+
+        It raises ValueError if the lock changes meanwhile, since another run is then alive.
+        """
+        previous, until = _read_text_or_empty(self._lock), time.monotonic() + _STALE_SECS
+        while previous and time.monotonic() < until:
             time.sleep(_HEARTBEAT_SECS / 4)
-            now = _read_text_or_empty(self._lock)
-            if now and now != before:
-                raise _already_locked_error(self._folder, now.partition("\n")[0])
-            before = now
+            current = _read_text_or_empty(self._lock)
+            if current and current != previous:
+                raise _already_locked_error(self._folder, current.partition("\n")[0])
+            previous = current
         self._lock.write_bytes(self.holder.encode())
         lock = dataclasses.replace(self._lock, patience=no_patience, guard=self.confirm)
         beats = (f"{self.holder}{number}\n".encode() for number in itertools.count())
@@ -152,9 +156,9 @@ class _Lease:
 
     def confirm(self, changed: BucketPath) -> None:
         """Raises TakenOver if another run took or removed the lock while this one was disconnected or suspended."""
-        found = _read_text_or_empty(dataclasses.replace(self._lock, patience=changed.patience))
-        if not found.startswith(self.holder):
-            self._lost_to = found.partition("\n")[0] or f"whoever removed its {LOCK_FILE}"
+        content = _read_text_or_empty(dataclasses.replace(self._lock, patience=changed.patience))
+        if not content.startswith(self.holder):
+            self._lost_to = content.partition("\n")[0] or f"whoever removed its {LOCK_FILE}"
         self.check()
 
     def check(self) -> None:
@@ -189,6 +193,7 @@ class _WorkingCopy(LockedFolder):
         self._log = LogUploader()
 
     def start_sync(self, stack: contextlib.ExitStack) -> str:
+        """Downloads the files that a resume needs, and uploads changes until `stack` closes. Returns "" for `from_first`."""
         for name in self._folder.names():
             # The folder may hold anything else, too.
             if name in _RESUME_FILES or name.rpartition("/")[0] == KEPT_FOLDER:

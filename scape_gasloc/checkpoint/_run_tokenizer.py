@@ -49,7 +49,10 @@ def of_run(config: Config, folder: Place) -> Tokenizer:
 
 
 def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Callable[[str], Any]) -> bool:
-    """Saves the chat template and special tokens, unless the model is new and has only seen plain documents."""
+    """Saves the chat template and special tokens, unless the model is new and saw only plain text.
+
+    Returns whether it did.
+    """
     files = [open_tokens(Path(x) / "train.tokens", verify=False) for x in sources if x != "stdlib"]
     # The template that made the chats counts, whichever the model had before.
     chats = next((file for file in files if has_prompts(file)), None)
@@ -58,9 +61,8 @@ def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Cal
             tokenizer = source_tokenizer(chats or files[0])
         else:
             tokenizer = get_tokenizer(origin) if origin and files else None
-            if tokenizer is not None and tokenizer_mismatch(
-                files[0], tokenizer
-            ):  # A run may train on other tokens.
+            # A run may train on other tokens than those of its base model.
+            if tokenizer is not None and tokenizer_mismatch(files[0], tokenizer):
                 return False
     except (ValueError, ImportError) as error:
         note(f"the run does not record how its model is prompted: {error}")

@@ -127,11 +127,11 @@ class Saved:
         """
         saved, wanted = self.meta["leaves"]["opt_state"], by_path(opt_state)
         with_bits = wanted if config._bits else saved
-        pair = next(path for path in with_bits if path.endswith(_OF_COMPRESS)).removesuffix(_OF_COMPRESS)
+        prefix = next(path for path in with_bits if path.endswith(_OF_COMPRESS)).removesuffix(_OF_COMPRESS)
         stored, added = {}, {}
         for path in with_bits:
-            dense = pair + path.removeprefix(f"{pair}1/") if path.startswith(pair) else path
-            if not path.startswith(f"{pair}0/"):
+            dense = prefix + path.removeprefix(f"{prefix}1/") if path.startswith(prefix) else path
+            if not path.startswith(f"{prefix}0/"):
                 stored.update({path: dense} if config._bits else {dense: path})
             elif config._bits:  # as if the saved islands had had it, so that their number may change too
                 shape = (self.workers, *wanted[path].shape[1:]) if self.workers else wanted[path].shape
@@ -272,8 +272,8 @@ class Saved:
 
 def _last(paths: Iterable[str], name: str) -> str:
     """Returns the last of the inner optimizer's paths that ends in `name`, or "". Its last count is the schedule's."""
-    found = [x for x in paths if x.rpartition("/")[2] == name and not x.startswith("outer/")]
-    return found[-1] if found else ""
+    matches = [x for x in paths if x.rpartition("/")[2] == name and not x.startswith("outer/")]
+    return matches[-1] if matches else ""
 
 
 def _indent_lines(lines: list[str]) -> str:

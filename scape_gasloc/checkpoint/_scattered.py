@@ -78,16 +78,16 @@ def assemble(
       readers: the ranks that can read each saved shard.
       workers: if given, the saved array has a leading worker axis, and the result is the mean of these rows.
     """
-    rank, skip = jax.process_index(), 1 if workers else 0
+    rank, lead = jax.process_index(), 1 if workers else 0
     read, dtype = (stored.sum_workers, np.dtype("float32")) if workers else (stored.read, leaf.dtype)
     shards = {block: np.zeros(shape_of(block), dtype) for block in blocks_of(leaf, [rank])}
 
     def region(x: _Transfer) -> Block:
-        return x.block if x.part is None else x.part[skip:]
+        return x.block if x.part is None else x.part[lead:]
 
     for transfers in _schedule(_transfers(leaf, readers, workers)):
-        own = (shards[x.block] if x.part is None else read(x.part) for x in transfers if x.source == rank)
-        data = next(own, np.zeros(0, dtype))
+        to_send = (shards[x.block] if x.part is None else read(x.part) for x in transfers if x.source == rank)
+        data = next(to_send, np.zeros(0, dtype))
         if remote := [x for x in transfers if x.source != x.target]:
             size = max(math.prod(shape_of(region(x))) for x in remote) * dtype.itemsize
             with jax.set_mesh(None):  # the caller's would conflict with that of the processes

@@ -87,9 +87,9 @@ class FolderStore:
         """Moves a checkpoint into the run's subfolder `aside`."""
         folder = self.folder.parent / aside
         folder.mkdir(exist_ok=True)
-        free = next(n for n in itertools.count(1) if not os.path.lexists(folder / f"{step}-{n}"))
+        number = next(n for n in itertools.count(1) if not os.path.lexists(folder / f"{step}-{n}"))
         # A rename would fail where one of the two folders is a link to another disk.
-        shutil.move(self.folder / str(step), folder / f"{step}-{free}")
+        shutil.move(self.folder / str(step), folder / f"{step}-{number}")
 
     def close(self) -> None:
         pass
@@ -106,12 +106,12 @@ class BucketStore:
         return sorted(step for step, names in self._files_by_step().items() if _integrity.FILE in names)
 
     def _files_by_step(self) -> dict[int, set[str]]:
-        found: dict[int, set[str]] = {}
+        files: dict[int, set[str]] = {}
         for name in self.folder.names():
             step, _, inside = name.partition("/")
             if step.isdecimal():
-                found.setdefault(int(step), set()).add(inside)
-        return found
+                files.setdefault(int(step), set()).add(inside)
+        return files
 
     def remove_unfinished(self) -> None:
         # With Orbax's mark alone it was copied here from a run that ended before it could write the checksums.
@@ -157,9 +157,9 @@ class BucketStore:
 
     def move(self, step: int, aside: str) -> None:
         folder, source = self.folder.parent / aside, self.folder / str(step)
-        free = next(n for n in itertools.count(1) if not (folder / f"{step}-{n}").is_dir())
+        number = next(n for n in itertools.count(1) if not (folder / f"{step}-{n}").is_dir())
         for name in source.names():
-            (folder / f"{step}-{free}" / name).write_bytes((source / name).read_bytes())
+            (folder / f"{step}-{number}" / name).write_bytes((source / name).read_bytes())
         self.remove(step)
 
     def close(self) -> None:

@@ -204,6 +204,7 @@ class Writer:
             self._error = error
 
     def _prune(self, also_keep: Collection[int]) -> None:
+        """Removes all checkpoints but the newest `keep`, the milestones of `keep_every` and those in `also_keep`."""
         for before, old in itertools.pairwise([0, *self._store.committed_steps()[: -self._keep]]):
             # Rounds end between the multiples of keep_every, so the first checkpoint from each multiple on stays.
             is_milestone = self._keep_every and old // self._keep_every > before // self._keep_every
@@ -236,9 +237,9 @@ class Writer:
         try:
             yield
         except Exception as error:
-            unknown = isinstance(error, FileNotFoundError) or isinstance(self._folder, BucketPath)
+            cannot_check = isinstance(error, FileNotFoundError) or isinstance(self._folder, BucketPath)
             finished = (step for step in self._steps() if step != self._unfinished)
-            intact = [step for step in finished if unknown or (self._folder / str(step)).is_dir()]
+            intact = [step for step in finished if cannot_check or (self._folder / str(step)).is_dir()]
             raise explain_save_error(self._folder.parent, intact, error) from error
 
     def close(self) -> None:

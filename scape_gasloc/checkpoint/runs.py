@@ -124,15 +124,15 @@ def _create_numbered_folder(name: str, taken: Collection[str]) -> Path:
 def latest(note: Callable[[str], Any] = print) -> Path:
     """Returns the most recently checkpointed folder in runs/. `note` is called for each newer run without a checkpoint."""
     saved = (path for path in ROOT.glob(f"*/{CHECKPOINT_FOLDER}/*") if path.name.isdecimal())
-    found = sorted(saved, key=lambda path: path.stat().st_mtime)
-    if not found:
+    by_age = sorted(saved, key=lambda path: path.stat().st_mtime)
+    if not by_age:
         raise ValueError(
             f"no run in {ROOT}/ has a checkpoint. Name the run's folder, or start one: "
             + here("scape-gasloc train --config demo.")
         )
-    folder, begun = found[-1].parents[1], found[-1].stat().st_mtime
+    folder, saved_at = by_age[-1].parents[1], by_age[-1].stat().st_mtime
     for other in sorted(ROOT.glob(f"*/{CONFIG_FILE}")):
-        if other.stat().st_mtime > begun and other.parent != folder:
+        if other.stat().st_mtime > saved_at and other.parent != folder:
             note(f"{other.parent} is newer and has no checkpoint: taking {folder}")
     return folder
 
@@ -166,17 +166,18 @@ def _locate_sources(folder: Place, source: str | tuple[str, ...]) -> str | tuple
 
 
 def _locate_data_source(folder: Path, source: str, checksums: set[str]) -> str:
+    """Returns the path of one source: as it is, or below a parent of the run's `folder` if its tokens are there."""
     if source == "stdlib" or Path(source).is_absolute() or not isinstance(place(source), Path):
         return source
-    above = [*folder.absolute().parents, *folder.resolve().parents]
-    there = {(x / source).resolve() for x in above if (x / source / "train.tokens").is_file()}
+    parents = [*folder.absolute().parents, *folder.resolve().parents]
+    candidates = {(x / source).resolve() for x in parents if (x / source / "train.tokens").is_file()}
     if checksums:
         if _read_checksum(Path(source)) in checksums:
             return source
-        there = {x for x in there if _read_checksum(x) in checksums}
-    elif Path(source, "train.tokens").is_file() or len(there) > 1:
+        candidates = {x for x in candidates if _read_checksum(x) in checksums}
+    elif Path(source, "train.tokens").is_file() or len(candidates) > 1:
         return source
-    return str(min(there)) if there else source
+    return str(min(candidates)) if candidates else source
 
 
 def _read_checksum(source: Path) -> str:

@@ -57,10 +57,10 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
 
 def set_up_data(now: Resolution, processes: int, gpu: Device | None = None) -> Resolution:
     """Tokenizes text sources before the devices start. A run that is only planned for a `gpu` needs no text."""
-    config, picks = now.config, now.preset == "finetune"
+    config, is_finetune = now.config, now.preset == "finetune"
     source = config.checkpoint.parameters_from
-    has_text = "data.source" in now.given if picks else config.data.sources != ("stdlib",)
-    if picks and not (source and (has_text or gpu)):
+    has_text = "data.source" in now.given if is_finetune else config.data.sources != ("stdlib",)
+    if is_finetune and not (source and (has_text or gpu)):
         example = f"scape-gasloc train --config finetune {trained.FLAG} HuggingFaceTB/SmolLM2-135M --data.source FOLDER"
         raise ValueError(f"finetune needs a model to start from, and a text: {here(example)}")
     if not source:
@@ -68,13 +68,13 @@ def set_up_data(now: Resolution, processes: int, gpu: Device | None = None) -> R
     if not trained.is_hf(source):
         runs.load_config(trained._run_and_step(source)[0])  # raises a clear error if this is no run
     if has_text or not gpu:
-        config = tokenize_sources(config, source, must_exist=picks)
+        config = tokenize_sources(config, source, must_exist=is_finetune)
     if preflight.lacking_source(config) is None and "stdlib" not in config.data.sources:
         folder = tokens_here(config.data.sources[0], config.data.cache)
         trained.check_tokens(place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False))
     of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
     now = now.set(changes(now.config, config), "derived")
-    return now.derive(_autoconfig.pick_workers(config, now.given, processes) if picks else {}, _MACHINE)
+    return now.derive(_autoconfig.pick_workers(config, now.given, processes) if is_finetune else {}, _MACHINE)
 
 
 def fit_to_devices(now: Resolution, gpu: Device | None = None) -> Resolution:
@@ -83,8 +83,8 @@ def fit_to_devices(now: Resolution, gpu: Device | None = None) -> Resolution:
     if now.preset != "finetune":
         if not preflight.missing_data(config) and preflight.has_chats(config):
             now = now.set({"data.mask_documents": True}, "derived", "chats, which never attend to each other")
-        is_open = source and config.model.dtype is None and config.model.build().dtype != "float32"
-        widens = is_open and _on_cpu(gpu) and trained.is_hf(source)
+        may_widen = source and config.model.dtype is None and config.model.build().dtype != "float32"
+        widens = may_widen and _on_cpu(gpu) and trained.is_hf(source)
         return now.set({"model.dtype": "float32"} if widens else {}, "derived", "a CPU")
     if problem := preflight.missing_data(config):
         raise ValueError(problem)
@@ -144,15 +144,15 @@ def tokenize_sources(
         path = place(source) if must_exist and source != "stdlib" else None
         if isinstance(path, Path) and not path.exists():
             raise not_found(path)
-        found = trained.tokenizer_folder(model) if source == "stdlib" or is_text(source) else None
-        if found is None or (source == "stdlib" and get_tokenizer(found).name == "byte"):
+        tokenizer = trained.tokenizer_folder(model) if source == "stdlib" or is_text(source) else None
+        if tokenizer is None or (source == "stdlib" and get_tokenizer(tokenizer).name == "byte"):
             sources.append(source)
             continue
         console = console_on(highlight=False)
         # `is_first` would start the devices, before their number is set.
         console.quiet = (others := peers()) is not None and others.index > 0
         with ProgressLine(console) as show, announce_if_slow(f"reading {source}", console.print):
-            folder, manifest = tokenize_cached(source, str(found), config.data.cache, show, model, known)
+            folder, manifest = tokenize_cached(source, str(tokenizer), config.data.cache, show, model, known)
         console.print(f"{source} is prepared in {folder}", soft_wrap=True)
         show_result(manifest, console)
         sources.append(str(folder))

@@ -65,6 +65,7 @@ def _flatten_hint(hint: Any) -> list[Any]:
 
 
 def _normalize_flag_values(words: list[str], hint: Any) -> list[str]:
+    """Returns tyro's spelling of a flag's values. A YAML list for a tuple becomes one word for each item."""
     parts = _flatten_hint(hint)
     if all(typing.get_origin(part) is not tuple for part in parts):
         return [_normalize_flag_value(word, parts) for word in words[:1]] + words[1:]
@@ -78,13 +79,14 @@ def _normalize_flag_values(words: list[str], hint: Any) -> list[str]:
 
 
 def _normalize_flag_value(word: str, parts: list[Any]) -> str:
+    """Returns tyro's spelling of one value, given the flattened type hints `parts` of its field."""
     kinds = [x for x in parts if x in (int, float, bool) or typing.get_origin(x) is Literal]
     if not kinds or str in parts:  # Text stays as it is.
         return word
     for value in _candidate_values(word):
         with contextlib.suppress(ValueError):
-            found, choices = coerce(value, kinds[0], ""), typing.get_args(kinds[0])
-            return str(choices[choices.index(found)] if choices else found)
+            parsed, choices = coerce(value, kinds[0], ""), typing.get_args(kinds[0])
+            return str(choices[choices.index(parsed)] if choices else parsed)
     return "None" if type(None) in parts and word.lower() in _NONE else word
 
 

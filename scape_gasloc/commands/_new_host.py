@@ -26,5 +26,5 @@ def settings_of_first(own: Config | None) -> Config:
 def require_same_settings(first: Config, own: Config, flags: Flags) -> None:
     """Raises ValueError if this process's flags have changed the settings, which the rendezvous could not compare."""
     by_rank = {0: first, describe(os.environ, flags).index: own}
-    if found := describe_mismatches({rank: common_settings(dotted(x)) for rank, x in by_rank.items()}):
-        raise ValueError(f"the processes differ in their settings:\n{found}\nGive all the same command.")
+    if mismatches := describe_mismatches({rank: common_settings(dotted(x)) for rank, x in by_rank.items()}):
+        raise ValueError(f"the processes differ in their settings:\n{mismatches}\nGive all the same command.")

@@ -71,17 +71,18 @@ class Search:
                     "run.steps": round(EXTRA_STEPS * config.run.steps),
                 }
             return [x for label, changes in ways.items() for x in self._try(label, self.arguments, changes)]
-        found = list(self._variants_of(name)) or list(self._variants_of("adams"))
-        if not any(x.config.optimizer.bits for x in found):  # onebit has less than half the state
+        runs = list(self._variants_of(name)) or list(self._variants_of("adams"))
+        if not any(x.config.optimizer.bits for x in runs):  # onebit has less than half the state
             onebit = {"optimizer.name": "onebit", "optimizer.density": 1, "optimizer.whiten": True}
-            found += self._with_method("onebit", nodes, onebit)
+            runs += self._with_method("onebit", nodes, onebit)
         workers = {key: dotted(config)[key] for key in ("mesh.worker", "mesh.data")}
         steps = {"run.steps": steps_to_loss(config, config.run.steps)}
-        label = _method_name(config, {*self.left_out, *(x.name for x in found)})
-        own = self._try(label, self.arguments, workers | steps)
-        return found + [x for x in own if all(x.config != other.config for other in found)]
+        label = _method_name(config, {*self.left_out, *(x.name for x in runs)})
+        as_given = self._try(label, self.arguments, workers | steps)
+        return runs + [x for x in as_given if all(x.config != other.config for other in runs)]
 
     def _variants_of(self, name: str) -> Iterator[Candidate]:
+        """Yields the runs of optimizer `name`: on one machine, dense, compressed, and in rounds of several lengths."""
         nodes, dense = self.plan.num_links, Changes({"optimizer.name": name})
         yield from self._with_method(ALONE, 1, dense)
         yield from self._with_method(name, nodes, dense)
@@ -96,13 +97,13 @@ class Search:
         for outer in ("diloco", "gasloc")[: 1 + (nodes > 2)]:
             for length in lengths:
                 rounds = {"outer.name": outer, "outer.payload_dtype": "int4", "outer.local_steps": length}
-                if not (found := self._with_method(f"{outer}_int4", nodes, dense | rounds)):
+                if not (runs := self._with_method(f"{outer}_int4", nodes, dense | rounds)):
                     break
-                yield from found
+                yield from runs
 
     def _with_method(self, label: str, nodes: int, method: Changes) -> list[Candidate]:
         """Tries the run on `nodes` nodes with this optimizer and exchange, in place of those that the user gave."""
-        config, mesh, now = self.plan.config, self.plan.config.mesh, dotted(self.plan.config)
+        config, mesh, current = self.plan.config, self.plan.config.mesh, dotted(self.plan.config)
         layout = node_layout(
             nodes, mesh.workers * mesh.replicas // self.plan.num_links, "outer.name" in method
         )
@@ -111,16 +112,16 @@ class Search:
         if nodes == 1:  # the micro-batches stay as large
             layout["data.accumulate"] = config.data.accumulate * self.plan.num_links
         replaced = [
-            key for key in now if key.startswith(("outer.", "swarm.", "link.")) or not allows_bits([key])
+            key for key in current if key.startswith(("outer.", "swarm.", "link.")) or not allows_bits([key])
         ]
         arguments = _without(self.arguments, replaced)
         islands = {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes}
         changes = {"optimizer.bits": 0, "optimizer.overlap": False, "outer.name": "none"} | method | layout
         changes["run.steps"] = steps_to_loss(update(Config(), method | islands), config.run.steps)
         # A preset or a file may have settings of its own method, which only flags can take back.
-        resets = {key: _DEFAULTS[key] for key in replaced if now[key] != _DEFAULTS[key]}
-        if (found := self._try(label, arguments, changes)) or self.left_out[label] == _TOO_LARGE:
-            return found
+        resets = {key: _DEFAULTS[key] for key in replaced if current[key] != _DEFAULTS[key]}
+        if (runs := self._try(label, arguments, changes)) or self.left_out[label] == _TOO_LARGE:
+            return runs
         return self._try(label, arguments, resets | changes)
 
     def _try(self, label: str, arguments: list[str], changes: Changes) -> list[Candidate]:

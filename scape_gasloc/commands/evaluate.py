@@ -190,8 +190,8 @@ class _Tasks:
 
         def task_metrics(names: Iterable[str]) -> Iterator[tuple[str, dict[str, float]]]:
             for name in names:
-                found = ((k, v) for k, v in results["results"][name].items() if isinstance(v, numbers.Real))
-                scores: dict[str, Any] = {metric.removesuffix(",none"): value for metric, value in found}
+                numeric = ((k, v) for k, v in results["results"][name].items() if isinstance(v, numbers.Real))
+                scores: dict[str, Any] = {metric.removesuffix(",none"): value for metric, value in numeric}
                 is_heading = members.get(name) and not main_metric(scores)
                 yield from task_metrics(members[name]) if is_heading else [(name, scores)]
 
@@ -214,21 +214,21 @@ def table(results: dict[str, Any]) -> Table:
     for folder in results:
         scores_table.add_column(folder, justify="right", overflow="fold")
     columns = [entry["scores"] for entry in results.values()]
-    counted = []
+    accuracies = []
     for name, scores in columns[0].items():
         metric, of_models = main_metric(scores), [column.get(name, {}) for column in columns]
         kind = metric.partition(",")[0]
         # Some tasks give per cent, and the last model may have failed before this task.
         if kind in _ACCURACY_METRICS and all(metric in x and not x[metric] > 1 for x in of_models):
-            counted.append([x[metric] for x in of_models])
+            accuracies.append([x[metric] for x in of_models])
         shown = [other for other in scores if other.partition(",")[0] == kind] or [""]  # with each filter
         for other in shown + ["perplexity", "loss"] * ("tokens" in scores):  # of --tokens
             values = (f"{x[other]:.4f}" if other in x else "-" for x in of_models)
             scores_table.add_row(name if other == metric else "", other, *values)
-    if len(counted) > 1:
-        means = [sum(shares) / len(counted) for shares in zip(*counted, strict=True)]
+    if len(accuracies) > 1:
+        means = [sum(shares) / len(accuracies) for shares in zip(*accuracies, strict=True)]
         scores_table.add_section()
-        scores_table.add_row(f"mean of {len(counted)}", "", *(f"{mean:.4f}" for mean in means))
+        scores_table.add_row(f"mean of {len(accuracies)}", "", *(f"{mean:.4f}" for mean in means))
     return scores_table
 
 

@@ -191,15 +191,15 @@ def _memory_text(
         yield f"To see whether it fits, give the memory of {options.device}, as in --device 80gb."
         return
     room = usable_share() * gpu.memory_bytes
-    has = f"on {options.device}, where JAX takes {amount(room)} of {amount(gpu.memory_bytes)}"
+    where = f"on {options.device}, where JAX takes {amount(room)} of {amount(gpu.memory_bytes)}"
     if options.compile:
         compiled = compiled_memory(config)
         room -= max(0, compiled.total_bytes - estimate.total_bytes)
         yield f"Compiled: {amount(compiled.total_bytes)}, of which {amount(compiled.kept_bytes)} stay between steps."
     if estimate.total_bytes <= room:
-        yield f"It fits {has}."
+        yield f"It fits {where}."
     else:
-        yield f"It does not fit {has} (XLA_CLIENT_MEM_FRACTION). {advice(config, gpu, room, run_with)}"
+        yield f"It does not fit {where} (XLA_CLIENT_MEM_FRACTION). {advice(config, gpu, room, run_with)}"
 
 
 def _gpu_spec(options: Settings) -> Device | None:
@@ -237,11 +237,11 @@ def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Change
     if not (config.mesh.sound and config.data.sound):  # the resolver says what is wrong
         return {}, {}
     base = _resolver.layer(request._replace(flags={})).config_and_problems[0]
-    key, other = ("mesh.data", "mesh.worker")[:: 1 if config.outer.name == "none" else -1]
-    workers = options.workers or max(now[key], options.nodes or 1)
-    wanted: Changes = {key: workers, "mesh.platform": config.mesh.platform.replace("cpu", "auto")}
+    axis, other = ("mesh.data", "mesh.worker")[:: 1 if config.outer.name == "none" else -1]
+    workers = options.workers or max(now[axis], options.nodes or 1)
+    wanted: Changes = {axis: workers, "mesh.platform": config.mesh.platform.replace("cpu", "auto")}
     # The workers of a configuration without rounds would each become an island of that size.
-    adds_rounds = key == "mesh.worker" and base.outer.name == "none"
+    adds_rounds = axis == "mesh.worker" and base.outer.name == "none"
     wanted[other] = 1 if options.workers and adds_rounds and other not in request.flags else now[other]
     shards = max(1, workers * wanted[other] * config.mesh.replicas * config.mesh.fsdp)
     shards *= max(1, config.data.accumulate) if "data.accumulate" in request.flags else 1
@@ -249,7 +249,7 @@ def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Change
         wanted["data.global_batch"] = rows * shards
         if "data.accumulate" not in request.flags:
             wanted["data.accumulate"] = largest_divisor(rows, base.data.accumulate)
-    return {key: workers}, {name: value for name, value in wanted.items() if value != now[name]}
+    return {axis: workers}, {name: value for name, value in wanted.items() if value != now[name]}
 
 
 def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, settings.Config, Changes]:
@@ -260,8 +260,8 @@ def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, 
     # Without the workers, `finetune` would count the GPUs of this machine.
     request = request._replace(flags={**request.flags, **workers, **added})
     now = _resolver.resolve(request)
-    is_old = gpu.capability < MIN_CAPABILITY
-    if is_old and (implementation := now.config.optimizer.implementation) != "xla":
+    is_old_gpu = gpu.capability < MIN_CAPABILITY
+    if is_old_gpu and (implementation := now.config.optimizer.implementation) != "xla":
         added |= {} if implementation == "auto" else {"optimizer.implementation": "xla"}
         now = now.set({"optimizer.implementation": "xla"}, "derived", "a card on which no kernel runs")
     if not resumed:
@@ -269,7 +269,7 @@ def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, 
     if explains:
         pretrain._explain(request, now)
     config = now.config
-    if is_old and config.model.build().dtype != "float32":
+    if is_old_gpu and config.model.build().dtype != "float32":
         added["model.dtype"] = "float32"
     return with_paths(options), settings.update(config, added), added
 
@@ -351,13 +351,13 @@ def check_folder(path: pathlib.Path) -> None:
 
 def measured_rows(path: pathlib.Path) -> list[tuple[str, ...]]:
     """Returns table rows that compare the measurements in a comm.json with their predictions."""
-    wanted = f"--measured must be a comm.json of scripts/bench/comm.py, got {path}"
+    requirement = f"--measured must be a comm.json of scripts/bench/comm.py, got {path}"
     if not path.is_file():
-        raise ValueError(f"{wanted}, which is not there.")
+        raise ValueError(f"{requirement}, which is not there.")
     try:
         content = json.loads(path.read_text())
     except (OSError, ValueError, RecursionError) as error:  # ValueError includes bytes that are no text
-        raise ValueError(f"{wanted}, which is no JSON: {error}. Run that benchmark again.") from error
+        raise ValueError(f"{requirement}, which is no JSON: {error}. Run that benchmark again.") from error
     try:
         cells, task = content["cells"], content["settings"]
         million, workers = task["million"], task["workers"]
@@ -366,12 +366,12 @@ def measured_rows(path: pathlib.Path) -> list[tuple[str, ...]]:
         known = False
     if not known:
         raise ValueError(
-            f"{wanted}, which lacks settings with million > 0 and workers >= 2, or cells. Run it first."
+            f"{requirement}, which lacks settings with million > 0 and workers >= 2, or cells. Run it first."
         )
     try:
         return report.measured_rows(compare(cells, models.abstract_params(of_size(million)), workers))
     except ValueError as error:
-        raise ValueError(f"{wanted}: {error}") from error
+        raise ValueError(f"{requirement}: {error}") from error
 
 
 def show(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], console: Console) -> None:

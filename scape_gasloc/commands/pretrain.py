@@ -97,8 +97,8 @@ def main(arguments: list[str] | None = None) -> int:
         flags, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
         prepare_heap()
         try:
-            given = _read_arguments(rest)
-            request, resumed = _prepare_start(given, flags)
+            parsed = _read_arguments(rest)
+            request, resumed = _prepare_start(parsed, flags)
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
             exit_if_closed(error)
             if os.environ.get("SCAPE_TRACEBACK"):
@@ -106,24 +106,24 @@ def main(arguments: list[str] | None = None) -> int:
             _print_error(f"error: {error}")
             call_off(flags, str(error), start_secs)
             return 2
-        request, processes = _join(request, resumed, given, flags, start_secs)
-        now = _resolver.resolve(request)
-        lay_out = None
+        request, processes = _join(request, resumed, parsed, flags, start_secs)
+        resolution = _resolver.resolve(request)
+        node_layout = None
         if not resumed:
-            now = _finetuning.set_up_data(now, processes)
-            if now.preset not in _PAPER_RECIPES:
-                lay_out = node_rule(now, processes)
-                now = lay_out(now)
-        config = _finetuning.configure_resume(now.config, resumed) if resumed else now.config
+            resolution = _finetuning.set_up_data(resolution, processes)
+            if resolution.preset not in _PAPER_RECIPES:
+                node_layout = node_rule(resolution, processes)
+                resolution = node_layout(resolution)
+        config = _finetuning.configure_resume(resolution.config, resumed) if resumed else resolution.config
         prepare_for(config, processes, runs.cpu_devices(resumed) if resumed and processes == 1 else None)
         if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
             _silence_native_stdout()
         require_same_devices()
         if not resumed:
-            now = _finetuning.fit_to_devices(now)
-            config = now.config
+            resolution = _finetuning.fit_to_devices(resolution)
+            config = resolution.config
         if is_first():
-            _explain(request, now, lay_out)
+            _explain(request, resolution, node_layout)
         if processes > 1:
             compile_once(PROGRAMS)
         else:
@@ -139,7 +139,7 @@ def main(arguments: list[str] | None = None) -> int:
         with _watch_first_exchange(config):
             connect(setup, peers())
             preflight.agree_on_kernels(config)
-        step = trained._run_and_step(given.resume)[1] if given.resume else None
+        step = trained._run_and_step(parsed.resume)[1] if parsed.resume else None
         if resumed and _branch.is_branch(resumed, config):
             with _branch.branch(resumed, step, config) as folder:
                 outcome = train(setup, folder, resume=True)
@@ -232,9 +232,7 @@ def _facts_to_compare(
     resume: dict[str, object] = {"--resume": resumed is not None, "the step of --resume": step}
     if config:
         return settings.dotted(config) | resume
-    is_branch = any(
-        flag.startswith("--run.folder") for flag in arguments.flags
-    )  # then it is not the resumed one
+    is_branch = any(flag.startswith("--run.folder") for flag in arguments.flags)
     return {NO_SETTINGS: True, **({} if is_branch else {"run.folder": resumed}), **resume}
 
 
@@ -246,11 +244,11 @@ def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
 
 def _read_arguments(arguments: list[str]) -> _Arguments:
     """Splits the arguments of `train`, and reads their settings file."""
-    first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    first.add_argument("--config")
-    first.add_argument("--config-file")
-    first.add_argument("--resume", nargs="?", const=_NEWEST)
-    options, flags = first.parse_known_args(arguments)
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--config")
+    parser.add_argument("--config-file")
+    parser.add_argument("--resume", nargs="?", const=_NEWEST)
+    options, flags = parser.parse_known_args(arguments)
     file = settings.read_settings(options.config_file) if options.config_file else StoredSettings()
     return _Arguments(options.config, options.resume, file, flags)
 
@@ -271,8 +269,8 @@ def _request(
     assert __doc__
     optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())
     description = f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
-    shown = _resolver.resolve(request).config if {"-h", "--help"} & {*given.flags} else settings.Config()
-    flags = parse_flags(given.flags, default=shown, prog=program(), description=description)
+    defaults = _resolver.resolve(request).config if {"-h", "--help"} & {*given.flags} else settings.Config()
+    flags = parse_flags(given.flags, default=defaults, prog=program(), description=description)
     if stored and folder:
         asked, before = {**given.file.values, **flags}, settings.dotted(stored)
         for key in ("checkpoint.parameters_from", "checkpoint.parameters_worker"):
@@ -341,7 +339,7 @@ def command() -> int:
     """
     code, reason = 2, "its settings, data or memory, as it printed"
     try:
-        code = code_of_others = main()
+        code = peers_code = main()
         if code == NOT_WRITTEN:
             reason = "the run's folder cannot be written, as it printed"
     except Exception as error:
@@ -353,10 +351,10 @@ def command() -> int:
             others.abort_run(f"an exchange between the processes failed: {problem}")
             time.sleep(_LOST_SECS)  # another thread may be ending this process
         _print_error(traceback.format_exc())
-        reason, code_of_others = f"{type(error).__name__}: {str(error)[:300]}", EXIT_CODE
+        reason, peers_code = f"{type(error).__name__}: {str(error)[:300]}", EXIT_CODE
     others = peers()
     if code in (2, NOT_WRITTEN) and others is not None:
-        others.fail(reason, code_of_others)
+        others.fail(reason, peers_code)
         os._exit(code)
     if code == NOT_WRITTEN:
         os._exit(code)  # at a regular exit, threads that cannot write might be waited for without end

@@ -68,9 +68,9 @@ def main(settings: Settings) -> None:
     with gasloc_jax.Onlooker(settings.address, password=secret, certificates=settings.certificates) as swarm:
 
         def table() -> Table:
-            found = members.table(list(map(members.as_record, swarm.members())))
-            found.caption = None if found.rows else f"no member answers at {settings.address}"
-            return found
+            result = members.table(list(map(members.as_record, swarm.members())))
+            result.caption = None if result.rows else f"no member answers at {settings.address}"
+            return result
 
         if settings.export is not None:
             write(mean_model(swarm, settings.tokenizer), settings.export, settings.dtype)
@@ -108,15 +108,15 @@ def mean_model(swarm: gasloc_jax.Onlooker, tokenizer: str) -> Trained:
         )
     model = update(Config(), {"model": about["model"], "data.length": 1}).model.build()
     wanted = about.get("tokenizer")
-    found = get_tokenizer(tokenizer or "byte")
-    if found.name != wanted:
+    loaded = get_tokenizer(tokenizer or "byte")
+    if loaded.name != wanted:
         raise ValueError(
-            f"--tokenizer must be the swarm's, {wanted!r}, got {found.name!r}. Name it, or the folder {KEPT_FOLDER} of a "
+            f"--tokenizer must be the swarm's, {wanted!r}, got {loaded.name!r}. Name it, or the folder {KEPT_FOLDER} of a "
             "member's run."
         )
     params, senders = swarm.mean_params(models.abstract_params(model))
     description = f"the mean of {', '.join(x.name for x in senders)} in round {max(x.round for x in senders)}"
-    return Trained(model, params, found, description, origin=origin_in(tokenizer) if tokenizer else None)
+    return Trained(model, params, loaded, description, origin=origin_in(tokenizer) if tokenizer else None)
 
 
 def command() -> None:

@@ -66,9 +66,8 @@ def resolve(request: Request) -> Resolution:
             )
     if request.file.is_whole or now.preset in ("", "finetune"):
         return now
-    if (
-        now.config.optimizer.rule == "compensated"
-    ):  # a preset's long warm-up would send most of the run's bytes
+    # A preset's long warm-up would send most of the run's bytes.
+    if now.config.optimizer.rule == "compensated":
         now = now.derive({"optimizer.density_warmup_fraction": 0.0}, "the rule, which has its own default")
     if now.preset == "gasloc-demo":
         now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")

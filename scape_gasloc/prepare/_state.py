@@ -38,9 +38,8 @@ class State:
         if not path.exists():
             return cls()
         saved = json.loads(path.read_bytes())
-        if (
-            saved.pop("format", None) != _FORMAT
-        ):  # Its position counts something else, so the work begins again.
+        # In another format the position counts something else, so the work begins again.
+        if saved.pop("format", None) != _FORMAT:
             return cls(written=saved["written"])
         return cls(**saved | {"notes": Notes(**saved["notes"]), "position": tuple(saved["position"])})
 

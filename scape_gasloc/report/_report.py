@@ -98,9 +98,7 @@ def read_run(
 def write_report(folder: str | Path) -> Path:
     """Writes FOLDER/report.html and returns its path."""
     folder = on_disk(folder, "a run whose report is made again")
-    run = read_run(
-        folder, metrics._sample_records
-    )  # a plot cannot show more points, which would only take memory
+    run = read_run(folder, metrics._sample_records)  # a plot cannot show more points
     settings = {key: value for key, value in run.config.items() if key != ABOUT}
     made_by = run.config.get(ABOUT, {})
     # The tests start hundreds of small runs, of which drawing would take a third.

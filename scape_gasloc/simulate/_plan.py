@@ -128,9 +128,8 @@ class Plan:
         if card := self.device or self.card:
             return _hardware.compression_secs(card, model) / config.mesh.devices_of_worker
         tokens = _hardware.compression_flops(model) / _hardware.flops_per_token(model, config.data.length)
-        replicas = (
-            config.mesh.workers * config.mesh.replicas / self.workers
-        )  # each compresses the whole gradient
+        # Each replica compresses the whole gradient.
+        replicas = config.mesh.workers * config.mesh.replicas / self.workers
         return _COMPRESSION_OVER_PRODUCTS * tokens * self.token_secs * replicas
 
     def _link_share(self, method: Method) -> float:

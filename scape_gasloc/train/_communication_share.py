@@ -62,9 +62,8 @@ class CommunicationShare:
             passes = record.get("passes_secs", 0.0) * steps / secs
         elif share < _SATURATED_SHARE:
             passes = 1.0
-        elif (
-            "flops_utilisation" in record
-        ):  # the link sets the pace, so the step's time says nothing about them
+        elif "flops_utilisation" in record:
+            # The link sets the pace, so the step's time says nothing about the devices.
             passes = min(1.0, record["flops_utilisation"] / UTILISATION)
         else:
             return {}

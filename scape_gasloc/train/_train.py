@@ -192,9 +192,8 @@ def _attempt(
                     files, start_step=state.step, tensorboard=board, trackers=started, secs=secs
                 )
                 stack.enter_context(writer)
-                if (
-                    state.changes
-                ):  # with the first step that they affect, so that a repeated resume replaces the record
+                # They are logged with the first step that they affect, so that a repeated resume replaces the record.
+                if state.changes:
                     writer.write({"step": min(state.step + 1, total), "changes": state.changes})
             loop = Loop(run, state, checkpoints, writer, began)
             streak = loop.steps()
