@@ -46,17 +46,18 @@ class StoredSettings(NamedTuple):
 def migrate_settings(document: Mapping[str, Any], name: object) -> StoredSettings:
     """Migrates a run's config.json, or a handwritten file of settings."""
     about, values = document.get(ABOUT), dict[str, Any]()
-    number = about.get("settings_version", 1) if isinstance(about, Mapping) else 1
+    version = about.get("settings_version", 1) if isinstance(about, Mapping) else 1
     for key, x in document.items():
         if key in _SECTIONS and isinstance(x, Mapping | None):
             values |= {f"{key}.{inner}": y for inner, y in (x or {}).items()}
         elif key != ABOUT:
             values[str(key)] = x
-    _require_known(number, RUN_FORMAT, name)
-    return _migrate_values(values, number)._replace(is_whole=document.keys() >= _FIRST_SECTIONS)
+    _require_known(version, RUN_FORMAT, name)
+    return _migrate_values(values, version)._replace(is_whole=document.keys() >= _FIRST_SECTIONS)
 
 
 def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
+    """Migrates dotted settings that were stored in format `number`."""
     values, migrated, notes = dict(stored), {}, []
     if number < 2 and values.keys() >= _ALWAYS_IN_FORMAT_1:
         values.setdefault("optimizer.revision", 1)
@@ -87,10 +88,10 @@ def _settings_that_format_1_implied(stored: Mapping[str, Any]) -> dict[str, Any]
 
 def migrate_checkpoint(meta: Mapping[str, Any], name: object) -> tuple[dict[str, Any], tuple[str, ...]]:
     """Returns a checkpoint's metadata, and the notes on its settings."""
-    number = meta.get("format", 1)  # Format 2 stored no number here, and the steps for 1 leave it as it is.
-    _require_known(number, RUN_FORMAT, name)
-    settings, data, totals = _migrate_values(meta["config"], number), meta["data"], meta["totals"]
-    if number < 3:
+    version = meta.get("format", 1)  # Format 2 stored no number here, and the steps for 1 leave it as it is.
+    _require_known(version, RUN_FORMAT, name)
+    settings, data, totals = _migrate_values(meta["config"], version), meta["data"], meta["totals"]
+    if version < 3:
         data, totals = {"method": {}, **data}, {"rollbacks": 0.0, **totals}
         if "order" not in data and isinstance(data.get("data"), Mapping):
             data["order"] = _first_order(data["data"])
@@ -106,6 +107,7 @@ def _first_order(identity: Mapping[str, Any]) -> dict[str, Any]:
     seeds = np.random.SeedSequence(identity["seed"]).generate_state(len(checksums)).tolist()
     epoch_size = -identity["global_batch"] if len(checksums) == 1 else 0  # see `Cursor`
     keys = (f"{x}-{checksums[:i].count(x)}" for i, x in enumerate(checksums))
+    # Each cursor is the seed, the epoch size, the rounds of the shuffle and the windows read.
     return {
         "since": 0,
         "files": {key: [seed, epoch_size, 4, 0] for key, seed in zip(keys, seeds, strict=True)},
@@ -119,9 +121,9 @@ def migrate_summary(summary: dict[str, Any], last_step: int) -> dict[str, Any]:
 
 def migrate_manifest(manifest: Mapping[str, Any], name: object) -> dict[str, Any]:
     """Migrates the manifest of token files, or the request of an unfinished preparation."""
-    number, settings = manifest.get("format", 1), dict(manifest["settings"])
-    _require_known(number, MANIFEST_FORMAT, name)
-    if number < 2:
+    version, settings = manifest.get("format", 1), dict(manifest["settings"])
+    _require_known(version, MANIFEST_FORMAT, name)
+    if version < 2:
         settings = {"encoding": "", "first_token": False} | settings
         if settings.get("train_text_mb") == float("inf"):  # a bare Infinity, which is no JSON
             settings["train_text_mb"] = "inf"

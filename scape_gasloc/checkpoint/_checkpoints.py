@@ -161,6 +161,7 @@ class Checkpoints:
         self._set_aside(step, note, _REWOUND_FOLDER)
 
     def _set_aside(self, after: int, note: Callable[[str], Any], aside: str) -> None:
+        """Moves the checkpoints after step `after` to the subfolder `aside` on every disk, and drops them from `steps`."""
         if not self._disks.are_separate and all(step <= after for step in self.steps):
             return
 

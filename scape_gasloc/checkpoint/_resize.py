@@ -34,6 +34,7 @@ def make_resize(resize: Resize, saved: Mapping[str, Any], wanted: Mapping[str, A
 
 
 def _pad(old: Any, new: Any) -> Any:
+    """Returns the abstract leaf `old`, padded where needed so that the sharding of `new` divides it."""
     if old.shape == new.shape or old.ndim != new.ndim or not isinstance(new.sharding, NamedSharding):
         return old
     if new.sharding.is_fully_replicated:  # as in a single island, whose devices should share the old workers

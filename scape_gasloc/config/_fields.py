@@ -258,7 +258,7 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
         )
     names = {field.name for field in dataclasses.fields(settings)}  # type: ignore[arg-type]
     sections: dict[str, dict[str, Any]] = {}
-    plain: dict[str, Any] = {}
+    replaced: dict[str, Any] = {}
     with gather_problems():
         for key, value in values.items():
             head, _, tail = str(key).partition(".")
@@ -283,10 +283,10 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
                     f"unknown setting {prefix + str(key)!r}. {full} has no keys of its own; write {full}: value."
                 )
             else:
-                plain[head] = value
+                replaced[head] = value
         for head, entries in sections.items():
-            plain[head] = update(getattr(settings, head), entries, prefix=f"{prefix}{head}.", known=known)
-        return dataclasses.replace(settings, **plain)  # type: ignore[type-var]
+            replaced[head] = update(getattr(settings, head), entries, prefix=f"{prefix}{head}.", known=known)
+        return dataclasses.replace(settings, **replaced)  # type: ignore[type-var]
 
 
 def _suggest_key(name: str, known: Sequence[str]) -> str:

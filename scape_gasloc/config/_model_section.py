@@ -143,8 +143,8 @@ def section_for(model: models.Config, near: str) -> dict[str, Any]:
     values["sliding_window"] = getattr(model, "sliding_window", None)
     for key in (*_SHAPE, *_SHAPE_OF_LLAMA):
         value, preset = (getattr(config, _FIELD.get(key, key), None) for config in (model, base))
-        keeps = value == preset or (key in _SHAPE_OF_LLAMA and model.family == "gpt")
-        values[key] = None if keeps else value
+        is_default = value == preset or (key in _SHAPE_OF_LLAMA and model.family == "gpt")
+        values[key] = None if is_default else value
     if model.head_size != model.width // model.n_heads or model.head_size != base.head_size:
         values["head_dim"] = model.head_size
     if isinstance(model, models.LlamaConfig) and model.rope_scaling is not None:

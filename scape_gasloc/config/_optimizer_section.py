@@ -168,21 +168,21 @@ class OptimizerConfig(Settings):
             "two out.",
         )
         self._require_fractions("density_warmup_fraction")
-        in_jax = self.implementation in ("auto", "xla")
+        allows_xla = self.implementation in ("auto", "xla")
         require(
-            not self.sharded or (self._spec.takes("sharded") and in_jax),
+            not self.sharded or (self._spec.takes("sharded") and allows_xla),
             f"optimizer.sharded needs optimizer.name {names_taking('sharded')} and implementation auto or xla, got "
             f"{self.name} and {self.implementation}. Leave it out for the others.",
         )
-        plain = self.clip_order == "before" and not self.staleness_power
+        is_plain = self.clip_order == "before" and not self.staleness_power
         require(
-            self.rule == "paper" or (self._spec.takes("rule") and plain),
+            self.rule == "paper" or (self._spec.takes("rule") and is_plain),
             f"optimizer.rule {self.rule} needs optimizer.name {names_taking('rule')}, clip_order before and "
             f"staleness_power 0, got {self.name}, {self.clip_order} and {self.staleness_power}. Set these, or leave the "
             "rule out.",
         )
         require(
-            in_jax or not self._replays,
+            allows_xla or not self._replays,
             f"optimizer.rule {self.rule} has no GPU kernels, so it needs optimizer.implementation auto or xla, got "
             f"{self.implementation}. Use one of these, or leave the rule out.",
         )

@@ -214,10 +214,10 @@ class OuterConfig(Settings):
 
     def last_round_problem(self, start: int, total: int) -> str | None:
         """Says if the last round is too short for the delay, or returns None."""
-        left = (total - start) % self.steps_per_round
-        if left and left <= self.delay:
+        last_round = (total - start) % self.steps_per_round
+        if last_round and last_round <= self.delay:
             return (
-                f"run.steps must leave a last round of more than outer.delay = {self.delay} steps, got {left}. Use "
-                f"{total - left} steps."
+                f"run.steps must leave a last round of more than outer.delay = {self.delay} steps, got {last_round}. Use "
+                f"{total - last_round} steps."
             )
         return None

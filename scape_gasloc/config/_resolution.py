@@ -65,19 +65,19 @@ class Resolution:
         self, without: Callable[[Collection[str]], "Resolution"], keys: Collection[str]
     ) -> Iterator[str]:
         """Warns of each of `keys` that changes other settings, although the run would have its value anyway."""
-        step = [key for key in ("outer.learning_rate", "outer.momentum") if key in keys]
-        for group in filter(None, (step, *([key] for key in sorted(keys) if key not in step))):
+        outer_step = [key for key in ("outer.learning_rate", "outer.momentum") if key in keys]
+        for group in filter(None, (outer_step, *([key] for key in sorted(keys) if key not in outer_step))):
             try:
                 lost = changes(self.config, (other := without(group)).config)
             except ValueError:  # the run needs this setting
                 continue
             others = {key: x for key, x in lost.items() if key not in group}
             # Any outer step turns the picked one off, which is as surprising next to the picked value as at it.
-            if others and (others == lost or group is step):
+            if others and (others == lost or group is outer_step):
                 # The graph that suits the picked step can diverge with a distant one.
-                given = dotted(self.config)
+                current = dotted(self.config)
                 is_near = all(
-                    math.isclose(given[k] or 0, lost[k] or 0, rel_tol=0.1) for k in lost if k in group
+                    math.isclose(current[k] or 0, lost[k] or 0, rel_tol=0.1) for k in lost if k in group
                 )
                 # What another rule derived in place of the one that is off would change again with `others`.
                 picked = {

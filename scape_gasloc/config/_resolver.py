@@ -101,10 +101,10 @@ def layer(request: Request) -> Resolution:
         model = update(
             Config(), {k: x for k, x in now.values.items() if k.startswith(("model.", "data.length"))}
         )
-        taken = changes(model, with_model(model, source, name == "finetune"))
+        of_model = changes(model, with_model(model, source, name == "finetune"))
         # A stage with a longer context has positions of its own.
         now = now.set(
-            {k: x for k, x in taken.items() if not (k.startswith("model.rope_") and k in file.values)},
+            {k: x for k, x in of_model.items() if not (k.startswith("model.rope_") and k in file.values)},
             "derived",
             source,
         )
@@ -135,11 +135,11 @@ def adapt(now: Resolution) -> Resolution:
         return now
     mesh, data, model = config.mesh, config.data, config.model.shape()
     # In rounds, a stored run's topology or delay is part of the experiment.
-    off = [
+    resettable = [
         "optimizer.bits",
         *(key for key in _DEFAULTS if key.startswith("outer.") and config.outer.name == "none"),
     ]
-    remedies = {key: {key: _DEFAULTS[key]} for key in off}
+    remedies = {key: {key: _DEFAULTS[key]} for key in resettable}
     remedies["mesh.worker"] = (
         {} if "mesh.worker" in now.typed else {"mesh.worker": 1, "mesh.data": mesh.workers}
     )

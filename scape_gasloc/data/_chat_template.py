@@ -52,12 +52,13 @@ class ChatTemplate:
         marked, render = (self._render_marked(values, messages), functools.partial(self._render, values))
         text, turns = _strip_markers(marked), [i for i, x in enumerate(messages) if x["role"] == "assistant"]
         trained = [has_loss(messages[i]) for i in turns]
-        found = enumerate(re.finditer(f"{OPEN}[^{CLOSE}]*{CLOSE}", marked))
-        declared = [(x.start() - 2 * i, x.end() - 2 * i - 2) for i, x in found]  # by {% generation %}
+        matches = enumerate(re.finditer(f"{OPEN}[^{CLOSE}]*{CLOSE}", marked))
+        # Each earlier pair of markers, which `text` lacks, shifts a span by 2 characters.
+        declared = [(x.start() - 2 * i, x.end() - 2 * i - 2) for i, x in matches]  # by {% generation %}
         if declared and (all(trained) or len(declared) == len(turns)):
             return text, declared if all(trained) else list(itertools.compress(declared, trained))
-        spans, done, changed = [], 0, self._locate_turns(render, text, messages, turns)
-        for start, end in map(changed.__getitem__, turns):
+        spans, done, turn_spans = [], 0, self._locate_turns(render, text, messages, turns)
+        for start, end in map(turn_spans.__getitem__, turns):
             if self._assistant_header and (before := text.rfind(self._assistant_header, done, start)) >= 0:
                 start = before + len(self._assistant_header)
             ended = self._end_of_turn.match(text, end)
@@ -81,9 +82,9 @@ class ChatTemplate:
         Many turns are replaced at once to avoid quadratic time. Sentinels in the others split the text into one piece per
         change.
         """
-        found: dict[int, Span] = {}
-        for some in filter(None, (turns[::2], turns[1::2])):
-            chosen, is_alone = set(some), len(some) == 1
+        spans: dict[int, Span] = {}
+        for subset in filter(None, (turns[::2], turns[1::2])):
+            chosen, is_alone = set(subset), len(subset) == 1
             fenced = [
                 x if i in chosen or is_alone else _template_probe.add_sentinel(x)
                 for i, x in enumerate(messages)
@@ -98,13 +99,13 @@ class ChatTemplate:
             others = [other] if is_alone else other.split(_template_probe.SENTINEL)
             starts = itertools.accumulate(map(len, pieces), initial=0)
             changed = [x for x in zip(starts, pieces, others, strict=False) if is_alone or x[1] != x[2]]
-            if (len(pieces), len(changed)) != (len(others), len(some)) or "".join(pieces) != text:
-                found |= self._locate_turns(render, text, messages, some)
+            if (len(pieces), len(changed)) != (len(others), len(subset)) or "".join(pieces) != text:
+                spans |= self._locate_turns(render, text, messages, subset)
                 continue
-            for i, (offset, piece, without) in zip(some, changed, strict=True):
+            for i, (offset, piece, without) in zip(subset, changed, strict=True):
                 start, end = (locate if messages[i].get("tool_calls") else _diff_span)(piece, without)
-                found[i] = offset + start, offset + end
-        return found
+                spans[i] = offset + start, offset + end
+        return spans
 
     def _render_without(
         self, render: Render, messages: Sequence[Message], turns: set[int]
@@ -137,7 +138,7 @@ class ChatTemplate:
         """Returns the span of the turn that `without` lacks, excluding its header and end token."""
         start, end = _diff_span(text, without)  # which is too late if the next turn begins alike
         after = self._render({}, _EXCHANGE).rpartition(_BLANK)[2]
-        closing = found[0].strip() if (found := self._end_of_turn.match(after)) else ""
+        closing = match[0].strip() if (match := self._end_of_turn.match(after)) else ""
         if closing and (last := text.rfind(closing, start, end)) >= 0:
             start, end = max(0, start - (end - last - len(closing))), last
         header = text.find(self._assistant_header, start, end)
@@ -179,6 +180,7 @@ class ChatTemplate:
         return with_reasoning(message)
 
     def _renders_result_type(self, kind: type) -> bool:
+        """Returns whether the template can render a tool result of type `kind`, dict or list. The answer is cached."""
         if kind not in self._supported_types:
             self._supported_types[kind], result, id = True, {"value": _template_probe.SENTINEL}, "a" * 9
             call = {"id": id, "type": "function", "function": {"name": "f", "arguments": {}}}

@@ -148,9 +148,9 @@ class FastTokenizer:
         """Returns the ids of a chat's text, and for each whether it reaches into one of the spans of characters."""
         firsts, lasts = np.array([*sorted(spans), (len(text) + 1, len(text) + 1)]).T
         ids, inside = [], []
-        for found, starts, ends in encode_in_windows(self._special.full_tokenizer, text):
+        for window_ids, starts, ends in encode_in_windows(self._special.full_tokenizer, text):
             first = firsts[np.searchsorted(lasts, starts, "right")]  # of the next span that has not ended
-            ids.append(found.astype(self._dtype))
+            ids.append(window_ids.astype(self._dtype))
             # The offsets of mere blanks may be trimmed to nothing.
             inside.append((ends > first) | (starts >= first))
         return np.concatenate(ids), np.concatenate(inside)

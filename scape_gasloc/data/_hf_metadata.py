@@ -65,12 +65,12 @@ def bos_tokens(origin: Path, tokenizer: Tokenizer) -> tuple[int, ...]:
 def save(origin: Path | None, tokenizer: Tokenizer, to: Path, *, has_chats: bool) -> None:
     """Saves the tokenizer and generation settings of a run that fine-tunes `origin` or trains a new model."""
     tokenizer.save(to)
-    first = getattr(tokenizer, "beginning", ())
-    new = {"bos_token_id": (*first, tokenizer.end_of_text)[0], "eos_token_id": tokenizer.end_of_text}
+    bos = getattr(tokenizer, "beginning", ())
+    new = {"bos_token_id": (*bos, tokenizer.end_of_text)[0], "eos_token_id": tokenizer.end_of_text}
     ids, generation = (_special_token_ids(origin), _generation_config(origin)) if origin else (new, dict(new))
-    known = stop_tokens(origin) if origin else [tokenizer.end_of_text]
-    if has_chats and (end := _end_of_answer(tokenizer)) not in known:
-        generation["eos_token_id"] = [*known, end]
+    stops = stop_tokens(origin) if origin else [tokenizer.end_of_text]
+    if has_chats and (end := _end_of_answer(tokenizer)) not in stops:
+        generation["eos_token_id"] = [*stops, end]
     _write_json(to / MODEL, ids)
     _write_json(to / GENERATION, generation)
 

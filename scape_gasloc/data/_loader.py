@@ -306,8 +306,8 @@ class EvalBatches:
         file_targets = np.bincount(all_files, np.minimum(self.length, sizes[all_files] - 1 - all_starts))
         file_weights = np.asarray(self.text.shares) * file_targets.sum() / file_targets
         for first in range(0, len(all_starts), self.global_batch):
-            every = all_files, all_windows, all_starts
-            files, windows, starts = (x[first : first + self.global_batch][self.rows] for x in every)
+            columns = all_files, all_windows, all_starts
+            files, windows, starts = (x[first : first + self.global_batch][self.rows] for x in columns)
             size = self.rows.stop - self.rows.start
             tokens = np.zeros((size, self.length + 1), np.int32)
             weight = np.zeros((size, self.length), np.float32)

@@ -99,25 +99,25 @@ class RowLayout:
         self, tokens: NDArray[np.int32], files: NDArray[np.integer], rows: NDArray[np.integer]
     ) -> dict[str, np.ndarray]:
         """Returns "weight" and "documents", where needed, for the `tokens` of these rows."""
-        marks: dict[str, np.ndarray] = {}
+        extras: dict[str, np.ndarray] = {}
         if self._chats:
-            marks["weight"] = np.ones(tokens[:, 1:].shape, np.float32)
-            marks["documents"] = np.zeros(tokens[:, 1:].shape, np.int32)
+            extras["weight"] = np.ones(tokens[:, 1:].shape, np.float32)
+            extras["documents"] = np.zeros(tokens[:, 1:].shape, np.int32)
         if self._end_of_text is not None:
-            marks["documents"] = np.cumsum(tokens[:, :-1] == self._end_of_text, axis=1, dtype=np.int32)
-        for i, start in enumerate(self.starts(files, rows).tolist() if marks else ()):
+            extras["documents"] = np.cumsum(tokens[:, :-1] == self._end_of_text, axis=1, dtype=np.int32)
+        for i, start in enumerate(self.starts(files, rows).tolist() if extras else ()):
             file, targets = int(files[i]), np.arange(start + 1, start + tokens.shape[1], dtype=np.uint64)
             if file in self._chats:
-                places, prompts = self._chats[file]
-                first, last = places[rows[i]].tolist()
+                bounds, prompts = self._chats[file]
+                first, last = bounds[rows[i]].tolist()
                 is_answer = np.searchsorted(prompts, targets, "right") % 2
-                marks["weight"][i] = is_answer * (targets > first) * (targets <= last)
+                extras["weight"][i] = is_answer * (targets > first) * (targets <= last)
             if (index := self._documents.get(file)) is not None:
                 # The token that ends a document stands before the next, but a chat begins with its own first token.
                 inputs = targets - np.uint64(file in self._chats)
                 before = np.searchsorted(index, np.uint64(start), "right")
-                marks["documents"][i] = np.searchsorted(index, inputs, "right") - before
-        return marks
+                extras["documents"][i] = np.searchsorted(index, inputs, "right") - before
+        return extras
 
 
 def _open_index(tokens: Path, suffix: str) -> NDArray[np.uint64]:

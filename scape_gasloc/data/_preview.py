@@ -34,9 +34,9 @@ def example(source: str) -> str:
         return tokenizer.decode(file.tokens[start:stop], **with_special_tokens(tokenizer))
 
     lines = ["The first document, as the model gets it:"]
-    for is_given, start, stop in pieces[:_PIECES]:
+    for is_prompt, start, stop in pieces[:_PIECES]:
         first, last = text(start, min(stop, start + _TOKENS)), text(max(start, stop - _TOKENS), stop)
         is_long = stop - start > _TOKENS or len(first) > 2 * _CHARACTERS
         shown = f"{first[:_CHARACTERS]} [...] {last[-_CHARACTERS:]}" if is_long else first
-        lines.append(f"  {'no loss' if is_given else 'LEARNED'} | {sanitize(shown)}")
+        lines.append(f"  {'no loss' if is_prompt else 'LEARNED'} | {sanitize(shown)}")
     return "\n".join(lines + ["  [...]"] * (len(pieces) > _PIECES))

@@ -106,7 +106,7 @@ def _interleave_files(shares: Sequence[float]) -> tuple[NDArray[np.int32], NDArr
     """Interleaves the files evenly, each at least once a period. Returns each slot's file and its index in that file."""
     counts = np.maximum(1, np.rint(np.asarray(shares) * _PERIOD).astype(int))
     counts[np.argmax(counts)] += _PERIOD - counts.sum()
-    before = np.concatenate([np.arange(count, dtype=np.int32) for count in counts])
+    index_in_file = np.concatenate([np.arange(count, dtype=np.int32) for count in counts])
     files = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
-    order = np.argsort((before + 0.5) / counts[files], kind="stable")
-    return files[order], before[order]
+    order = np.argsort((index_in_file + 0.5) / counts[files], kind="stable")
+    return files[order], index_in_file[order]

@@ -38,12 +38,12 @@ def add_sentinel(message: Message) -> Message:
 
 def _outer_pieces(text: str) -> list[tuple[int, int]]:
     """Returns the spans of the first and last stretch of text between tags, without surrounding whitespace."""
-    found, start = list[tuple[int, int]](), 0
+    spans, start = list[tuple[int, int]](), 0
     for end, following in [*(x.span() for x in _TAG.finditer(text)), (len(text), 0)]:
         if piece := text[start:end].rstrip():
-            found[1:] = [(start + len(piece) - len(piece.lstrip()), start + len(piece))]
+            spans[1:] = [(start + len(piece) - len(piece.lstrip()), start + len(piece))]
         start = following
-    return found
+    return spans
 
 
 def find_dropped(
@@ -79,11 +79,11 @@ def find_dropped(
             return call | {"arguments": {"": tag("?", "turn", "tool calls")}}
         return {key: tag(x, kinds[key], "tool calls") if key in kinds else x for key, x in call.items()}
 
-    last = max((i for i, x in enumerate(messages) if x["role"] == "user"), default=0)
+    last_question = max((i for i, x in enumerate(messages) if x["role"] == "user"), default=0)
     turns = []
     for i, message in enumerate(messages):
         turn, role = dict(message), message["role"]
-        thought: Kind = "reasoning" if i > last else "earlier reasoning"
+        thought: Kind = "reasoning" if i > last_question else "earlier reasoning"
         if turn.get("tool_calls"):
             turn["tool_calls"] = [*map(tag_call, turn["tool_calls"])]
         kind: Kind = "text" if turn.get("tool_calls") else "turn"
@@ -105,11 +105,11 @@ def find_dropped(
         text = render(values, messages)
         escaped = ((x, json.dumps(x, ensure_ascii=False)[1:-1]) for _, x in expected)
         seen = {i for i, (plain, in_json) in enumerate(escaped) if plain in text or in_json in text}
-    found = dict[Kind, DroppedContent]()
-    for i, (loss, _) in enumerate(expected):
+    dropped = dict[Kind, DroppedContent]()
+    for i, (content, _) in enumerate(expected):
         if i not in seen:
-            found.setdefault(loss.kind, loss)
-    return [*found.values(), *(DroppedContent("key", key) for key in keys[:1])]
+            dropped.setdefault(content.kind, content)
+    return [*dropped.values(), *(DroppedContent("key", key) for key in keys[:1])]
 
 
 def _reads_key(key: str, source: str) -> bool:

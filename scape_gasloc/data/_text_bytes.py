@@ -38,6 +38,7 @@ class TextBytes:
         return sum(float(np.sum(self.of_targets(batch["tokens"]) * batch["weight"])) for batch in batches)
 
     def _measure_token_bytes(self, id: int) -> tuple[int, int]:
+        """Returns the bytes of a token inside a document, and at its beginning."""
         options = with_special_tokens(self._tokenizer)
         once, twice = (self._tokenizer.decode([id] * count, **options) for count in (1, 2))
         token = self._spelled.get(id, "\ufffd")

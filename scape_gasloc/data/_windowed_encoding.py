@@ -15,9 +15,9 @@ def encode_in_windows(tokenizer: Any, text: str) -> Iterator[NDArray[np.int64]]:
     """Yields (3, n) arrays of ids, starts and ends. Windows are joined mid-overlap, and only where their tokens agree."""
 
     def encode_range(start: int, end: int) -> NDArray[np.int64]:
-        found = tokenizer.encode(text[start:end], add_special_tokens=False)
-        offsets = np.array(found.offsets, np.int64).reshape(-1, 2).T + start
-        return np.vstack([np.array(found.ids, np.int64), offsets])
+        encoded = tokenizer.encode(text[start:end], add_special_tokens=False)
+        offsets = np.array(encoded.offsets, np.int64).reshape(-1, 2).T + start
+        return np.vstack([np.array(encoded.ids, np.int64), offsets])
 
     def between(tokens: NDArray[np.int64], start: float, end: float) -> NDArray[np.int64]:
         return tokens[:, (start <= tokens[1]) & (tokens[1] < end)]

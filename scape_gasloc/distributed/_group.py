@@ -71,10 +71,10 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
             addresses.append(("the address", launcher.address))
     elif all(value is None for _, value in indices):
         indices.append((_POD_INDEX, parse_int(_POD_INDEX, environment.get(_POD_INDEX))))
-    found = _consistent_value(addresses), _consistent_value(counts), _consistent_value(indices)
-    address, count_of, index_of = found
+    chosen = _consistent_value(addresses), _consistent_value(counts), _consistent_value(indices)
+    address, count_of, index_of = chosen
     if address is None or count_of is None or index_of is None:
-        raise ValueError(_incomplete_group_message(found, [*by_flags, *variables], launcher))
+        raise ValueError(_incomplete_group_message(chosen, [*by_flags, *variables], launcher))
     _validate_process_group(address, count_of, index_of)
     sources = ["flags"] * bool(by_flags) + ["JAX's variables"] * bool(variables)
     group = Group(source=" and ".join(sources)) if launcher is None else launcher.group
@@ -93,14 +93,14 @@ def _try_detect_launcher(environment: Mapping[str, str], is_needed: bool) -> Lau
 
 def _consistent_value(given: Sequence[tuple[str, Any]]) -> tuple[str, Any] | None:
     """Returns the first (source, value) that is set. Raises ValueError if another source disagrees."""
-    found = [(name, value) for name, value in given if value is not None]
-    for name, value in found[1:]:
-        if value != found[0][1]:
+    stated = [(name, value) for name, value in given if value is not None]
+    for name, value in stated[1:]:
+        if value != stated[0][1]:
             raise ValueError(
-                f"{found[0][0]} and {name} must say the same, got {found[0][1]} and {value}. Unset one of them, or give "
+                f"{stated[0][0]} and {name} must say the same, got {stated[0][1]} and {value}. Unset one of them, or give "
                 "--coordinator, --processes and --process, which together override the others."
             )
-    return found[0] if found else None
+    return stated[0] if stated else None
 
 
 def _incomplete_group_message(found: Sequence[Any], given: Sequence[str], launcher: Launcher | None) -> str:

@@ -42,6 +42,7 @@ def from_first(make: Callable[[], str]) -> str:
     if jax.process_count() == 1:
         return make()
     reply, problem = _try_call(make if is_first() else str)
+    # The message is the text's length in 4 bytes, then the text. Only rank 0's counts.
     data = np.frombuffer(len(reply.encode()).to_bytes(4, "little") + reply.encode(), np.uint8)
     received = _broadcast_bytes(data, _MESSAGE_BYTES)
     if (size := 4 + int.from_bytes(received[:4], "little")) > _MESSAGE_BYTES:
@@ -82,8 +83,8 @@ def permute_bytes(array: NDArray, size: int, pairs: tuple[tuple[int, int], ...])
     data = array.ravel().view(np.uint8)[:size]
     data = np.pad(data, (0, size - data.size + -size % math.prod(shape)))
     for piece in data.reshape(-1, *shape):
-        found = permute(jax.make_array_from_process_local_data(sharding, piece))
-        for shard in jax.block_until_ready(found).addressable_shards:
+        received = permute(jax.make_array_from_process_local_data(sharding, piece))
+        for shard in jax.block_until_ready(received).addressable_shards:
             piece[:, shard.index[1]] = shard.data
         all_gather(np.zeros(1, np.int32))  # an idle rank would run ahead, and time out in its next collective
     return data[:size]
@@ -123,8 +124,8 @@ def all_gather(mine: NDArray) -> NDArray:
     by_process, gather = _make_all_gather()
     assert isinstance(by_process.mesh, Mesh)
     with jax.set_mesh(by_process.mesh):  # in place of the caller's
-        found = gather(jax.make_array_from_process_local_data(by_process, mine.view(np.int32)[None]))
-    return np.asarray(found.addressable_data(0)).reshape(-1, *mine.shape[1:]).view(mine.dtype)
+        gathered = gather(jax.make_array_from_process_local_data(by_process, mine.view(np.int32)[None]))
+    return np.asarray(gathered.addressable_data(0)).reshape(-1, *mine.shape[1:]).view(mine.dtype)
 
 
 @functools.cache

@@ -48,12 +48,12 @@ def take_flags(arguments: list[str]) -> tuple[Flags, float, list[str]]:
     parser.add_argument("--processes", type=int)
     parser.add_argument("--process", type=int)
     parser.add_argument("--start-timeout", type=float, default=START_TIMEOUT_SECS)
-    given, rest = parser.parse_known_args(arguments)
-    if not 0 < given.start_timeout < float("inf"):
+    parsed, rest = parser.parse_known_args(arguments)
+    if not 0 < parsed.start_timeout < float("inf"):
         raise ValueError(
-            f"--start-timeout must be positive seconds, got {given.start_timeout}. 300 is the default."
+            f"--start-timeout must be positive seconds, got {parsed.start_timeout}. 300 is the default."
         )
-    return Flags(given.coordinator, given.processes, given.process), given.start_timeout, rest
+    return Flags(parsed.coordinator, parsed.processes, parsed.process), parsed.start_timeout, rest
 
 
 def join(
@@ -120,7 +120,7 @@ def how_to_rejoin() -> tuple[str, str]:
     They always give the number of processes, so that a command pasted outside its launcher fails rather than trains alone.
     """
     group, flags = _joined
-    given = {
+    values = {
         "--coordinator": flags.coordinator,
         "--processes": jax.process_count(),
         "--process": flags.process,
@@ -128,7 +128,7 @@ def how_to_rejoin() -> tuple[str, str]:
     how = ", each with its own --process" if flags.process is not None else ""
     if group.coordinator is not None and group.source != "flags":
         how += f", by {group.source} as before"
-    return how, " ".join(f"{name} {quote_path(value)}" for name, value in given.items() if value is not None)
+    return how, " ".join(f"{name} {quote_path(value)}" for name, value in values.items() if value is not None)
 
 
 def require_same_devices() -> None:
@@ -159,7 +159,7 @@ def _initialize_jax_distributed(group: Group, timeout_secs: float) -> None:
     assert group.coordinator is not None
     _exempt_from_proxy(group.coordinator.rpartition(":")[0])
     # JAX waits in one long call, in which Python runs no handlers, and leaves a handler of its own for SIGTERM.
-    before = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGINT, signal.SIGTERM)}
+    handlers = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         jax.distributed.initialize(
             group.coordinator,
@@ -177,7 +177,7 @@ def _initialize_jax_distributed(group: Group, timeout_secs: float) -> None:
             f"{str(error).splitlines()[0][:300]}. Start them again."
         ) from error
     finally:
-        for number, handler in before.items():
+        for number, handler in handlers.items():
             signal.signal(number, handler)
 
 

@@ -55,8 +55,8 @@ class Launcher:
 
 def detect_launcher(environment: Mapping[str, str]) -> Launcher | None:
     """Returns the launcher that started this process as one of several, or None. Raises ValueError if it is incomplete."""
-    if found := _detect_open_mpi(environment):
-        return found
+    if open_mpi := _detect_open_mpi(environment):
+        return open_mpi
     # mpirun inside a Slurm job starts its daemons by srun, whose variables then describe these daemons. Unlike srun, the
     # mpirun of MPICH and Intel MPI also sets the index on the node.
     hydra = _detect_generic(environment) if "MPI_LOCALRANKID" in environment else None
@@ -119,8 +119,8 @@ def expand_node_list(nodes: str) -> tuple[str, ...]:
     """
     hosts = []
     for part in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", nodes) if _NODES.fullmatch(nodes) else ():
-        found = re.findall(r"([^\[]+)|\[([^\]]*)\]", part)
-        pieces = [[text] if text else _expand_host_ranges(ranges) for text, ranges in found]
+        segments = re.findall(r"([^\[]+)|\[([^\]]*)\]", part)
+        pieces = [[text] if text else _expand_host_ranges(ranges) for text, ranges in segments]
         hosts.append(["".join(words) for words in itertools.product(*pieces)])
     if not hosts or not all(hosts):  # not a list, or a range that goes down
         raise ValueError(
@@ -157,10 +157,10 @@ def _detect_open_mpi(environment: Mapping[str, str]) -> Launcher | None:
 
 def _mpirun_host(job: str) -> str | None:
     """Extracts mpirun's host from an Open MPI job identifier."""
-    if found := re.search(r"tcp://([^,:;]+)", job) or re.fullmatch(r"prterun-(.+)-\d+@\d+", job):
-        return found[1]
-    if found := re.search(r"tcp6://\[([^]]+)\]", job):
-        addresses = found[1].split(",")
+    if match := re.search(r"tcp://([^,:;]+)", job) or re.fullmatch(r"prterun-(.+)-\d+@\d+", job):
+        return match[1]
+    if match := re.search(r"tcp6://\[([^]]+)\]", job):
+        addresses = match[1].split(",")
         # A link-local address (fe80:) works only with the number of an interface.
         return f"[{next((a for a in addresses if not a.lower().startswith('fe80:')), addresses[0])}]"
     return None

@@ -143,7 +143,10 @@ class Peers:
         self._on_lost(text)
 
     def stop_all(self, number: int) -> bool:
-        """Ends all processes after a signal outside the training loop. Returns False if this one is already exiting."""
+        """Ends all processes after signal `number` outside the training loop.
+
+        Returns False if this one is already exiting.
+        """
         with self._lock:
             if self.is_closed or self.lost.is_set():
                 return False
@@ -188,6 +191,7 @@ class Peers:
             self._send(number, message)
 
     def _send(self, number: int, message: dict[str, Any]) -> None:
+        """Sends a message to rank `number`, which may be this one."""
         if number == self.index:
             self._dispatch_message(number, message)
             return
@@ -195,9 +199,10 @@ class Peers:
             self._links[number].sendall(json.dumps(message).encode() + b"\n")
 
     def _receive_loop(self) -> None:
+        """Dispatches incoming messages until all connections are closed. One that closes unannounced aborts the run."""
         while self._selector.get_map():
             for key, _ in self._selector.select():
-                number, buffer = key.data
+                sender, buffer = key.data
                 try:
                     received = key.fileobj.recv(1 << 16)  # type: ignore[union-attr]
                 except TimeoutError:
@@ -208,24 +213,25 @@ class Peers:
                 if not received or len(buffer) > _MAX_BYTES:
                     self._selector.unregister(key.fileobj)
                     with self._lock:
-                        self._links[number].close()
-                    if number not in self._done and not self.is_closed and not self._restarts:
-                        rank = self.format_ranks([number])
+                        self._links[sender].close()
+                    if sender not in self._done and not self.is_closed and not self._restarts:
+                        rank = self.format_ranks([sender])
                         self.abort_run(f"{rank} was lost: it ended or cannot be reached")
                     continue
                 while b"\n" in buffer:
                     line, _, rest = bytes(buffer).partition(b"\n")
                     buffer[:] = rest
                     try:
-                        self._dispatch_message(number, json.loads(line))
+                        self._dispatch_message(sender, json.loads(line))
                     except Exception as error:  # without this thread no loss would be noticed any more
                         traceback.print_exc()
-                        self.abort_run(f"the connection to {self.format_ranks([number])} failed: {error!r}")
+                        self.abort_run(f"the connection to {self.format_ranks([sender])} failed: {error!r}")
         self._selector.close()
         if self._restarts and self.index == 0:  # last, since JAX aborts the others once its service is gone
             self._on_again()
 
     def _dispatch_message(self, number: int, message: dict[str, Any]) -> None:
+        """Calls the handler of a message from rank `number`, or keeps the message until `on` registers one."""
         with self._lock:
             handler = self._handlers.get(message["kind"])
             if handler is None:
@@ -252,6 +258,7 @@ class Peers:
             self.broadcast("go")
 
     def _restart(self) -> None:
+        """Rank 0 tells the others to restart, and follows in `_receive_loop` once they have left. They restart now."""
         if self._restarts:
             return
         self._restarts = True

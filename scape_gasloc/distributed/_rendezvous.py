@@ -47,10 +47,10 @@ def rendezvous(
     values = (group.name, group.count, group.index, socket.gethostname(), os.getpid(), dict(facts))
     hello = dict(zip(_HELLO, values, strict=True))
     if group.index == 0:
-        first = _RendezvousServer(group, hello)
-        problem, is_missing = first.wait(timeout_secs), first.is_missing
-        links = first.links
-        names = {index: _host_and_pid(found) for index, found in first.present.items()}
+        server = _RendezvousServer(group, hello)
+        problem, is_missing = server.wait(timeout_secs), server.is_missing
+        links = server.links
+        names = {index: _host_and_pid(greeting) for index, greeting in server.present.items()}
     else:
         problem, is_missing, links = _contact_coordinator(group, hello, timeout_secs)
         names = {0: str(group.coordinator)}
@@ -108,6 +108,7 @@ class _RendezvousServer:
             key.data(key.fileobj)
 
     def _send_verdict(self) -> None:
+        """Sends the problem, or None, to every waiting process. Without a problem, their connections move to `links`."""
         for link, index in list(self._ranks.items()):
             _send(link, {"problem": self._problem, "missing": self.is_missing})
             self._answered.add(index)
@@ -134,6 +135,7 @@ class _RendezvousServer:
         self._selector.register(link, selectors.EVENT_READ, self._read_hello)
 
     def _read_hello(self, link: socket.socket) -> None:
+        """Reads from a connection: registers the process once its greeting is complete, and forgets one that has left."""
         try:
             received = link.recv(1 << 16)
         except BlockingIOError:
@@ -189,6 +191,7 @@ class _RendezvousServer:
         self._ranks.pop(link, None)
 
     def _mismatch_message(self) -> str | None:
+        """Returns why the processes that are there cannot start together, or None."""
         for index, hello in sorted(self.present.items()):
             if CANNOT_START in hello["facts"]:
                 return f"process {index} on {hello['host']} cannot start: {hello['facts'][CANNOT_START]}"
@@ -196,9 +199,9 @@ class _RendezvousServer:
         for index, own in facts.items():
             if NO_SETTINGS in own:
                 facts[index] = {name: own.get(name, value) for name, value in facts[0].items()}
-        found = describe_mismatches(facts)
-        return found and (
-            f"the processes differ:\n{found}\nProcesses: {self._format_present()}. Give all the same command, code and "
+        mismatches = describe_mismatches(facts)
+        return mismatches and (
+            f"the processes differ:\n{mismatches}\nProcesses: {self._format_present()}. Give all the same command, code and "
             "packages."
         )
 

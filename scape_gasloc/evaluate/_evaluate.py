@@ -61,15 +61,15 @@ def _jit_loss_sums(
     if division is None and not isinstance(mesh, SharedMesh):
         return jax.jit(sums)
     # As in a training step, each worker has its local rows, and XLA shards the model over the devices of a worker.
-    inner = {name for name, _ in division.sizes} if division else set()
-    workers = tuple(name for name in mesh.axis_names if name not in inner)
+    model_axes = {name for name, _ in division.sizes} if division else set()
+    worker_axes = tuple(name for name in mesh.axis_names if name not in model_axes)
     per_worker = shard_map_any_mesh(
         lambda params, batch: jnp.stack(sums(params, batch))[None],
         mesh,
-        (PartitionSpec(), PartitionSpec(workers)),
-        PartitionSpec(workers),
-        apart=workers,
-        axis_names=set(workers),
+        (PartitionSpec(), PartitionSpec(worker_axes)),
+        PartitionSpec(worker_axes),
+        apart=worker_axes,
+        axis_names=set(worker_axes),
         check_vma=False,
     )
     return jax.jit(

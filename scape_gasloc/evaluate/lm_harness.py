@@ -33,6 +33,7 @@ def padded_length(length: int, longest: int) -> int:
     """Returns the next of 32, 48, 64, 96, 128, ..., so that at most a third of a row is padding."""
     size = _MIN_LENGTH
     while size < length:
+        # A power of two grows by a half, and the size after it to the next power of two.
         size = size * 3 // 2 if size & (size - 1) == 0 else size * 4 // 3
     return min(size, longest)
 
@@ -92,10 +93,10 @@ class Harness(TemplateLM):
             size = self._batch_size(length, len(rows))
             tokens = np.zeros((size, length + 1), np.int32)
             spans = np.zeros((2, size), np.int32)  # They stay empty for the rows that fill the batch.
-            for place, index in enumerate(chosen):
+            for slot, index in enumerate(chosen):
                 row = rows[index]
-                tokens[place, : len(row)] = row
-                spans[:, place] = len(row) - 1 - continuation_lengths[index], len(row) - 1
+                tokens[slot, : len(row)] = row
+                spans[:, slot] = len(row) - 1 - continuation_lengths[index], len(row) - 1
             inputs = (jax.device_put(x, self.sharding) for x in (tokens, *spans))
             log_p, greedy = self.score(self.model.params, *inputs)
             for index, value, is_greedy in zip(chosen, np.asarray(log_p), np.asarray(greedy), strict=False):
@@ -144,12 +145,12 @@ class Harness(TemplateLM):
             sampling = models.Sampling(temperature, options.get("top_k") or 0, options.get("top_p") or 1.0)
             until = [word for word in options["until"] if word]
             for chosen, length in self._batches([len(p) for p in prompts], "texts", disable_tqdm):
-                batch = [prompts[place] for place in chosen]
+                batch = [prompts[member] for member in chosen]
                 batch += [batch[0]] * (self._batch_size(length + max_tokens, len(prompts)) - len(batch))
                 # With one seed for all batches, the repeats of a question would get the same answers.
                 texts = self._generate(batch, max_tokens, sampling, until, seed=members[chosen[0]])
-                for place, text in zip(chosen, texts, strict=False):
-                    index = members[place]
+                for member, text in zip(chosen, texts, strict=False):
+                    index = members[member]
                     results[index] = postprocess_generated_text(text, until, None)
                     self.cache_hook.add_partial("generate_until", requests[index].args, results[index])
         return results

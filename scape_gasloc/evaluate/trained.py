@@ -55,8 +55,8 @@ class Trained:
     def _encode(self, prompt: str, *, begin: bool = True) -> list[int]:
         """Returns the ids that transformers makes of a prompt, except that the first token is not doubled."""
         options = with_special_tokens(self.tokenizer)
-        ids, first = [int(id) for id in self.tokenizer.encode(prompt, **options)], list(self.beginning)
-        return first + ids if begin and ids[: len(first)] != first else ids
+        ids, bos = [int(id) for id in self.tokenizer.encode(prompt, **options)], list(self.beginning)
+        return bos + ids if begin and ids[: len(bos)] != bos else ids
 
 
 def is_hf(folder: str | Place) -> bool:

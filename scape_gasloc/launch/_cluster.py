@@ -193,6 +193,7 @@ class Cluster:
         self.close()
 
     def _describe_links(self, problem: str) -> str:
+        """Returns `note`. `problem` says why there are no namespaces, or is empty."""
         if problem:
             is_limited = any(self.bandwidths) or self.latency_secs
             ignored = ", and what was asked for is ignored," if is_limited else ""
@@ -212,6 +213,7 @@ class Cluster:
                 )
 
     def _event_loop(self) -> None:
+        """Handles the supervisor's events until it is gone. An exception in `on_line` ends all workers."""
         while True:
             message = self._channel.events.get()
             try:
@@ -268,6 +270,7 @@ def _free_port() -> int:
 
 
 def _describe_exit_status(status: int) -> str:
+    """Describes a `subprocess` return code, in which -N means that signal N killed the process."""
     if status - 128 in (signal.SIGINT, signal.SIGTERM):  # a signal from elsewhere asked it to end
         return f"left with exit code {status} ({signal.Signals(status - 128).name})"
     if status >= 0:

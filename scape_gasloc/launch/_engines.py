@@ -151,23 +151,24 @@ class Engines:
         self._request(range(self.workers), "signal", int(number))
 
     def read(self, workers: Sequence[int]) -> list[tuple[int, str]] | None:
+        """Returns the (rank, line) pairs that have come, or None once all workers have ended."""
         self._request([x for x in workers if not self._requests[x]], "read")
         if not (oldest := [x[0] for x in self._requests if x]):
             return None
         concurrent.futures.wait(oldest, 0.1, concurrent.futures.FIRST_COMPLETED)
-        found = []
+        output = []
         for rank, requests in enumerate(self._requests):
             while requests and requests[0].done():
                 request = requests.popleft()
                 error = request.exception()
                 lines, failure = (None, _Failure(f"was lost ({error})")) if error else request.result()
-                found += [(rank, line) for _, line in lines or ()]
+                output += [(rank, line) for _, line in lines or ()]
                 if lines is None:
                     self._record_end(rank, failure)
             if requests and requests[0].elapsed > _ANSWER_SECS:
                 requests.clear()
                 self._record_end(rank, _Failure("cannot be reached"))
-        return found
+        return output
 
     def stop(self) -> None:
         self._request(range(self.workers), "close", is_final=True)
@@ -181,6 +182,7 @@ class Engines:
             self._client.close(linger=0)
 
     def _request(self, ranks: Iterable[int], method: str, *arguments: Any, is_final: bool = False) -> None:
+        """Queues a call of `method` on the engines of `ranks`. Workers that have ended get it only if `is_final`."""
         for rank in ranks:
             if self._ids[rank] not in self._client.ids:
                 self._record_end(rank, _Failure("was lost with its engine"))

@@ -16,11 +16,11 @@ def visible_gpus() -> list[str]:
         raise ValueError(
             f"the NVIDIA driver fails with CUDA error {error}. Check nvidia-smi, or set JAX_PLATFORMS=cpu to use no GPU."
         )
-    found = []
+    bus_ids = []
     for ordinal in range(count.value):
         driver.cuDeviceGetPCIBusId(bus, len(bus), ordinal)
-        found.append(bus.value.decode())
-    return found
+        bus_ids.append(bus.value.decode())
+    return bus_ids
 
 
 def divide_gpus(gpus: int, workers: int, host: str) -> list[dict[str, str]]:

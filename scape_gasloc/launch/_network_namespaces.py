@@ -86,15 +86,15 @@ def qdisc_arguments(rate: float | None, latency_secs: float = 0.0) -> list[str]:
     commands = []
     if latency_secs:
         commands.append(f"root handle 1: netem delay {latency_secs * 1e6:.0f}us limit {_QUEUE_PACKETS}")
-    place = "parent 1:1" if latency_secs else "root"
+    parent = "parent 1:1" if latency_secs else "root"
     if rate is not None:
         burst = max(_MIN_BURST_BYTES, round(rate / 8 * _BURST_SECS))
         queue = max(_MIN_QUEUE_BYTES, round(rate / 8 * _QUEUE_SECS))
-        commands.append(f"{place} tbf rate {round(rate)}bit burst {burst} limit {queue}")
+        commands.append(f"{parent} tbf rate {round(rate)}bit burst {burst} limit {queue}")
     elif not latency_secs:
         commands.append("root noqueue")
     else:
-        commands.append(f"{place} pfifo limit {_QUEUE_PACKETS}")
+        commands.append(f"{parent} pfifo limit {_QUEUE_PACKETS}")
     return commands
 
 
@@ -258,21 +258,21 @@ def _forward_frames(cables: Sequence[tuple[int, int]], delay_secs: float) -> NoR
     """Passes frames between the two ends of each cable. Those that enter at its first end are delayed."""
     with contextlib.suppress(PermissionError):  # Busy workers would otherwise add to the delay.
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
-    other = dict(cables) | {second: first for first, second in cables}
+    other_end = dict(cables) | {second: first for first, second in cables}
     delayed = {first for first, _ in cables}
     in_flight: collections.deque[tuple[float, int, bytes]] = collections.deque()
-    ends = select.epoll()
-    for end in other:
-        ends.register(end, select.EPOLLIN)
+    poller = select.epoll()
+    for end in other_end:
+        poller.register(end, select.EPOLLIN)
     while True:
         # epoll's own timeout is in whole milliseconds.
-        select.select([ends], [], [], max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None)
-        for end, _ in ends.poll(0):
+        select.select([poller], [], [], max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None)
+        for end, _ in poller.poll(0):
             frame = os.read(end, _FRAME_BYTES)
             if end in delayed:
-                in_flight.append((time.monotonic() + delay_secs, other[end], frame))
+                in_flight.append((time.monotonic() + delay_secs, other_end[end], frame))
             else:
-                _write_frame(other[end], frame)
+                _write_frame(other_end[end], frame)
         while in_flight and in_flight[0][0] <= time.monotonic():
             _write_frame(*in_flight.popleft()[1:])
 

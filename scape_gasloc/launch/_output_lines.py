@@ -30,18 +30,18 @@ class LineSplitter:
     def feed(self, data: bytes) -> list[str]:
         """Consumes bytes and returns the lines that they complete."""
         *complete, rest = (self._rest + self._decoder.decode(data)).split("\n")
-        found = [_after_last_carriage_return(line) for line in complete]
-        done, _, _ = rest.rstrip("\r").rpartition("\r")
-        if done:
-            rest = rest[len(done) + 1 :]
+        lines = [_after_last_carriage_return(line) for line in complete]
+        overdrawn, _, _ = rest.rstrip("\r").rpartition("\r")
+        if overdrawn:
+            rest = rest[len(overdrawn) + 1 :]
             if time.monotonic() - self._shown_secs > _REDRAW_SECS:
-                found.append(_after_last_carriage_return(done))
+                lines.append(_after_last_carriage_return(overdrawn))
                 self._shown_secs = time.monotonic()
         while len(rest) > _MAX_CHARACTERS:
-            found.append(rest[:_MAX_CHARACTERS])
+            lines.append(rest[:_MAX_CHARACTERS])
             rest = rest[_MAX_CHARACTERS:]
         self._rest = rest
-        return found
+        return lines
 
     def end(self) -> list[str]:
         """Flushes the final line of a stream that ended without a newline."""

@@ -86,6 +86,7 @@ class Supervisor:
             self.end()
 
     def _read_requests(self) -> None:
+        """Reads requests, and calls `_do_NAME` for each {"do": NAME, ...}. A closed connection ends this process."""
         try:
             data = self._control.recv(_CHUNK_BYTES)
         except ConnectionError:
@@ -143,6 +144,7 @@ class Supervisor:
             raise
 
     def _make_preexec_fn(self, number: int) -> Callable[[], None]:
+        """Returns what worker `number` runs between fork and exec."""
         die = die_with_parent(signal.SIGKILL) if sys.platform == "linux" else None
 
         def prepare() -> None:
@@ -182,6 +184,7 @@ class Supervisor:
             self._forward_output(worker, fd)
 
     def _write_stdin(self, worker: _Worker) -> None:
+        """Writes as much of `worker.unsent` as the pipe takes, and watches the pipe while some is left."""
         assert worker.process.stdin is not None
         fd = worker.process.stdin.fileno()
         watched = fd in self._selector.get_map()
@@ -225,6 +228,7 @@ class Supervisor:
             self._on_all_exited()
 
     def _on_worker_exit(self, worker: _Worker, status: int) -> None:
+        """Forwards a worker's last output. If it is the first to fail, sends SIGTERM to the others and schedules SIGKILL."""
         worker.process.returncode = status
         worker.code = code = status if status >= 0 else 128 - status
         worker.signal(signal.SIGKILL)  # what it left behind

@@ -214,7 +214,10 @@ class CellWorkers:
         return [answers[worker] for worker in range(self._processes.workers)]
 
     def _poll(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> bool:
-        """Processes the lines that the workers print soon. Returns whether one of them has raised an exception."""
+        """Processes the lines that the workers print soon. Returns whether one of them has raised an exception.
+
+        It adds their answers to `answers`, and prints their other output if `show`, or else appends it to `hidden`.
+        """
         lines = self._processes.read(self._pending_ranks(answers))
         if lines is None or (not lines and self._processes.failure):
             self._ended = f"{self._processes.failure or 'a cell made its workers exit'}, which ended all"

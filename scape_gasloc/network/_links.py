@@ -160,10 +160,10 @@ class Links:
             for _ in range(count):
                 ready = self.phase(ready, source, destination, message_bytes)
             return ready
-        passed = (self.sent_bytes, self.received_bytes, self.own_secs)
-        before = [x.copy() for x in passed]
+        counters = (self.sent_bytes, self.received_bytes, self.own_secs)
+        before = [x.copy() for x in counters]
         secs = self.phase(np.zeros(self.workers), source, destination, message_bytes)
-        for x, old in zip(passed, before, strict=True):
+        for x, old in zip(counters, before, strict=True):
             x += (count - 1) * (x - old)
         return ready + count * secs
 
@@ -183,13 +183,13 @@ class Links:
         if not self.network.duplex:
             message_of = np.full(self.workers, -1)  # number of the message that a worker sends
             message_of[source] = np.arange(len(source))
-            answer = message_of[destination]
-            mutual = (answer >= 0) & (destination[answer] == source)
-            start = np.where(mutual & (source > destination), start + secs[answer], start)
-        left = start + secs
-        arrived = left + self.leaving[source] + self.arriving[destination] + self.byte_secs * message_bytes
+            reply = message_of[destination]
+            mutual = (reply >= 0) & (destination[reply] == source)
+            start = np.where(mutual & (source > destination), start + secs[reply], start)
+        sent = start + secs
+        arrived = sent + self.leaving[source] + self.arriving[destination] + self.byte_secs * message_bytes
         end = ready.copy()
-        end[source] = np.maximum(end[source], left)
+        end[source] = np.maximum(end[source], sent)
         end[destination] = np.maximum(end[destination], arrived)
 
         self.sent_bytes[source] += message_bytes
@@ -197,7 +197,7 @@ class Links:
         # What the worker's own links alone would have taken: both directions at once, or in turns for a mutual pair.
         local = np.zeros(self.workers)
         local[source] = message_bytes / self.up[source] + self.message_secs
-        incoming = message_bytes / self.down[destination] + (arrived - left)
+        incoming = message_bytes / self.down[destination] + (arrived - sent)
         outgoing = local[destination]
         local[destination] = np.where(mutual, outgoing + incoming, np.maximum(outgoing, incoming))
         self.own_secs += local

@@ -96,6 +96,7 @@ def tokenize_cached(
 
 
 def _prepare_splits(settings: _Settings, size: int, show: Show) -> dict[str, Any] | None:
+    """Prepares `size` bytes of text with ever larger validation fractions, until neither split is empty."""
     first = min(_FRACTIONS[0], _VALIDATION_BYTES / max(size, 1))
     for fraction in (first, *_FRACTIONS[1:]):
         with contextlib.suppress(EmptySplit):

@@ -71,9 +71,9 @@ class TokenFiles:
     def convert_blocks(self, tokenizer: Tokenizer, position: Position) -> Generator[tuple[Block, Encoded]]:
         """Yields the converted blocks after `position`, which is a span's index and a token offset within it."""
         spans, sizes, end = self._split_spans(tokenizer), TextBytes(tokenizer), tokenizer.end_of_text
-        before = list(itertools.accumulate((span.stop - span.start for span in spans), initial=0))
-        self.total, (first, done, _) = before[-1], position
-        nothing = dict.fromkeys(SPLITS, Part(b"", np.zeros(0, np.int64), 0))
+        offsets = list(itertools.accumulate((span.stop - span.start for span in spans), initial=0))
+        self.total, (first, done, _) = offsets[-1], position
+        empty = dict.fromkeys(SPLITS, Part(b"", np.zeros(0, np.int64), 0))
         for number, span in enumerate(spans[first:], first):
             for start in range(span.start + done * (number == first), span.stop, BLOCK_TOKENS):
                 stop = min(start + BLOCK_TOKENS, span.stop)
@@ -82,14 +82,14 @@ class TokenFiles:
                 ends = _document_ends(span.file, start, stop, tokenizer) - start
                 if stop == span.stop and not _document_continues(span, spans[number + 1 :]):
                     ends = np.union1d(ends, [len(ids)])
-                lacks = ids[ends - 1] != end
-                ids, ends = np.insert(ids, ends[lacks], end), ends + np.cumsum(lacks)
+                lacks_end = ids[ends - 1] != end
+                ids, ends = np.insert(ids, ends[lacks_end], end), ends + np.cumsum(lacks_end)
                 text_bytes = int(sizes.of_targets(np.insert(ids, 0, end)).sum())
                 lengths = np.diff(ends, prepend=0)
                 part = Part(ids.tobytes(), lengths, text_bytes, unfinished=len(ids) - int(lengths.sum()))
                 after = (number, stop - span.start, 0)
-                block = Block([], after, before[number] + after[1])
-                yield block, Encoded(nothing | {span.split: part}, Notes())
+                block = Block([], after, offsets[number] + after[1])
+                yield block, Encoded(empty | {span.split: part}, Notes())
 
     def _read_ids(self, file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.integer]:
         ids = file.read(start, stop)
@@ -97,6 +97,7 @@ class TokenFiles:
         return ids
 
     def _split_spans(self, tokenizer: Tokenizer) -> list[_Span]:
+        """Returns the ranges of tokens to convert, those for training first."""
         parts = self.choice.parts
         spans = {s: [_Span(s, name, x, 0, x.ids.count) for name, x in parts[s].items()] for s in SPLITS}
         if not spans["validation"]:

@@ -62,13 +62,13 @@ def select_bins(path: pathlib.Path, settings: Settings) -> BinSelection:
 
 def _bin_names(folder: pathlib.Path, names: Iterable[str]) -> list[str]:
     """Returns the .bin files among these, and those that an index calls for, with shard 2 before shard 10."""
-    found = set()
+    bins = set()
     for name in names:
         bin = name.removesuffix(IDX) + BIN if name.endswith(IDX) else name
         is_index = name.endswith(IDX) and ((folder / bin).is_file() or has_tokens(folder / bin))
         if name.endswith(BIN) or is_index:
-            found.add(bin)
-    return sorted(found, key=lambda name: (re.sub(r"\d+", lambda number: number[0].zfill(20), name), name))
+            bins.add(bin)
+    return sorted(bins, key=lambda name: (re.sub(r"\d+", lambda number: number[0].zfill(20), name), name))
 
 
 def _split_word(name: str) -> str:
@@ -83,20 +83,21 @@ def _looks_like_tokens(folder: pathlib.Path, name: str) -> bool:
 
 
 def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSelection:
+    """Selects the token files that a file, prefix or pattern names. Training files bring their validation files along."""
     folder, is_file = path.parent, path.is_file()
     if is_file and (path.suffix not in (BIN, IDX) or other_format(path) == TEXT):
         return BinSelection(folder)
     try:
-        beside = _bin_names(folder, (name for name in os.listdir(folder) if not (folder / name).is_dir()))
+        siblings = _bin_names(folder, (name for name in os.listdir(folder) if not (folder / name).is_dir()))
     except OSError:
         return BinSelection(folder)
     if is_file:
-        chosen = [name for name in beside if name == path.stem + BIN]
+        chosen = [name for name in siblings if name == path.stem + BIN]
     else:
         # Megatron's --data-path, its --output-prefix, or llm.c's pattern.
-        chosen = [name for name in beside if name == path.name + BIN]
-        chosen = chosen or [x for x in beside if x.startswith(f"{path.name}_") and has_tokens(folder / x)]
-        chosen = chosen or [x for x in beside if fnmatch.fnmatchcase(x, path.name)]
+        chosen = [name for name in siblings if name == path.name + BIN]
+        chosen = chosen or [x for x in siblings if x.startswith(f"{path.name}_") and has_tokens(folder / x)]
+        chosen = chosen or [x for x in siblings if fnmatch.fnmatchcase(x, path.name)]
     if not chosen:
         return BinSelection(folder)
 
@@ -105,7 +106,7 @@ def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSele
 
     if all(_split_word(name) in _TRAIN for name in chosen):
         stems = {*map(data_stem, chosen)}
-        chosen += [name for name in beside if _split_word(name) in _VALIDATION and data_stem(name) in stems]
+        chosen += [name for name in siblings if _split_word(name) in _VALIDATION and data_stem(name) in stems]
     return _open_token_files(folder, chosen, settings)
 
 
@@ -156,6 +157,7 @@ def _check_one_set(folder: pathlib.Path, names: Sequence[str]) -> None:
 
 
 def _open_token_files(folder: pathlib.Path, names: Sequence[str], settings: Settings) -> BinSelection:
+    """Opens the files and assigns them to splits. Raises ValueError for mixed formats, or a flag that is for text."""
     # A file without a header may be too short to show the type of its ids, so the largest decides.
     paths = sorted((folder / name for name in names), key=lambda x: -x.stat().st_size if x.is_file() else 0)
     largest = open_bin(paths[0])
@@ -180,6 +182,8 @@ def _open_token_files(folder: pathlib.Path, names: Sequence[str], settings: Sett
 
 
 def _assign_splits(folder: pathlib.Path, files: dict[str, BinFile]) -> BinSelection:
+    """Assigns files to the splits by their names. Test files serve for validation only if nothing else does."""
+
     def with_split_word(words: set[str]) -> list[str]:
         return [name for name in files if _split_word(name) in words]
 

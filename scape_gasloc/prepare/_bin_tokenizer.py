@@ -132,6 +132,7 @@ def read_char_vocab(path: pathlib.Path) -> list[str]:
                 values += [] if last is None else [last]
     except ValueError:
         return []
+    # itos maps ids to characters, and stoi the reverse, so its pairs are flipped.
     for key, step in (("itos", 1), ("stoi", -1)):
         rest = values[values.index(key) + 1 :] if key in values else []
         pairs = (pair[::step] for pair in zip(rest[::2], rest[1::2], strict=False))

@@ -58,30 +58,30 @@ def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     """Builds a chat from a record's chat or answer column. Raises InvalidChat."""
     # pandas writes NaN for an empty cell.
     cells = ((key, x) for key, x in record.items() if not (isinstance(x, float) and math.isnan(x)))
-    left = {bare_name(key): x for key, x in cells if x is not None}
-    value = left.pop(bare_name(name), None)
+    rest = {bare_name(key): x for key, x in cells if x is not None}
+    value = rest.pop(bare_name(name), None)
     if as_answer:
-        turns = _qa_to_turns(left.pop(bare_name(qa_columns(record)[1]), None), value, left)
+        turns = _qa_to_turns(rest.pop(bare_name(qa_columns(record)[1]), None), value, rest)
     else:
         turns = _parse_literal(value, "the chat")
     if isinstance(turns, dict) and chat_columns(turns):  # The string was a whole record.
-        left |= turns
-        turns = left.pop(chat_columns(turns)[0])
+        rest |= turns
+        turns = rest.pop(chat_columns(turns)[0])
     if not isinstance(turns, list) or not turns:
         raise InvalidChat("it has no turns")
     messages = [_normalize_turn(turn) for turn in turns]
     for key in ("system", "system_prompt"):
-        if left.get(key) and messages[0]["role"] != "system":
-            messages.insert(0, _normalize_turn({"role": "system", "content": left.pop(key)}))
-    tools = _parse_literal(left.pop("tools", None) or left.pop("functions", None), "tools") or None
-    variables = _parse_literal(left.pop("chat_template_kwargs", None), "chat_template_kwargs") or {}
+        if rest.get(key) and messages[0]["role"] != "system":
+            messages.insert(0, _normalize_turn({"role": "system", "content": rest.pop(key)}))
+    tools = _parse_literal(rest.pop("tools", None) or rest.pop("functions", None), "tools") or None
+    variables = _parse_literal(rest.pop("chat_template_kwargs", None), "chat_template_kwargs") or {}
     if not isinstance(variables, dict):
         raise InvalidChat(
             f'chat_template_kwargs is {variables!r:.40}. Remove it, or write an object like {{"enable_thinking": false}}'
         )
-    if isinstance(left.get("documents"), list):
-        variables["documents"] = left.pop("documents")
-    unread = {key: x for key, x in left.items() if x not in ("", [], {}) and not METADATA.fullmatch(key)}
+    if isinstance(rest.get("documents"), list):
+        variables["documents"] = rest.pop("documents")
+    unread = {key: x for key, x in rest.items() if x not in ("", [], {}) and not METADATA.fullmatch(key)}
     roles = [x["role"] for x in messages if x["role"] != "system"]
     is_pair = as_answer and not tools and roles == ["user", "assistant"]
     written = value if isinstance(value, str) and not as_answer and bare_name(name) not in COLUMNS else ""
@@ -107,8 +107,8 @@ def _qa_to_turns(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
     if any(_normalize_turn(x)["role"] == "user" for x in answers[:2]):
         return answers
     if is_chat(question):  # Only the completion is learned.
-        given = map(_normalize_turn, _parse_literal(question, "the prompt"))
-        return turns + [x | {"weight": 0} if x["role"] == "assistant" else x for x in given] + answers
+        prompt = map(_normalize_turn, _parse_literal(question, "the prompt"))
+        return turns + [x | {"weight": 0} if x["role"] == "assistant" else x for x in prompt] + answers
     asked = "" if question is None else _to_text(question)
     for more in (_to_text(left.pop(key)) for key in CONTEXTS if left.get(key) not in (None, "", [])):
         asked += "\n\n" * bool(asked) + more if len(more) < 20 or more not in asked else ""
@@ -136,6 +136,7 @@ def _parse_literal(value: Any, what: str) -> Any:
 
 
 def _normalize_turn(turn: Any) -> dict[str, Any]:
+    """Returns a turn in OpenAI's format, with "role", "content" and its other keys. Raises InvalidChat."""
     if not isinstance(turn, dict):
         raise InvalidChat(f"a turn is no object, but {turn!r:.40}")
     turn = {key: value for key, value in turn.items() if value is not None}

@@ -79,12 +79,12 @@ class Notes:
 
 def documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[Document]:
     """Yields a block's texts and chats, and notes those empty or over `limit` bytes. A missing `column` is a ValueError."""
-    for found in _raw_documents(block, column, limit, notes):
-        place, text, broken, _ = found
+    for document in _raw_documents(block, column, limit, notes):
+        place, text, broken, _ = document
         if isinstance(text, Chat):
             if broken:
                 notes.add(REPAIRED, place)
-            yield found
+            yield document
             continue
         if "\0" in text:
             text = _PADDING.sub("", text)
@@ -95,7 +95,7 @@ def documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[D
         else:
             if broken:
                 notes.add(REPAIRED, place)
-            yield found._replace(text=text)
+            yield document._replace(text=text)
 
 
 def _is_binary(text: str) -> bool:
@@ -132,7 +132,7 @@ def _parse_json_record(line: str, broken: bool, column: str, place: str, notes: 
     """Yields the document in a record of JSON, if it is valid."""
     try:
         # A line that was copied from an array ends with a comma.
-        record = value = JSON.decode(line.rstrip(" \t,"))
+        record = original = JSON.decode(line.rstrip(" \t,"))
         if _SURROGATE.search(line):
             written = json.dumps(record, ensure_ascii=False)
             if (repaired := replace_surrogates(written)) is not written:
@@ -141,7 +141,7 @@ def _parse_json_record(line: str, broken: bool, column: str, place: str, notes: 
         notes.add(NO_JSON, place)
         return
     if isinstance(record, str) or is_chat(record):
-        record, value, column = {"": record}, {"": value}, ""
+        record, original, column = {"": record}, {"": original}, ""
     name = None
     if isinstance(record, dict):
         name = text_column(record, column)
@@ -165,8 +165,8 @@ def _parse_json_record(line: str, broken: bool, column: str, place: str, notes: 
         notes.add(BARE, place)
     split_column = find_column(record, _splits.COLUMN) or _splits.COLUMN
     use = _splits.parse_split(record.get(split_column))
-    found = Document(place, "", broken or record[name] != value.get(name), use)
-    yield from _extract_document(record, name, is_answer and not is_asked, found, notes)
+    document = Document(place, "", broken or record[name] != original.get(name), use)
+    yield from _extract_document(record, name, is_answer and not is_asked, document, notes)
 
 
 def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: Notes) -> str:

@@ -94,8 +94,8 @@ class Encoder:
 
     def texts(self, block: Block, split: Split) -> Iterator[str]:
         """Yields the texts of a block that belong to one split."""
-        for place, named, found in self._usable_documents(block, Notes()):
-            text = "".join(self._prompt_and_answer(found, place)) if isinstance(found, Chat) else found
+        for place, named, doc in self._usable_documents(block, Notes()):
+            text = "".join(self._prompt_and_answer(doc, place)) if isinstance(doc, Chat) else doc
             if (named or split_of_text(text.encode(), self._validation_fraction)) == split:
                 yield text
 
@@ -136,11 +136,12 @@ class Encoder:
                 yield place, "validation" if is_held_out else block.split, text
 
     def _encode_documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split, _Document]]:
+        """Yields (location, split, tokens) for each usable document. A long text yields one part for each split."""
         fraction = self._validation_fraction
-        for place, named, found in self._usable_documents(block, notes):
-            if isinstance(found, Chat):
-                document = self._encode_chat(found, place, notes)
-            elif not (text := self._strip_eos(found, place, notes)):
+        for place, named, content in self._usable_documents(block, notes):
+            if isinstance(content, Chat):
+                document = self._encode_chat(content, place, notes)
+            elif not (text := self._strip_eos(content, place, notes)):
                 continue
             elif named is None and 0 < self._long_bytes < len(text):
                 cut = _line_before(text, int((1 - fraction) * len(text)))
@@ -169,9 +170,9 @@ class Encoder:
     def _encode_text(self, text: str) -> _Document:
         # `tokenizers` takes a few hundred bytes of memory for each byte of text.
         pieces = _chunk_at_lines(text) if self._long_bytes else [text]
-        ids, first = np.concatenate([*map(self.tokenizer.encode, pieces)]), self._first
-        is_begun = not first.size or np.array_equal(ids[: first.size], first)
-        return _Document(text, ids if is_begun else np.concatenate([first, ids]))
+        ids, bos = np.concatenate([*map(self.tokenizer.encode, pieces)]), self._first
+        has_bos = not bos.size or np.array_equal(ids[: bos.size], bos)
+        return _Document(text, ids if has_bos else np.concatenate([bos, ids]))
 
     def _encode_chat(self, chat: Chat, place: str, notes: Notes) -> _Document | None:
         """Tokenizes a chat with its loss mask, or notes why it is unusable and returns None."""
@@ -215,6 +216,7 @@ class Encoder:
         return question + "\n" * (not question[-1:].isspace() and not answer[:1].isspace()), answer
 
     def _encode_prompt_answer(self, chat: Chat, place: str, notes: Notes) -> _Document:
+        """Tokenizes a question and its answer without a template. The loss counts the answer and the end token."""
         question, answer = map(replace_surrogates, self._prompt_and_answer(chat, place))
         _note_unused_columns(chat, question + answer, place, notes)
         tokenizer, text = self.tokenizer, question + answer
@@ -225,9 +227,9 @@ class Encoder:
         else:
             ids = np.concatenate([asked := tokenizer.encode(question), tokenizer.encode(answer)])
             counted = np.arange(len(ids)) >= len(asked)
-        first = self._first[: 0 if np.array_equal(ids[: self._first.size], self._first) else None]
-        counted = np.concatenate([np.zeros(len(first), bool), counted, [True]])
-        return _Document(text, np.concatenate([first, ids]), counted)
+        bos = self._first[: 0 if np.array_equal(ids[: self._first.size], self._first) else None]
+        counted = np.concatenate([np.zeros(len(bos), bool), counted, [True]])
+        return _Document(text, np.concatenate([bos, ids]), counted)
 
 
 def _note_unused_columns(chat: Chat, text: str, place: str, notes: Notes) -> None:

@@ -77,6 +77,7 @@ class Index:
         self._check_order(lengths)
 
     def _read_index_header(self) -> tuple[int, int, int]:
+        """Returns the code of the ids' type, the number of sequences and the number of entries for documents."""
         with open(self._path, "rb") as file:
             head = file.read(_HEADER.size)
         if head.startswith(OLD_MAGIC):
@@ -98,16 +99,17 @@ class Index:
         return code, sequences, documents
 
     def _check_order(self, lengths: FileArray) -> None:
-        at, is_sound = 0, True
+        """Raises ValueError unless the sequences lie end to end in the .bin, and the documents' first sequences ascend."""
+        last, is_sound = 0, True
         for length, pointers in zip(lengths.chunks(), self._pointers.chunks(), strict=True):
             sizes = length.astype(np.int64) * self.ids.dtype.itemsize
-            ends = at + np.cumsum(sizes)
+            ends = last + np.cumsum(sizes)
             is_sound &= bool(sizes.min() >= 0) and np.array_equal(ends - sizes, pointers)
-            at = int(ends[-1])
-        at = 0
+            last = int(ends[-1])
+        last = 0
         for firsts in self._documents.chunks():
-            is_sound &= bool(np.diff(firsts, prepend=at).min() >= 0 and firsts.max() <= lengths.count)
-            at = int(firsts[-1])
+            is_sound &= bool(np.diff(firsts, prepend=last).min() >= 0 and firsts.max() <= lengths.count)
+            last = int(firsts[-1])
         if not is_sound:
             raise ValueError(
                 f"{self._path} is damaged: its sequences or documents do not follow each other. {_AGAIN}"

@@ -72,6 +72,7 @@ class PartWriter:
         self._dtype, self._vocab_size = token_dtype(vocab_size), vocab_size
         self.tokens, self.documents = tokens, documents
         self._tokens = _Appender(folder / f"{name}.tokens", TOKENS_OFFSET, tokens * self._dtype.itemsize)
+        # Both indexes hold uint64 positions and begin with a 0: one more per document, and two per prompt.
         starts_bytes = 8 * (documents + 1) if documents else 0
         self._starts = _Appender(folder / f"{name}.documents", HEADER_BYTES, starts_bytes)
         if not documents:

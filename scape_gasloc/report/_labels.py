@@ -35,12 +35,12 @@ def labels(runs: Sequence[RunResults]) -> list[str]:
 
 def names(runs: Sequence[RunResults]) -> list[str]:
     """Returns the folders' names. Equal ones also get the parent folders that differ, such as a Slurm job's number."""
-    paths, found = [str(run.folder).split("/")[::-1] for run in runs], []
+    paths, result = [str(run.folder).split("/")[::-1] for run in runs], []
     for run, path in zip(runs, paths, strict=True):
         namesakes = [other for other in paths if other[0] == path[0]]
         parents = [x for at, x in enumerate(path) if any(other[at : at + 1] != [x] for other in namesakes)]
-        found.append("/".join([*reversed(parents), run.folder.name]))
-    return found
+        result.append("/".join([*reversed(parents), run.folder.name]))
+    return result
 
 
 def descriptions(runs: Sequence[RunResults]) -> list[str]:
@@ -50,15 +50,15 @@ def descriptions(runs: Sequence[RunResults]) -> list[str]:
     share_optimizer = len(runs) > 1 and len({run._inner for run in runs}) == 1
     for run, values in zip(runs, settings, strict=True):
         words = [(run._outer or run._inner) if share_optimizer else run._method]
-        for key, (form, unsaid) in _MAIN.items():
-            if key in differing and values.get(key, unsaid) != unsaid:
+        for key, (form, default) in _MAIN.items():
+            if key in differing and values.get(key, default) != default:
                 words.append(form.format(values[key]))
         texts.append(", ".join(words))
-    found = []
+    result = []
     for text, values in zip(texts, settings, strict=True):
         keys = _differing([x for x, other in zip(settings, texts, strict=True) if other == text])
-        found.append(", ".join([text, *(f"{key}={x}" for key, x in values.items() if key in keys)]))
-    return found
+        result.append(", ".join([text, *(f"{key}={x}" for key, x in values.items() if key in keys)]))
+    return result
 
 
 def _differing(settings: Sequence[dict[str, Any]]) -> set[str]:

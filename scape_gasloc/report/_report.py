@@ -126,8 +126,8 @@ def _changes_table(run: RunResults) -> str:
     """Renders the settings that resumes have changed as HTML, or returns "" if there are none."""
     rows = [
         (f"from step {step}", x)
-        for step, found in zip(*metrics.series(run.records, "changes"), strict=True)
-        for x in found
+        for step, changes in zip(*metrics.series(run.records, "changes"), strict=True)
+        for x in changes
     ]
     return f"<h2>Changes, dashed in the plots</h2>{_html_table(rows)}" if rows else ""
 

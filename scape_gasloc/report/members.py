@@ -44,12 +44,12 @@ def cells(member: Record) -> tuple[str, ...]:
 
 
 def table(members: Sequence[Record]) -> Table:
-    found = Table(*HEADINGS, box=None, pad_edge=False)
-    for column in found.columns[2:-1]:
+    result = Table(*HEADINGS, box=None, pad_edge=False)
+    for column in result.columns[2:-1]:
         column.justify = "right"
     for member in members:
-        found.add_row(*map(Text, cells(member)))
-    return found
+        result.add_row(*map(Text, cells(member)))
+    return result
 
 
 def in_a_line(members: Sequence[Record]) -> str:

@@ -114,11 +114,11 @@ def _sample_records(folder: Place) -> list[dict[str, Any]]:
     path = folder / METRICS_FILE
     if not path.is_file():
         return []
-    count = sum(_TRAINING in line for line in _lines(path))
-    stride, kept = count // _MOST_RECORDS + 1, []
+    remaining = sum(_TRAINING in line for line in _lines(path))
+    stride, kept = remaining // _MOST_RECORDS + 1, []
     for number, line in enumerate(_lines(path), start=1):
-        count -= _TRAINING in line
-        if _TRAINING not in line or count % stride == 0:
+        remaining -= _TRAINING in line
+        if _TRAINING not in line or remaining % stride == 0:
             kept.append(_parse(path, number, line))
     return kept
 
@@ -142,6 +142,7 @@ def _keep_later(folder: Path, aside: str, step: int) -> None:
 
 
 def _write_part(source: BinaryIO, size: int, path: Place) -> None:
+    """Writes the first `size` bytes of `source` to `path`."""
     if not isinstance(path, Path):
         path.write_bytes(source.read(size))
         return

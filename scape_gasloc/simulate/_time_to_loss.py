@@ -41,6 +41,7 @@ class Candidate:
 
 
 def _sparse_factor(config: Config, steps: int) -> float:
+    """Returns how many times `steps` dense steps a sparse method needs for the same loss."""
     optimizer = config.optimizer
     if optimizer.rule != "compensated":
         return _SPARSE
@@ -73,6 +74,7 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
         math.log(outer.steps_per_round * outer.fragments),
         np.diff(factors)[-1] / np.diff(lengths)[-1],
     )
+    # Interpolates over the logarithm of the round's length, and extrapolates beyond the longest measured one.
     factor *= np.interp(length, lengths, factors) + slope * max(0.0, length - lengths[-1])
     return outer.steps_per_round * math.ceil(round(factor * dense_steps) / outer.steps_per_round)
 

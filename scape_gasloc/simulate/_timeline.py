@@ -109,10 +109,10 @@ def run_steps(links: Links, machine: Machine, exchange: Exchange, steps: int, *,
         timeline.add_segments("backward", now + forward, computed)
         ready = np.maximum(gathered, computed)
         timeline.add_exposed(computed, ready)
-        added = ready
+        scattered = ready
         if exchange.scattered_bytes:
-            added = collectives.ring_reduce_scatter(links, ready, exchange.scattered_bytes)
-        reduced = collectives.all_reduce(links, added, exchange.reduced_bytes)
+            scattered = collectives.ring_reduce_scatter(links, ready, exchange.scattered_bytes)
+        reduced = collectives.all_reduce(links, scattered, exchange.reduced_bytes)
         if exchange.late_bytes:
             reduced = collectives.ring_all_gather(links, reduced, exchange.late_bytes)
         timeline.add_exposed(ready, reduced)
@@ -144,24 +144,24 @@ def run_rounds(
         """Adds the latency of int4's first message. Its bytes are counted with the second."""
         return collectives.gossip_round(links, ready, pool, number, 0) if exchange._has_sample else ready
 
-    of_step = machine.compute_secs(workers) + machine.secs("update", workers)
+    step_secs = machine.compute_secs(workers) + machine.secs("update", workers)
     outer, steps = machine.secs("outer", workers), np.asarray(local_steps, np.float64)
     now, ends, timeline = np.zeros(workers), [], _Timeline(links, exchange, record)
     for number in range(rounds):
         if delay == 0:
-            stepped = now + steps * of_step
+            stepped = now + steps * step_secs
             timeline.add_segments("local", now, stepped)
             done = collectives.gossip_round(links, sampled(stepped, number), pool, number, sent_bytes, halves)
             timeline.add_exposed(stepped, done)
         else:
             arrived = collectives.gossip_round(links, sampled(now, number), pool, number, sent_bytes, halves)
             timeline.add_segments("beside", now, arrived)
-            first = now + delay * of_step
-            timeline.add_segments("local", now, first)
-            late = np.maximum(first, arrived)
-            timeline.add_exposed(first, late)
-            done = late + (steps - delay) * of_step
-            timeline.add_segments("local", late, done)
+            delay_ends = now + delay * step_secs
+            timeline.add_segments("local", now, delay_ends)
+            resumed = np.maximum(delay_ends, arrived)
+            timeline.add_exposed(delay_ends, resumed)
+            done = resumed + (steps - delay) * step_secs
+            timeline.add_segments("local", resumed, done)
         now = done + outer
         timeline.add_segments("update", done, now)
         ends.append(now)

@@ -109,6 +109,7 @@ def _with_kernels(config: settings.Config) -> settings.Config:
 
 
 def _lower_step(config: settings.Config, step: Any, mesh: Mesh) -> jax.stages.Lowered:
+    """Lowers the step or round for CUDA with abstract arguments."""
     params, rows = models.abstract_params(config.model.build()), config.data.global_batch
 
     def batch(sharding: NamedSharding, *leading: int) -> dict[str, Any]:
