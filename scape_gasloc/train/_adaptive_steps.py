@@ -64,8 +64,8 @@ class Pace:
         if not self._link_secs:
             return list(self.local_steps)
         link = np.array(self._link_secs)
-        early = np.where(self._adjacency(self._next_round), link, 0).max(axis=1) - link
-        fewer = np.rint(early / np.array(self._step_secs)).astype(int)
+        early_secs = np.where(self._adjacency(self._next_round), link, 0).max(axis=1) - link
+        fewer = np.rint(early_secs / np.array(self._step_secs)).astype(int)
         return np.maximum(np.array(self.local_steps) - fewer, self._outer.fewest_steps).tolist()
 
     def line(self) -> dict[str, Any]:
@@ -85,15 +85,15 @@ class Pace:
         All workers shall reach the exchange when the fastest one has taken the steps of the setting. That time is computed
         again at each choice: kept from an earlier one, or from another machine, it would change everybody's steps.
         """
-        outer, steps = self._outer, np.median(secs[:, :, 0], axis=1).tolist()
-        exchanges = self.link_secs(rounds, secs[:, :, 1]).tolist()
+        outer, step_secs = self._outer, np.median(secs[:, :, 0], axis=1).tolist()
+        link_secs = self.link_secs(rounds, secs[:, :, 1]).tolist()
         most = outer.steps_per_round
         adapt = gasloc_jax.AdaptiveLocalSteps(most, outer.fewest_steps, most)
-        self._step_secs, self._link_secs = steps, exchanges
-        target_secs, before = adapt.common_target(steps, exchanges), self.local_steps
+        self._step_secs, self._link_secs = step_secs, link_secs
+        target_secs, before = adapt.common_target(step_secs, link_secs), self.local_steps
         self.local_steps = [
-            adapt.choose(now, [step], [exchange], target_secs)
-            for now, step, exchange in zip(before, steps, exchanges, strict=True)
+            adapt.choose(count, [step], [exchange], target_secs)
+            for count, step, exchange in zip(before, step_secs, link_secs, strict=True)
         ]
         if self.local_steps != before:
             return f"local steps of the workers: {before} -> {self.local_steps}"

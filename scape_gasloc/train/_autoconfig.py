@@ -59,16 +59,16 @@ class _Inputs(NamedTuple):
 def pick_settings(config: Config, chosen: Collection[str], gpu: Device | None = None) -> dict[str, Any]:
     """Picks all settings except the workers, for this machine or for `gpu`. The token files must exist."""
     picked: dict[str, Any] = {}
-    given, first = _Inputs(_open_data_if_given(config, chosen), chosen, gpu), config
+    inputs, original = _Inputs(_open_data_if_given(config, chosen), chosen, gpu), config
     of_method = (_pick_optimizer, _pick_lr, _pick_dtype)
     of_run = (_pick_length, _pick_batch, _pick_steps, _pick_end_rate, _pick_outer_step)
     for pick in (*of_method, *of_run, _pick_accumulation, _pick_whitening, _pick_intervals):
-        values = {key: value for key, value in pick(config, given).items() if key not in chosen}
+        values = {key: value for key, value in pick(config, inputs).items() if key not in chosen}
         config, picked = update(config, values), picked | values
     # onebit has less than half the state.
     if picked.get("optimizer.bits") and not fits_with_checkpoint(config, gpu):
-        rest = pick_settings(first, {*chosen, "optimizer.name"}, gpu)
-        return {"optimizer.name": first.optimizer.name} | rest
+        rest = pick_settings(original, {*chosen, "optimizer.name"}, gpu)
+        return {"optimizer.name": original.optimizer.name} | rest
     return picked
 
 
@@ -115,8 +115,8 @@ def _pick_lr(config: Config, given: _Inputs) -> dict[str, Any]:
 
 def _pick_dtype(config: Config, given: _Inputs) -> dict[str, Any]:
     version = given.gpu.capability if given.gpu else capability()
-    narrow = not _on_cpu(given.gpu) and (version is None or version >= MIN_CAPABILITY)
-    return {"model.dtype": "bfloat16" if narrow else "float32"}
+    has_bfloat16 = not _on_cpu(given.gpu) and (version is None or version >= MIN_CAPABILITY)
+    return {"model.dtype": "bfloat16" if has_bfloat16 else "float32"}
 
 
 def _pick_length(config: Config, given: _Inputs) -> dict[str, Any]:
@@ -124,8 +124,8 @@ def _pick_length(config: Config, given: _Inputs) -> dict[str, Any]:
     default, chats = 256 if _on_cpu(given.gpu) else 1024, _chat_lengths(given.data)
     shortest = _SHORTEST
     if chats.size:
-        half, most = (2 ** math.ceil(math.log2(x)) for x in np.quantile(chats, (0.5, 0.95), method="higher"))
-        shortest = max(half, min(most, 4 * default))
+        p50, p95 = (2 ** math.ceil(math.log2(x)) for x in np.quantile(chats, (0.5, 0.95), method="higher"))
+        shortest = max(p50, min(p95, 4 * default))
     length, batch = min(max(default, shortest), config.model.build().max_length), config.data.global_batch
     while length // 2 >= shortest and min(_rows_per_file(given.data, length)) < 4 * batch:
         length //= 2
@@ -199,17 +199,17 @@ def _pick_accumulation(config: Config, given: _Inputs) -> dict[str, Any]:
     """Picks the fewest micro-batches that fit in memory, with rematerialization only if no number does."""
     rows = config.data.global_batch // config.mesh.batch_parts
     splits = [{}, *({"data.accumulate": n} for n in range(2, rows + 1) if rows % n == 0)]
-    ways = [
+    options = [
         {key: value for key, value in (split | more).items() if key not in given.chosen}
         for more in ({}, {"model.remat": True})
         for split in splits
     ]
-    for values in ways:
+    for values in options:
         if fits_with_checkpoint(update(config, values), given.gpu):
             return values
     # The least may still fit, without room to spare. It need not have micro-batches, whose sum takes memory too.
     on_gpu = not _on_cpu(given.gpu)
-    return min(ways[::-1], key=lambda x: estimate_memory(update(config, x), on_gpu=on_gpu).total_bytes)
+    return min(options[::-1], key=lambda x: estimate_memory(update(config, x), on_gpu=on_gpu).total_bytes)
 
 
 def _pick_whitening(config: Config, given: _Inputs) -> dict[str, Any]:

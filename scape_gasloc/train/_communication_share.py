@@ -59,16 +59,16 @@ class CommunicationShare:
         if not config.optimizer.overlap:
             return {}
         if not on_gpu:
-            passes = record.get("passes_secs", 0.0) * steps / secs
+            compute_share = record.get("passes_secs", 0.0) * steps / secs
         elif share < _SATURATED_SHARE:
-            passes = 1.0
+            compute_share = 1.0
         elif "flops_utilisation" in record:
             # The link sets the pace, so the step's time says nothing about the devices.
-            passes = min(1.0, record["flops_utilisation"] / UTILISATION)
+            compute_share = min(1.0, record["flops_utilisation"] / UTILISATION)
         else:
             return {}
         overlapped = np.clip((record["step"] - overlap_start(config)) / steps, 0, 1)
-        return {EXPOSED: float(share - overlapped * hidden_secs(config, share, passes, on_gpu))}
+        return {EXPOSED: float(share - overlapped * hidden_secs(config, share, compute_share, on_gpu))}
 
     def advice(self, record: Mapping[str, Any]) -> str | None:
         """Returns a line of advice, once, when communication keeps taking a notable share."""
@@ -86,6 +86,7 @@ class CommunicationShare:
         return f"Communication takes {'about ' * record[ESTIMATED]}{share:.0%} of the time. {remedy}"
 
     def _remedy_for_steps(self, record: Mapping[str, Any]) -> str:
+        """Returns advice for a run that exchanges in every step: overlap, fewer bits, a lower density or a larger batch."""
         config, optimizer, link, sent = self._config, self._config.optimizer, self._link, record["wire_bytes"]
         assert link is not None
 
@@ -122,6 +123,7 @@ class CommunicationShare:
         return 1 - EXTRA_STEPS * (1 - hidden_secs(self._config, share, 1 - share, on_gpu))
 
     def _remedy_for_rounds(self, record: Mapping[str, Any]) -> str:
+        """Returns advice for a run in rounds: adaptive local steps, a narrower payload or longer rounds."""
         outer, local = self._config.outer, record.get("local_secs", [0.0])
         can_adapt = isinstance(outer.local_steps, int) and outer.local_steps > 1 and not outer.adapt
         if can_adapt and max(local) - min(local) > min(record.get("exchange_secs", [0.0])):

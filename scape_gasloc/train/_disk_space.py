@@ -17,8 +17,9 @@ def checkpoint_bytes(config: Config) -> int:
         f(config, on_gpu=False)[0] for f in (_state_bytes_per_parameter, _outer_bytes_per_parameter)
     )
     common = OPTIMIZERS[config.optimizer.name].common_bytes
-    of_island = 4 + outer + common + config.mesh.data * (state - common)
-    return int(config.mesh.worker * of_island * models.num_params(config.model.build()))
+    # An island stores its float32 parameters, outer state and replicated state once, and the rest for each worker.
+    per_parameter = 4 + outer + common + config.mesh.data * (state - common)
+    return int(config.mesh.worker * per_parameter * models.num_params(config.model.build()))
 
 
 def run_bytes(config: Config, step: int = 0) -> int:

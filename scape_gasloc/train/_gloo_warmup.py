@@ -85,19 +85,19 @@ def partitions(shape: Mapping[str, int], pairs: Mapping[str, Iterable[Pairs]]) -
     [((0,), (1,), (2,), (3,)), ((0, 2), (1, 3)), ((0, 1), (2, 3)), ((0, 1, 2, 3),)]
     """
     names, sizes = list(shape), tuple(shape.values())
-    places = np.arange(math.prod(sizes)).reshape(sizes)
-    wide = [axis for axis, size in enumerate(sizes) if size > 1]
-    found: dict[Partition, None] = {}  # in order, without repetition
-    for count in range(len(wide) + 1):
-        for chosen in itertools.combinations(wide, count):
+    device_ids = np.arange(math.prod(sizes)).reshape(sizes)
+    wide_axes = [axis for axis, size in enumerate(sizes) if size > 1]
+    unique: dict[Partition, None] = {}  # in order, without repetition
+    for count in range(len(wide_axes) + 1):
+        for chosen in itertools.combinations(wide_axes, count):
             size = math.prod(sizes[axis] for axis in chosen)
-            rows = np.moveaxis(places, chosen, range(-count, 0)).reshape(-1, size)
-            found[tuple(map(tuple, rows.tolist()))] = None
+            rows = np.moveaxis(device_ids, chosen, range(-count, 0)).reshape(-1, size)
+            unique[tuple(map(tuple, rows.tolist()))] = None
     for name, matchings in pairs.items():
-        rows = np.moveaxis(places, names.index(name), -1).reshape(-1, shape[name])
+        rows = np.moveaxis(device_ids, names.index(name), -1).reshape(-1, shape[name])
         for matching in sorted(matchings):
-            found[tuple((int(row[a]), int(row[b])) for row in rows for a, b in matching)] = None
-    return list(found)
+            unique[tuple((int(row[a]), int(row[b])) for row in rows for a, b in matching)] = None
+    return list(unique)
 
 
 def _jit_warmup(devices: Sequence[jax.Device], groups: Sequence[Partition]) -> tuple[Any, jax.Array]:

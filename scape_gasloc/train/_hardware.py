@@ -92,7 +92,7 @@ def mfu_per_token(model: models.Config, length: int, kind: str, count: int) -> f
 def peak_memory() -> int:
     """Returns the peak bytes used by any local device, or the process's peak RSS on CPUs."""
     stats = [device.memory_stats() for device in jax.local_devices()]
-    used = [found["peak_bytes_in_use"] for found in stats if found and "peak_bytes_in_use" in found]
+    used = [x["peak_bytes_in_use"] for x in stats if x and "peak_bytes_in_use" in x]
     if used or resource is None:
         return max(used, default=0)
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

@@ -71,8 +71,8 @@ def _require_whole_model(setup: Setup, disks: Disks) -> None:
         return blocks_of(leaf, disks.ranks_with(0)) == blocks_of(leaf, range(jax.process_count()))
 
     params = models.abstract_params(setup.model)
-    found = jax.tree.map(is_on_first_disk, params, jax.tree.broadcast(setup.param_shardings, params))
-    if setup.config.optimizer.sharded or not jax.tree.all(found):
+    is_whole = jax.tree.map(is_on_first_disk, params, jax.tree.broadcast(setup.param_shardings, params))
+    if setup.config.optimizer.sharded or not jax.tree.all(is_whole):
         raise ValueError(
             "hosts over which the parameters are sharded must share the run's folder, but these have separate disks. Give "
             "--run.folder on a shared file system, or in a bucket: --run.folder s3://BUCKET/RUN."

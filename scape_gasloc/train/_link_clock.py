@@ -64,6 +64,7 @@ class LinkClock:
         return {SIMULATED: self._totals[SIMULATED]}
 
     def _advance_clocks(self, steps: np.ndarray, sent_bytes: float, step_secs: float) -> None:
+        """Simulates one step or round, in which worker n takes steps[n] steps, and moves the clocks to its end."""
         delay, pool = self._outer.delay, self._pool
         graph = self._round // self._outer.fragments if pool.in_turn else self._round
         ready = self._now if delay else self._now + steps * step_secs

@@ -79,6 +79,7 @@ def _compile_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> Callab
     """Builds an all-reduce between the workers, or an all-to-all and an all-gather, which load a link differently."""
     mesh, workers, axis = setup.mesh, setup.config.linked_workers, setup.mesh.axis_names[0]
     dtype = jnp.dtype("float32" if setup.in_rounds else setup.config.optimizer.payload_dtype)
+    # An all-reduce sends 2 (W - 1) rows of `entries` numbers from each of a worker's devices.
     entries = max(1, round(sent_bytes * workers / (mesh.size * 2 * (workers - 1) * dtype.itemsize)))
 
     def exchange(seed: jax.Array) -> jax.Array:

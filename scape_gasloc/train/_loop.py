@@ -62,6 +62,7 @@ class Loop:
             run.progress.note(state.told)
 
     def _make_link_clock(self) -> LinkClock | None:
+        """Returns the simulated link's clock, or None. Without one, it removes the simulated time from the totals."""
         state, link = self._state, self._config.link
         if link.rates and (state.step == 0 or SIMULATED in state.totals):
             return LinkClock(self._config, self._run.setup.workers_per_device, state.step, state.totals)

@@ -86,9 +86,9 @@ def estimate_memory(
     if sharing > 1:
         of_one = _scale_to_workers(config, of_one, sharing, parameters, vmaps_workers(config, on_gpu))
     else:  # The update works in the memory that all but the final gradients have left.
-        left = of_one.activations_bytes + gradients - 4 * parameters
+        freed = of_one.activations_bytes + gradients - 4 * parameters
         least = 0 if on_gpu else parameters * (12 if outer else 4)  # XLA:CPU reuses less
-        of_one = dataclasses.replace(of_one, update_bytes=max(least, of_one.update_bytes - left))
+        of_one = dataclasses.replace(of_one, update_bytes=max(least, of_one.update_bytes - freed))
     if optimizer.overlap:  # the predicted parameters, and the exchange's buffers beside the activations
         of_one = dataclasses.replace(of_one, overlap_bytes=_OVERLAP_BYTES * sharing * parameters)
     gaps = _GAPS * (of_one.gradients_bytes + of_one.update_bytes + of_one.activations_bytes)
@@ -103,7 +103,10 @@ def estimate_memory(
 def _scale_to_workers(
     config: Config, one: MemoryEstimate, workers: int, parameters: int, together: bool
 ) -> MemoryEstimate:
-    """Scales a one-worker memory estimate to a device that several workers share."""
+    """Scales a one-worker memory estimate to a device that several workers share.
+
+    `parameters` is the model's parameter count. With `together` the workers compute at once (vmap), and otherwise in turns.
+    """
     kind, model_bytes = OPTIMIZERS[config.optimizer.name], 4 * parameters
     # Members of an island hold parameters, masks and dense moments once. Without rounds there is one island.
     members = min(workers, config.mesh.data)
@@ -130,7 +133,7 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the activations saved for the backward pass, plus the peak of the loss or of one layer's backward."""
     model, length, mesh = config.model.build(), config.data.length, config.mesh
     tokens = config.tokens_per_step // (mesh.batch_parts * config.data.accumulate)
-    size = 2 if model.dtype == "bfloat16" and on_gpu else 4  # XLA:CPU computes bfloat16 in float32
+    itemsize = 2 if model.dtype == "bfloat16" and on_gpu else 4  # XLA:CPU computes bfloat16 in float32
     # Entries for each token. The tensor axis shards all but the width.
     width, ff, heads = model.width, model.ff_width / mesh.tensor, model.n_heads / mesh.tensor
     queries, keys = heads * model.head_size, model.kv_heads * model.head_size / mesh.tensor
@@ -139,31 +142,31 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
     weights = sum(x.size for x in jax.tree.leaves(models.abstract_params(model)["layers"])) / mesh.tensor
     # Bytes for each token of a layer that is recomputed, or that the CPU's kernels compute.
     wider = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
-    fused = size * (10 * width + (6 if model.family == "gpt" else 4) * ff + wider + normed)
+    fused = itemsize * (10 * width + (6 if model.family == "gpt" else 4) * ff + wider + normed)
     if model.remat:
-        kept = size * width + (not on_gpu) * (fused + 16 * scores) / model.n_layers
+        kept = itemsize * width + (not on_gpu) * (fused + 16 * scores) / model.n_layers
     elif not on_gpu:
         kept = fused + 16 * scores
     elif model.scan_unroll >= model.n_layers:  # Without a loop it keeps less, and grouped heads' scores once.
-        kept = size * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
+        kept = itemsize * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
         kept += scores * (4 if keys < queries else 8)
     else:
         # A loop stacks all that JAX's derivatives ask for: six values around the activation, three in float32 of each norm,
         # and the scores before and after the softmax, which for grouped heads are also transposed.
-        kept = size * (6 * ff + 2 * width + 3 * queries + 2 * keys) + 12 * (2 * width + normed)
-        kept += scores * (4 + size + 4 * (keys < queries))
+        kept = itemsize * (6 * ff + 2 * width + 3 * queries + 2 * keys) + 12 * (2 * width + normed)
+        kept += scores * (4 + itemsize + 4 * (keys < queries))
     table, one_layer = model.vocab_size * width / mesh.tensor, weights / model.n_layers
-    backward = tokens * (fused + 12 * scores) + size * one_layer
+    backward = tokens * (fused + 12 * scores) + itemsize * one_layer
     chunk = min(model.loss_chunk or length, length)
     logits = tokens * chunk / length * model.vocab_size / mesh.tensor
     if chunk < length or not on_gpu:  # with the ids of the vocabulary, and a chunk's gradient of the head
         loss = 12 * logits + on_gpu * 6 * table
     else:  # in float32, and their gradient, which several devices hold in both dtypes
-        loss = logits * (4 + size) + (size == 2) * (4 * logits * (mesh.devices > 1) + 2 * table)
-        backward += size * logits
+        loss = logits * (4 + itemsize) + (itemsize == 2) * (4 * logits * (mesh.devices > 1) + 2 * table)
+        backward += itemsize * logits
     total = tokens * model.n_layers * kept
     if mesh.fsdp > 1:  # one layer at a time is gathered, and embedding and head, each with its gradient
-        total += (one_layer + table * (2 - model.tied_head)) * (size + 4)
+        total += (one_layer + table * (2 - model.tied_head)) * (itemsize + 4)
     elif model.dtype == "bfloat16" and not model.remat and not config.optimizer.sharded:
         total += 2 * weights  # as the forward pass rounded them
     if on_gpu and mesh.fsdp == 1 and (not model.remat or (config.data.accumulate > 1 and chunk == length)):
@@ -188,6 +191,7 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     wants_kernels = kind.takes("implementation") and optimizer.implementation != "xla"
     has_kernels = wants_kernels and old_gpu_reason() is None
     is_plain = kind.compresses and not (has_kernels and config.mesh.devices_of_worker == 1)
+    # `each` is in bytes per parameter.
     if config._bits:
         each = 15 if on_gpu else 16
     elif not on_gpu:
@@ -207,14 +211,14 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
     optimizer, workers = config.optimizer, config.mesh.data
     parameters = models.num_params(config.model.build()) // config.mesh.devices_of_worker
     whitening = _whitening_cost(config).state_bytes / parameters
-    ages = optimizer.staleness_power > 0 or optimizer.rule != "paper"
+    age_bytes = optimizer.staleness_power > 0 or optimizer.rule != "paper"
     kind = OPTIMIZERS[optimizer.name]
-    size = kind.state_bytes + kind.owned_bytes / workers + ages
+    size = kind.state_bytes + kind.owned_bytes / workers + age_bytes
     # What differs between workers can be offloaded: the residual, and moments and masters of the rows that they own.
-    offloadable = size - ages - kind.common_bytes + 4 * bool(config._bits)
+    offloadable = size - age_bytes - kind.common_bytes + 4 * bool(config._bits)
     if optimizer.sharded or optimizer._replays:
         offloadable = 4 + (4 + 4 * optimizer.sharded + 4 * (optimizer.rule == "replay_adam")) / workers
-        size = offloadable + 0.25 + ages / workers
+        size = offloadable + 0.25 + age_bytes / workers
     size += whitening + (4 * state_entries(_local_params(config)) / parameters if config._bits else 0)
     offloaded = offloadable * (optimizer.offload != "off" and on_gpu and config.outer.name == "none")
     return size - offloaded, offloaded
@@ -241,8 +245,8 @@ def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[int, int]:
     outer = config.outer
     has_trace = outer.momentum_in_use > 0 or outer.momentum == 0  # optax keeps one for a momentum of 0, too
     size = 0 if outer.name == "none" else 4 * (1 + has_trace + outer.has_residual)
-    stays = size if config.optimizer.offload == "off" or not on_gpu else min(size, 4)
-    return stays, size - stays
+    resident = size if config.optimizer.offload == "off" or not on_gpu else min(size, 4)
+    return resident, size - resident
 
 
 def memory_problem(config: Config) -> str | None:
@@ -310,14 +314,14 @@ def what_fits(config: Config, available: float, gpu: Device | None = None) -> di
     """
     batch, devices = config.data.global_batch, _device_count(config, gpu)
     # With a list of steps or links for each worker, these have to stay as many.
-    alike = isinstance(config.outer.local_steps, int) and len(config.link.rates) <= 1
+    may_halve = isinstance(config.outer.local_steps, int) and len(config.link.rates) <= 1
     # Fewer workers leave the load of a device as it is if that is set. A plan keeps its workers.
-    alike &= not gpu and not 1 < config.mesh.workers_per_device < config.mesh.workers
+    may_halve &= not gpu and not 1 < config.mesh.workers_per_device < config.mesh.workers
     name = "mesh.worker" if config.mesh.data == 1 else "mesh.data"
     counts = [dotted(config)[name]]
     # Fewer workers help only where they share the memory, and must still be spread evenly over the GPUs.
     step = 1 if _on_cpu(gpu) else devices
-    while alike and (_on_cpu(gpu) or devices < config.mesh.devices) and counts[-1] % (2 * step) == 0:
+    while may_halve and (_on_cpu(gpu) or devices < config.mesh.devices) and counts[-1] % (2 * step) == 0:
         counts.append(counts[-1] // 2)
     for workers in counts:
         for remat in sorted({config.model.build().remat, True}):

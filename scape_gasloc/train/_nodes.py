@@ -44,6 +44,7 @@ def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolut
     if processes == 1 or (nodes := _count_hosts(keeps_layout=is_fixed or on_tpu)) == 1:
         return lambda run: run
     is_open = _LAYOUT.isdisjoint(now.given)
+    # Whether another process was given a layout, while this one was not.
     is_fixed_elsewhere = not all(of_all("layout", "open" if is_open else "")) and is_open
     devices = _count_devices(config, processes)
 

@@ -23,8 +23,8 @@ def hidden_secs(config: Config, exchange_secs: float, compute_secs: float, on_gp
     if not (on_gpu and config.optimizer.bits):
         return min(exchange_secs, compute_secs)
     # The all-to-all has the first half of the micro-batches, or the only one's forward pass. The all-gather has the rest.
-    first = (accumulate // 2 / accumulate or 1 / 3) * compute_secs
-    return min(exchange_secs / 2, first) + min(exchange_secs / 2, compute_secs - first)
+    first_secs = (accumulate // 2 / accumulate or 1 / 3) * compute_secs
+    return min(exchange_secs / 2, first_secs) + min(exchange_secs / 2, compute_secs - first_secs)
 
 
 def exposed_despite_delay(config: Config) -> float:

@@ -40,7 +40,7 @@ class ReplicaChecker:
 
         Returns the tree, the largest relative difference, and a description of it if it is too large for rounding.
         """
-        leaves, largest = by_path(tree), 0.0
+        leaves, worst = by_path(tree), 0.0
         for path, problem in self._differences(leaves).items():
             x, sharding = leaves[path], leaves[path].sharding
             if not jnp.issubdtype(x.dtype, jnp.floating):
@@ -48,12 +48,13 @@ class ReplicaChecker:
             on_device = jax.device_put(x, sharding.with_memory_kind("device"))  # it may be offloaded
             first, measured = _make_broadcast(self._mesh, sharding.spec)(on_device)
             distances = np.asarray(measured)
-            leaves[path], largest = jax.device_put(first, sharding), max(largest, float(distances.max()))
+            leaves[path], worst = jax.device_put(first, sharding), max(worst, float(distances.max()))
             if np.any(distances > np.maximum(_TOLERANCES, float(jnp.finfo(x.dtype).eps))):
-                return like(tree, leaves), largest, f"{problem}, by a relative {distances.max():.1e}"
-        return like(tree, leaves), largest, None
+                return like(tree, leaves), worst, f"{problem}, by a relative {distances.max():.1e}"
+        return like(tree, leaves), worst, None
 
     def _differences(self, leaves: dict[str, jax.Array]) -> dict[str, str]:
+        """Returns, by path, a description of each leaf whose replicas differ. It all-gathers a digest of every leaf."""
         specs = {path: getattr(x.sharding, "spec", PartitionSpec()) for path, x in leaves.items()}
         axes = self._mesh.axis_names
         if self._program is None:

@@ -94,13 +94,13 @@ def devices_for(config: Config, available: int) -> int:
         return mesh.devices
     possible = [mesh.workers // devices for devices in range(size, 0, -1) if size % devices == 0]
     if mesh.workers_per_device:
-        each = min(mesh.workers_per_device, mesh.workers)
-        if each not in possible:
+        per_device = min(mesh.workers_per_device, mesh.workers)
+        if per_device not in possible:
             raise ValueError(
-                f"mesh.workers_per_device must spread {name} = {size} evenly over the devices, got {each}. Use one of "
+                f"mesh.workers_per_device must spread {name} = {size} evenly over the devices, got {per_device}. Use one of "
                 f"{', '.join(map(str, sorted({1, *possible})))}."
             )
-        return mesh.workers // each
+        return mesh.workers // per_device
     if available >= mesh.workers:
         return mesh.workers
     fitting = largest_divisor(size, available)
@@ -159,8 +159,8 @@ def _why_not_shared(config: Config, processes: int) -> str:
 
 
 def _check_may_share(config: Config, processes: int) -> None:
-    each = config.mesh.workers_per_device
-    if each > 1 and _needs_own_devices(config, processes):
+    per_device = config.mesh.workers_per_device
+    if per_device > 1 and _needs_own_devices(config, processes):
         raise ValueError(
-            f"mesh.workers_per_device must be 0 or 1, got {each}. {_why_not_shared(config, processes)}"
+            f"mesh.workers_per_device must be 0 or 1, got {per_device}. {_why_not_shared(config, processes)}"
         )

@@ -102,7 +102,10 @@ class RunLog:
         self._paused_secs += time.perf_counter() - began
 
     def _timestamp_completed(self, *, oldest: bool = False) -> None:
-        """Notes the time of the steps that are found complete. Several at once share the time since the one before."""
+        """Notes the time of the steps that are found complete. Several at once share the time since the one before.
+
+        With `oldest`, the oldest step in flight is known to be complete.
+        """
         done = []
         for i, (step, measured, _) in enumerate(self._in_flight):
             if step not in self._seen_done:
@@ -116,6 +119,7 @@ class RunLog:
                 self._seen_done[step] = last + (now - last) * (i + 1) / len(done)
 
     def _await_oldest_step(self) -> None:
+        """Waits for the oldest step in flight, advances the clocks, and writes the step's line if one is due."""
         jax.block_until_ready(self._in_flight[0][1])
         self._timestamp_completed(oldest=True)
         step, measured, sent_bytes = self._in_flight.popleft()
@@ -152,6 +156,7 @@ class RunLog:
         self._recent = [(number, loss) for number, loss in losses if number > numbers[-1] - _RECENT_STEPS]
 
     def _write_record(self, step: int) -> None:
+        """Writes the line of `step` from the metrics since the last line, and starts the next window."""
         self._fetch_metrics()
         known, window = jax.device_get(self._due.pop(step)), self._fetched
         self._fetched = []

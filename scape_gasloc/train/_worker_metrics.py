@@ -44,7 +44,7 @@ class WorkerFigures:
         # An island may span several processes, which all report it.
         bits = bits[:: len(bits) // len(window[0]["loss"])]  # (W, rounds, metrics)
         records: list[dict[str, Any]] = []
-        lost: set[int] = set()
+        unhealthy: set[int] = set()
         for i in range(len(window)):
             metrics = {name: bits[:, i, k].view(dtypes[k]) for k, name in enumerate(names)}
             healthy = _healthy_workers(metrics)
@@ -53,9 +53,9 @@ class WorkerFigures:
                 healthy &= metrics["updates"] > self._updates
             self._updates = metrics["updates"]
             lost_now = np.flatnonzero(~healthy).tolist()
-            lost |= set(lost_now)
+            unhealthy |= set(lost_now)
             self._warn_once(lost_now, metrics["dropped"], note)
-            workers = {"dropped_workers": sorted(lost), "nothing_sound": not healthy.any()}
+            workers = {"dropped_workers": sorted(unhealthy), "nothing_sound": not healthy.any()}
             records.append(_reduce_metrics(metrics, healthy) | workers)
         return records
 

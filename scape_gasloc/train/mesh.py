@@ -60,13 +60,13 @@ def prepare_devices(
                 advice += "Call prepare_devices first, or set JAX_NUM_CPU_DEVICES before the process starts."
                 raise ValueError(_too_few_devices(workers, islands, devices_of_worker, advice)) from None
     available, kind = len(jax.devices()), jax.default_backend()
-    idle = idle_gpus() if kind == "cpu" and platform != "cpu" else None
-    if platform == "auto" and idle:
-        raise ValueError(f"{idle} Or train on the CPU: --mesh.platform cpu.")
+    gpu_problem = idle_gpus() if kind == "cpu" and platform != "cpu" else None
+    if platform == "auto" and gpu_problem:
+        raise ValueError(f"{gpu_problem} Or train on the CPU: --mesh.platform cpu.")
     if platform != "auto" and kind != platform:
         advice = "Start a new process, or use"
         if platform == "gpu":
-            advice = f"{idle or 'Install jax[cuda] on a machine with GPUs.'} Or use"
+            advice = f"{gpu_problem or 'Install jax[cuda] on a machine with GPUs.'} Or use"
         if platform == "tpu":
             advice = "Install jax[tpu] on a machine with TPUs. Or use"
         raise ValueError(

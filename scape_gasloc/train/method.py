@@ -70,7 +70,7 @@ class Method(Protocol):
     ) -> tuple[Any, Any, dict[str, Any]]:
         """Takes the steps. Returns params, opt_state and measurements for `collect`; the old arrays are donated.
 
-        The first call after `check` begins with `before_first`.
+        The first call after `start_at` begins with `before_first`.
         """
 
     def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
@@ -144,7 +144,7 @@ class DataParallel(Method):
     def __init__(self, setup: Setup):
         self._setup = setup
         self._note: Callable[[str], Any] = print
-        self._steps_to_compile_for = 0  # from `check` to the first step
+        self._steps_to_compile_for = 0  # from `start_at` to the first step
         self._steps_after_first = 0  # from the first step to the second, if that starts the other compilation
         self._steps_until_overlap = 0
         self._resumes_at_end = False
@@ -175,6 +175,7 @@ class DataParallel(Method):
     def advance(
         self, params: Params, opt_state: OptState, batch: Batch, steps: int
     ) -> tuple[Any, Any, dict[str, Any]]:
+        """Takes one step. The first calls also start the compilations, and until overlap starts each step is flushed."""
         left, self._steps_to_compile_for = self._steps_to_compile_for, 0
         if left and self._can_defer_compile(left):
             self._note("compiling the step ...")
@@ -194,8 +195,8 @@ class DataParallel(Method):
         return params, opt_state, metrics
 
     def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
-        two = self._precompile_final_step(params, opt_state, batch, left)
-        what = "two programs, for the first steps and for the final density" if two else "the step"
+        has_two = self._precompile_final_step(params, opt_state, batch, left)
+        what = "two programs, for the first steps and for the final density" if has_two else "the step"
         if self._setup.config.optimizer.overlap and self._steps_until_overlap > 0:
             self._note(f"overlap starts after the warm-up, at step {overlap_start(self._setup.config)}")
         self._note(f"compiling {what} ...")
@@ -207,6 +208,7 @@ class DataParallel(Method):
         return jax.process_count() == 1 and _LONG_WARM_UP <= warm_up < left
 
     def _precompile_final_step(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> bool:
+        """Starts to compile the final density's program if the `left` steps need one. Returns whether they do."""
         # While the density falls, the steps need another program than afterwards. Compiled in the background, the second
         # program does not interrupt the run.
         text = "the density is final: waiting until its program is compiled ..."

@@ -25,16 +25,16 @@ def make_optimizer(
     bits, factor = config._bits, config.optimizer.embedding_factor
     tx = _build_base_optimizer(config, schedule, None if bits else axis_name)
     tx = tx if factor == 1 else _with_embedding_factor(tx, factor)
-    plain: Any = "xla" if config.optimizer.implementation == "xla" else None
-    tx = chain_with_metadata(scape_jax.compress(axis_name, bits, implementation=plain), tx) if bits else tx
+    backend: Any = "xla" if config.optimizer.implementation == "xla" else None
+    tx = chain_with_metadata(scape_jax.compress(axis_name, bits, implementation=backend), tx) if bits else tx
     return chain_with_metadata(scape_jax.whiten(axis_name=axis_name), tx) if config.optimizer.whiten else tx
 
 
 def with_methods(tx: Any, update: Callable[..., Any], apply: Callable[..., Any]) -> scape_jax.Optimizer:
     """Returns `tx` with `update` replaced, and `apply` if it has one, keeping its communication metadata."""
-    made = scape_jax.Optimizer(tx.init, update)
-    made.__dict__.update(vars(tx), apply=tx.apply and apply)
-    return made
+    result = scape_jax.Optimizer(tx.init, update)
+    result.__dict__.update(vars(tx), apply=tx.apply and apply)
+    return result
 
 
 def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
@@ -55,18 +55,19 @@ def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
 
 
 def _build_base_optimizer(config: Config, schedule: Schedule, axis_name: str | None) -> Any:
-    o = config.optimizer
-    arguments = dataclasses.asdict(o) | dict(
-        weight_decay_mask=decay_mask(o),
-        clip_norm=o.clip_norm or None,
+    """Builds the optimizer named by `optimizer.name`, passing it only the settings that it takes."""
+    settings = config.optimizer
+    arguments = dataclasses.asdict(settings) | dict(
+        weight_decay_mask=decay_mask(settings),
+        clip_norm=settings.clip_norm or None,
         axis_name=axis_name,
-        skip_spike=o.skip_spike or None,
-        payload_dtype=jnp.dtype(o.payload_dtype),
-        dense=path_predicate(o.dense),
+        skip_spike=settings.skip_spike or None,
+        payload_dtype=jnp.dtype(settings.payload_dtype),
+        dense=path_predicate(settings.dense),
         density_warmup_steps=config._density_warmup_steps,
-        implementation=None if o.implementation == "auto" else o.implementation,
+        implementation=None if settings.implementation == "auto" else settings.implementation,
     )
-    kind = OPTIMIZERS[o.name]
+    kind = OPTIMIZERS[settings.name]
     return kind.build(schedule, **{name: x for name, x in arguments.items() if kind.takes(name)})
 
 

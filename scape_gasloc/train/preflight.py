@@ -39,11 +39,11 @@ class LacksMemoryOrData(ValueError):
 
 def check(config: Config) -> None:
     """Raises one ValueError that lists everything missing. The devices must exist."""
-    large = memory_problem(config), missing_data(config)
-    results = *large, missing_kernel(config), old_gpu(config), trackers.missing(config.log.trackers)
+    lacks = memory_problem(config), missing_data(config)
+    results = *lacks, missing_kernel(config), old_gpu(config), trackers.missing(config.log.trackers)
     problems = [problem for problem in results if problem]
     if problems:
-        kind = LacksMemoryOrData if any(large) else ValueError
+        kind = LacksMemoryOrData if any(lacks) else ValueError
         raise kind(f"{config.run.name} cannot run here as set:\n  " + "\n  ".join(problems))
 
 
@@ -115,11 +115,11 @@ def agree_on_kernels(config: Config) -> None:
     """Lets no process use CPU kernels unless all have the same, since one compiles the programs of all."""
     if jax.process_count() > 1:
         libraries = [x.LIBRARY for x in (_gram, _whiten, decoder, dense_pass, masked, one_bit)]
-        found = all_gather(np.array([x.is_available() for x in libraries], np.int32)[None])
-        if (found != found[0]).any():
+        available = all_gather(np.array([x.is_available() for x in libraries], np.int32)[None])
+        if (available != available[0]).any():
             os.environ["SCAPE_NATIVE"] = "0"
             if is_first():
-                lacking = format_ranks(np.flatnonzero((found < found.max(axis=0)).any(axis=1)))
+                lacking = format_ranks(np.flatnonzero((available < available.max(axis=0)).any(axis=1)))
                 print(
                     f"all use plain JAX: the faster CPU kernels are missing in {lacking} (no C compiler, or no AVX2)"
                 )

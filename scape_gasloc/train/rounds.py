@@ -112,13 +112,13 @@ class Rounds(Method):
         self._counts = [min(count, steps) for count in self._pace.steps_of_next_round()]
         if steps != self._outer.steps_per_round and self._step + steps == self._config.run.steps:
             self._note(f"the last round takes the {steps} steps that are left")
-        taken, max_steps, local = max(self._counts), self._outer.steps_per_round, self._local_workers
-        batches = self._next_batches(loader, taken)
+        most, max_steps, local = max(self._counts), self._outer.steps_per_round, self._local_workers
+        batches = self._next_batches(loader, most)
         rows = len(batches[0]["tokens"]) // local  # of a worker in a step, in this process
         if self._is_clocked:
             clocks = spread_steps(self._step, steps, self._counts)[:, self._local_slice].astype(np.int32)
             batches = [x | {CLOCK: np.repeat(now, rows)} for x, now in zip(batches, clocks, strict=True)]
-        steps_left_out = self._workers * taken - sum(self._counts)
+        steps_left_out = self._workers * most - sum(self._counts)
         self._left_out += steps_left_out * self._config.data.global_batch // self._workers
         sharding = sharding_of_batches(self._round)
         placed = {}
@@ -214,14 +214,14 @@ class Rounds(Method):
         """Returns SCAPE's metrics averaged over the islands, and the largest max_age. Communicates a few scalars."""
         if self._telemetry is None:
             replica = self._round.replica
-            of_all = shard_map_any_mesh(
+            reduce = shard_map_any_mesh(
                 functools.partial(_reduce_telemetry, None if replica is None else replica.parts),
                 mesh=self._round.workers,
                 in_specs=(self._round.specs(opt_state).inner,),
                 out_specs=PartitionSpec(),
                 check_vma=False,
             )
-            self._telemetry = jax.jit(of_all)
+            self._telemetry = jax.jit(reduce)
         metrics = self._telemetry(opt_state.inner)
         return jax.block_until_ready(metrics) if self._waits else metrics
 

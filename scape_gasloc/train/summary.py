@@ -107,14 +107,14 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> l
             )
         )
     if config.swarm.is_on:
-        a_round = amount(setup.step.wire_bytes(params))
-        rows.append(("swarm", f"these workers are one member, which sends {a_round} a round to the others"))
+        per_round = amount(setup.step.wire_bytes(params))
+        rows.append(("swarm", f"these workers are one member, which sends {per_round} a round to the others"))
         if config.swarm.listen:
             rows.append(("", "and as much again for each member that joins here without listening itself"))
     elif outer.fragments > 1:
-        a_round = amount(setup.step.wire_bytes(params))
+        per_round = amount(setup.step.wire_bytes(params))
         rows.append(
-            ("fragments", f"{outer.fragments}, of which a round sends one: {a_round} in place of the above")
+            ("fragments", f"{outer.fragments}, of which a round sends one: {per_round} in place of the above")
         )
     if left := (config.run.steps - (0 if config.swarm.is_on else step)) % steps:
         rows.append(("last round", f"{left} steps, which are left after the whole rounds"))
