@@ -15,7 +15,7 @@ own, address = int(os.environ["JAX_PROCESS_ID"]), os.environ["JAX_COORDINATOR_AD
 jax.distributed.initialize(address, 3, own, cluster_detection_method="deactivate", coordinator_bind_address=address)
 figures = np.array([[n, -0.0, np.nan] for n in range(6)], np.float32)
 with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ("data",))):
-    found = _host_collectives.gathered(figures[2 * own : 2 * own + 2])
+    found = _host_collectives.all_gather(figures[2 * own : 2 * own + 2])
 assert (found.shape, found.dtype, found.tobytes()) == (figures.shape, figures.dtype, figures.tobytes())
 sharding, gather = _host_collectives._make_all_gather()
 text = gather.lower(jax.ShapeDtypeStruct((3, 7), np.int32, sharding=sharding)).compile().as_text()
