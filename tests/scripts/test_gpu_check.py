@@ -36,7 +36,7 @@ ABSENT = ("rich", "tyro", "flax", "orbax", "grain", "matplotlib", "tensorboardX"
 
 def command(*arguments, secs=240, **variables):
     return subprocess.run(
-        [sys.executable, str(ROOT / "scripts" / "gpu_check.py"), *arguments],
+        [sys.executable, str(ROOT / "scripts" / "gpu" / "check.py"), *arguments],
         env=environment() | variables,
         capture_output=True,
         text=True,
