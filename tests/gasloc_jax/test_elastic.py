@@ -136,8 +136,8 @@ def test_only_whole_rounds_can_be_resized():
 
 def test_joining_workers_keep_the_mean_outer_state():
     """A copy of worker 0's momentum would move the mean model in every later round."""
-    state, _ = trained(make(2))
-    (before,) = [x for x in jax.tree.leaves(jax.device_get(state.outer)) if x.shape == (2, 6, 4)]
-    (after,) = [x for x in jax.tree.leaves(make(3).resize(state).outer) if x.shape == (3, 6, 4)]
-    assert not np.allclose(before[0], before[1])
+    state, _ = trained(make(4))
+    (before,) = [x for x in jax.tree.leaves(jax.device_get(state.outer)) if x.shape == (4, 6, 4)]
+    (after,) = [x for x in jax.tree.leaves(make(5).resize(state).outer) if x.shape == (5, 6, 4)]
+    assert not np.allclose(before[0], means(before))
     np.testing.assert_allclose(means(after), means(before), rtol=1e-5, atol=1e-7)

@@ -128,14 +128,14 @@ def test_flax_lm1b():
 
 
 def test_haiku_transformer():
-    module = tasks._imported(SOURCES / tasks.HAIKU, "examples.transformer.train")
+    module = tasks._import_script(SOURCES / tasks.HAIKU, "examples.transformer.train")
     module.NUM_LAYERS, module.NUM_HEADS, module.MODEL_SIZE = 1, 2, 32
     batch = lambda i: (module.dataset.Batch(*rows(i, 32)),)  # noqa: E731
     check(Script(module.update, (module.init(jax.random.PRNGKey(0), *batch(0)),), batch, "0/params"))
 
 
 def test_haiku_rnn():
-    module = tasks._imported(SOURCES / tasks.HAIKU, "examples.rnn.train")
+    module = tasks._import_script(SOURCES / tasks.HAIKU, "examples.rnn.train")
     module.flags.FLAGS.mark_as_parsed()
     module.flags.FLAGS.hidden_size = 16
     batch = lambda i: ({"input": rows(i, 32)[0].T, "target": rows(i, 32)[1].T},)  # noqa: E731

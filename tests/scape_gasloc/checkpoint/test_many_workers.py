@@ -72,7 +72,11 @@ def test_the_padding_of_workers_does_not_enter_their_state(before, after, tmp_pa
     ],
 )
 def test_memory_stays_at_a_few_workers(figure, limit):
-    command = [sys.executable, "-c", f"from tests.scape_gasloc.checkpoint.resize_memory import *; print({figure})"]
+    command = [
+        sys.executable,
+        "-c",
+        f"from tests.scape_gasloc.checkpoint.resize_memory import *; print({figure})",
+    ]
     assert (
         1
         < float(subprocess.check_output(command, env=environment() | {"JAX_NUM_CPU_DEVICES": "30"}))
@@ -113,7 +117,7 @@ def test_replicas_share_the_reading_of_the_workers(workers, ranks, is_shared):
 @pytest.mark.parametrize("ranks, sources, sends", [(2, [0], 1), (32, [0], 5), (7, [3, 5], 2), (2, [0, 1], 0)])
 def test_a_replicated_leaf_is_read_once_and_passed_on(ranks, sources, sends):
     block = ((0, 1),)
-    found = simulate(_scattered._copy(block, list(range(ranks)), {block: sources}), ranks)
+    found = simulate(_scattered._plan_transfers(block, list(range(ranks)), {block: sources}), ranks)
     assert found == ([[0]] * ranks, [int(rank in sources) for rank in range(ranks)], 1 + sends)
 
 
