@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import pytest
 
 from scape_gasloc._buckets import BucketPath
-from scape_gasloc._files import expand, place
+from scape_gasloc._files import place
 from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.checkpoint._integrity import seal
 from scape_gasloc.config import Config
@@ -35,7 +35,7 @@ ODD = "[red] [2026] a*b?c%20#d:e:smile: $x^{$ 'é\" 日本 Ελ"
 def test_the_home_folder_is_expanded_and_names_are_kept(typed, meant, monkeypatch, tmp_path):
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.chdir(tmp_path)
-    assert expand(typed) == meant
+    assert place(typed) == Path(meant)
 
 
 @pytest.mark.parametrize(
