@@ -260,7 +260,7 @@ def test_every_optimizer_name_makes_one_that_minimises(name):
         losses.append(float(measured["loss"]))
     assert losses[-1] < 0.6 * losses[0]
     sent = step.wire_bytes(50)
-    assert (sent.total_bytes < 0.9 * sent.dense_total_bytes) is config.optimizer.is_sparse
+    assert (sent.total_bytes < 0.9 * sent.dense_total_bytes) is (name not in ("adamw", "adams", "muon"))
 
 
 def test_decay_leaves_out_norms_and_biases():
