@@ -139,8 +139,9 @@ class Files:
             return _json.read_json(file, name, self.column)
         if kind == "table" and (head := _discovery.read_head(self.folder / name, self.encoding)).strip():
             header, quoting = _tables.require_header(head, self.column, name), dict[str, Any]()
+            is_quoted = header.lines > 0 and '"' in head.split("\n")[header.lines - 1]
             with contextlib.suppress(Damaged):  # The rows before the damage still count.
-                quoting = _tables.choose_quoting(open_again, header, f'"{header.names[-1]}"' in head)
+                quoting = _tables.choose_quoting(open_again, header, is_quoted)
             return _tables.read_table(file, name, header, quoting, self.column)
         if self.separator:
             return split_text(file, name, self.separator, self.limit_bytes, Kind.TEXT)

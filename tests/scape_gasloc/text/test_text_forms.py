@@ -186,6 +186,7 @@ def test_broken_rows_and_text_are_counted(tmp_path):
         ),
         ("Hello, you.\tHallo, du.\nYes, no.\tJa, nein.\n", "2", ["Hallo, du.", "Ja, nein."], 0),
         ('id,text\n1, "a, b"\n2, "c, d"\n', "text", ["a, b", "c, d"], 0),
+        ('id\ttext\n1\t"Hi."\n2\tThe word "text".\n', "text", ['"Hi."', 'The word "text".'], 0),
         ("My notes\n\ntext\na, b\n", "text", ["a, b"], 0),
     ],
 )
