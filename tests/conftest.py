@@ -25,7 +25,7 @@ import jax
 import pytest
 from jax.experimental.compilation_cache import compilation_cache
 
-from tests import s3_server
+from tests import quick_compile, s3_server
 
 # No test may reach a cloud, or use the keys of whoever runs it. Nothing listens at this port.
 os.environ.update(s3_server.variables(9))
@@ -73,6 +73,12 @@ def _drop_compiled_programs(request: pytest.FixtureRequest) -> Iterator[None]:
         if isinstance(shared, functools._lru_cache_wrapper):
             shared.cache_clear()
     gc.collect()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _compile_quickly(request: pytest.FixtureRequest) -> Iterator[None]:
+    with quick_compile.compiled_as_listed(request.path):
+        yield
 
 
 @pytest.fixture(autouse=True)

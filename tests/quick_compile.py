@@ -4,11 +4,13 @@ For modules whose many programs run once or twice on a few numbers. What holds f
 relations of results; the algorithms themselves are tested as users run them, with every optimization: the C kernels, and in
 every `test_reference.py` a case at least of each number of workers, codec and selection.
 
-Usage: import one of the fixtures into the module or into a folder's conftest.py. Two programs that must agree to the bit
-may not do so with the older emitters, which contract other products and sums: those modules take `quick_compile`.
+Two programs that must agree to the bit may not do so with the older emitters, which contract other products and sums.
+Those modules are "quick" and not "quickest".
 """
 
 import contextlib
+import pathlib
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,8 +22,25 @@ from jax._src import compiler
 HAS_OLDER_EMITTERS = jax.__version_info__ < (0, 11)
 OPTION = "xla_cpu_use_fusion_emitters"
 
-# What `quick_compile` does, for processes that a test starts.
+# What "quick" does, for processes that a test starts.
 ENVIRONMENT = {"JAX_DISABLE_MOST_OPTIMIZATIONS": "1"}
+
+# A level, and a pattern for the paths of its modules below tests/. The first match counts.
+LEVELS = [
+    ("optimized", r".*/test_reference|scape_jax/test_(errors|options|piggyback)"),
+    ("optimized", r"gasloc_jax/test_(adapt|diloco|public_steps|topology|swarm_(codec|outliers|roster))"),
+    (
+        "optimized",
+        r"pallas_kernels/test_(compat|cpu_passes|decoder_kernels|gram|mosaic|one_bit|samples|verify)",
+    ),
+    ("optimized", r"scape_gasloc/models/test_(config|hf_families|rotary)"),
+    ("quick", r"test_examples|scape_jax/test_composition|gasloc_jax/test_processes"),
+    ("quickest", r"(scape_jax|gasloc_jax|pallas_kernels|scape_gasloc/models)/.*"),
+    ("quickest", r"test_readme|common/test_(low_latency|traffic)|scripts/test_revisions"),
+    ("quickest", r"scape_gasloc/.*/test_(other_rounds|released|recipes|last_good|sharing|swarm)"),
+    ("quick", r"(scape_gasloc|scripts)/.*"),
+    ("optimized", r".*"),
+]
 
 
 def with_older_emitters(get_compile_options: Any) -> Any:
@@ -48,13 +67,10 @@ def compiled_quickly(older_emitters: bool = HAS_OLDER_EMITTERS) -> Iterator[None
             jax.config.update("jax_disable_most_optimizations", False)
 
 
-@pytest.fixture(autouse=True, scope="module")
-def quick_compile() -> Iterator[None]:
-    with compiled_quickly(older_emitters=False):
-        yield
-
-
-@pytest.fixture(autouse=True, scope="module")
-def quickest_compile() -> Iterator[None]:
-    with compiled_quickly():
-        yield
+def compiled_as_listed(module: pathlib.Path) -> contextlib.AbstractContextManager[None]:
+    """Returns the context in which the tests of this file run."""
+    name = module.resolve().relative_to(pathlib.Path(__file__).resolve().parent).with_suffix("").as_posix()
+    level = next(level for level, pattern in LEVELS if re.fullmatch(pattern, name))
+    if level == "optimized":
+        return contextlib.nullcontext()
+    return compiled_quickly(older_emitters=HAS_OLDER_EMITTERS and level == "quickest")

@@ -9,7 +9,6 @@ import pytest
 
 import pallas_kernels
 import scape_jax
-from tests.quick_compile import quick_compile  # noqa: F401
 
 # The modules with Triton kernels have no examples, and need Triton.
 MODULES = [

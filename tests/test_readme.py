@@ -8,7 +8,6 @@ import pytest
 
 from gasloc_jax.swarm._access import free_address
 from tests.helpers import long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = [

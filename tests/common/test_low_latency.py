@@ -11,7 +11,6 @@ from _scape_common.collectives import gloo, low_latency
 from scape_jax._core.collectives import all_gather
 from tests.common.test_gloo import over_workers, values
 from tests.helpers import assert_bit_equal
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 
 @pytest.fixture

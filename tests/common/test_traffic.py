@@ -17,7 +17,6 @@ import scape_jax
 from _scape_common.collectives import hlo_parser
 from _scape_common.collectives.traffic import traffic
 from tests.helpers import long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 N = 4 * 64 * 4  # bytes of a device's part in the programs below
 

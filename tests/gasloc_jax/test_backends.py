@@ -20,7 +20,6 @@ import scape_jax
 from gasloc_jax._gossip import modulo
 from tests.gasloc_jax.side_by_side import hadamard, make_mesh, stacked
 from tests.helpers import TOLERANCES, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import gossip as ref
 
 pytestmark = pytest.mark.filterwarnings("ignore:the outer step is unstable")

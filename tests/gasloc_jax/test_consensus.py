@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 import gasloc_jax as gj
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference.gossip import NesterovGossip, NoLoCo, Optax, Sgd
 
 PULL = 0.7

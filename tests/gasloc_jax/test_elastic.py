@@ -8,7 +8,6 @@ import pytest
 
 import gasloc_jax as gj
 from tests.helpers import assert_bit_equal, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 PAYLOADS = {"float32": None, "int8": jnp.int8}
 

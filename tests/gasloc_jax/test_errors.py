@@ -17,7 +17,6 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import make_batches, make_mesh, make_params
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.test_errors import never_traced
 
 WORKERS, HELD = 4, 3  # and the steps that batches are for

@@ -7,7 +7,6 @@ import pkgutil
 import pytest
 
 import gasloc_jax
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 MODULES = [m.name.partition(".")[2] for m in pkgutil.walk_packages(gasloc_jax.__path__, "gasloc_jax.")]
 

@@ -19,7 +19,6 @@ from tests.gasloc_jax.side_by_side import (
     start_workers,
 )
 from tests.helpers import assert_bit_equal, assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import gossip as ref
 
 

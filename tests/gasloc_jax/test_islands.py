@@ -22,7 +22,6 @@ from tests.gasloc_jax.side_by_side import (
     on_host,
 )
 from tests.helpers import assert_bit_equal, assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 SCAPE = {"density": 0.25, "block_size": 32, "clip_norm": 1.0}
 

@@ -10,7 +10,6 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 import gasloc_jax
 from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_mesh, make_params, on_host
 from tests.helpers import assert_bit_equal
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 WORKERS = 2
 

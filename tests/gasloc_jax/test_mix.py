@@ -17,7 +17,6 @@ from gasloc_jax._gossip.mix import Mixer
 from tests.common.test_low_latency import collectives
 from tests.gasloc_jax.side_by_side import make_mesh, mesh_of
 from tests.helpers import assert_close, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 ASYMMETRIC = np.array([[0.5, 0.3, 0.2], [0.2, 0.5, 0.3], [0.3, 0.2, 0.5]])
 TOPOLOGIES = {

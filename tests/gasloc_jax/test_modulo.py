@@ -15,7 +15,6 @@ from gasloc_jax._gossip import modulo
 from tests.gasloc_jax.side_by_side import hadamard, make_mesh
 from tests.gasloc_jax.test_mix import TOPOLOGIES, by_matrix, sent_bytes
 from tests.helpers import assert_bit_equal
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import gossip as reference
 
 # Full chunks, padded chunks whose number of blocks is no power of two, and leaves that are sent in float32.

@@ -8,7 +8,6 @@ import pytest
 import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_mesh, make_params, on_host
 from tests.helpers import assert_bit_equal
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 STEPS = 3
 

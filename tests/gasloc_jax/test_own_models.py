@@ -14,7 +14,6 @@ import scape_jax
 from tests.gasloc_jax.side_by_side import make_mesh
 from tests.helpers import assert_bit_equal, assert_close
 from tests.own_models import Net, loss_fn, make_batch, values
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 STEPS = 2
 

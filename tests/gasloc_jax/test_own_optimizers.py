@@ -16,7 +16,6 @@ from tests.gasloc_jax.own_steps import TX, batch_of, plain_loss, plain_params, p
 from tests.gasloc_jax.side_by_side import mesh_of
 from tests.gasloc_jax.test_errors import raises
 from tests.helpers import assert_bit_equal, long, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 W = {"w": np.ones(4, np.float32)}
 BATCHES = np.arange(1, 17, dtype=np.float32).reshape(2, 2, 4) / 8

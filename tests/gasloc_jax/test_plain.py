@@ -9,7 +9,6 @@ import gasloc_jax
 from gasloc_jax.plain import gasloc_round
 from tests.gasloc_jax.side_by_side import make_mesh, on_host
 from tests.helpers import assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 W, STEPS, SHAPE = 4, [4, 3, 1, 2], (6, 5)
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.gasloc_jax.gossip_process import CASES_OF, mixed_in_int4, run
 from tests.helpers import TOLERANCES
-from tests.quick_compile import ENVIRONMENT, quick_compile  # noqa: F401
+from tests.quick_compile import ENVIRONMENT
 
 pytestmark = pytest.mark.long
 

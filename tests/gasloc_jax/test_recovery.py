@@ -12,7 +12,6 @@ import gasloc_jax as gj
 from gasloc_jax._round.rebase import _is_replicated
 from tests.gasloc_jax.side_by_side import mesh_of
 from tests.helpers import assert_bit_equal, assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 W = np.linspace(1, 2, 4, dtype=np.float32)
 

@@ -9,7 +9,6 @@ import pytest
 import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_mesh, make_params, make_round, on_host
 from tests.helpers import assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 # The defaults of nesterov_gossip are unstable for most numbers of workers.
 pytestmark = pytest.mark.filterwarnings("ignore:the outer step is unstable")

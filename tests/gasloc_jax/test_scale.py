@@ -13,7 +13,6 @@ from gasloc_jax._gossip import buckets, mix, send
 from tests.gasloc_jax.test_contract import TABLE
 from tests.gasloc_jax.test_mix import TOPOLOGIES, Mixing, by_matrix, make_tree
 from tests.helpers import assert_bit_equal, assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 
 @pytest.mark.sampled

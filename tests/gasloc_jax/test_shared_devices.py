@@ -15,7 +15,6 @@ import scape_jax
 from tests import own_models
 from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_mesh, make_params, on_host
 from tests.helpers import assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 GASLOC = functools.partial(gj.gasloc, axis_name="worker")
 # Name -> (workers, devices of an island), the outer optimizer, options of the round. test_backends.py has every method.

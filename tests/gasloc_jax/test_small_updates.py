@@ -10,7 +10,6 @@ import pytest
 
 import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 ROUNDS, STEPS, RATE = 60, 4, 2e-5
 draw = functools.partial(np.random.default_rng(0).standard_normal, dtype=np.float32)

@@ -15,7 +15,6 @@ from pallas_kernels import masked
 from tests.gasloc_jax.side_by_side import make_mesh, on_host, stacked
 from tests.gasloc_jax.test_mix import ASYMMETRIC
 from tests.helpers import assert_bit_equal, assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import gossip as reference
 
 # Three chunks of which the last is short, so an odd number of positions; and a leaf with fewer entries than are kept.

@@ -11,7 +11,6 @@ import pytest
 import gasloc_jax as gj
 from gasloc_jax._outer.stability import nesterov_recursion
 from tests.gasloc_jax.members import address, member  # noqa: F401
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 # ruff: noqa: F811
 PARAMS = {"w": np.zeros(8, np.float32)}

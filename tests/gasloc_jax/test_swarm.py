@@ -15,7 +15,6 @@ from gasloc_jax.swarm._access import free_address
 from tests.gasloc_jax.members import LONG_SECS, STEP, H, address, at_once, member, until  # noqa: F401
 from tests.gasloc_jax.side_by_side import loss_fn, make_batches, make_params, on_host
 from tests.helpers import assert_close, long, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 # ruff: noqa: F811
 SYNCHRONOUS = {"wait_secs": LONG_SECS, "max_age": 8}

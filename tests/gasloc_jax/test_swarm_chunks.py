@@ -7,7 +7,6 @@ from gasloc_jax.swarm import _transfers
 from gasloc_jax.swarm._access import LARGEST_MESSAGE_BYTES
 from gasloc_jax.swarm._transfers import CHUNK_BYTES, chunk_bytes
 from tests.gasloc_jax.members import address, member, until  # noqa: F401
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 
 @pytest.mark.parametrize("sent", [0, 10**7, 10**9])

@@ -9,7 +9,6 @@ import pytest
 import gasloc_jax as gj
 from tests.gasloc_jax.members import LONG_SECS, address, at_once, member, until  # noqa: F401
 from tests.gasloc_jax.side_by_side import loss_fn, make_params
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 # ruff: noqa: F811
 BASE = np.linspace(0.5, 1.5, 7, dtype=np.float32)

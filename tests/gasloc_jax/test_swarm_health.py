@@ -9,7 +9,6 @@ from tests.gasloc_jax.members import address, at_once, member, until  # noqa: F4
 from tests.gasloc_jax.side_by_side import loss_fn, make_params
 from tests.gasloc_jax.test_swarm import MEAN, SYNCHRONOUS, take_over
 from tests.helpers import assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 # ruff: noqa: F811
 

@@ -22,7 +22,6 @@ from gasloc_jax.swarm._transfers import STALL_SECS, Message, MessageSpec
 from tests.gasloc_jax import members
 from tests.gasloc_jax.members import LONG_SECS, H, address, at_once, member, until  # noqa: F401
 from tests.helpers import assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 # ruff: noqa: F811
 SHAPES = {"bias": (6,), "frozen": (2, 1024), "w": (40, 500)}

@@ -20,7 +20,6 @@ from gasloc_jax.swarm._transfers import Message, MessageSpec
 from tests.gasloc_jax.members import LONG_SECS, STEP, H, address, member, until  # noqa: F401
 from tests.gasloc_jax.side_by_side import make_batches, make_params
 from tests.helpers import assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 # ruff: noqa: F811
 PASSWORD = "correct horse battery"

@@ -8,7 +8,6 @@ import pytest
 
 import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.test_toy_problems import assert_at_the_minimum, initial_params, problems
 
 # The defaults of nesterov_gossip are unstable for most numbers of workers.

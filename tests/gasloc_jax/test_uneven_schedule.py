@@ -9,7 +9,6 @@ import optax
 
 import gasloc_jax
 from tests.helpers import assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 
 def loss_fn(w, x):

@@ -17,7 +17,6 @@ from tests.gasloc_jax import own_steps as own
 from tests.gasloc_jax.own_steps import TX, batch_of, on_host, plain_params, plain_step
 from tests.gasloc_jax.side_by_side import mesh_of
 from tests.helpers import assert_bit_equal, assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 H = 3
 OUTERS = {

@@ -14,7 +14,6 @@ import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import mesh_of
 from tests.gasloc_jax.test_errors import raises, rows
 from tests.helpers import long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 X = np.arange(4, dtype=np.float32)  # worker 0 has the mean 0.5, and worker 1 the mean 2.5
 W = np.zeros(2, np.float32)

@@ -13,7 +13,6 @@ from tests.gasloc_jax.independent_loop import Script, by_gossip, compare, exchan
 from tests.gasloc_jax.side_by_side import mesh_of
 from tests.gasloc_jax.test_with_gossip_selection import ADAM, SGD, batch, draw, loss, update
 from tests.helpers import assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 ORDERS = list(itertools.permutations(("student", "teacher", "opt_state")))
 

@@ -16,7 +16,6 @@ from tests.gasloc_jax import test_with_gossip_selection as steps
 from tests.gasloc_jax.independent_loop import Script, arrays_of, exchanged
 from tests.gasloc_jax.test_with_gossip_errors import two_workers  # noqa: F401
 from tests.helpers import assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 FILE = Path(__file__).with_name("with_gossip-0f28764.npz")
 

@@ -18,7 +18,6 @@ from gasloc_jax._with_gossip.dataflow import find_roles
 from tests.gasloc_jax.independent_loop import Script, arrays_of, by_gossip, compare, exchanged, in_place
 from tests.gasloc_jax.side_by_side import mesh_of
 from tests.helpers import assert_bit_equal, assert_close, long, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 ADAM, SGD = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(0.01, eps=1e-3)), optax.sgd(0.1)
 

@@ -24,7 +24,6 @@ from tests.pallas_kernels.test_rows import (
     wide,
 )
 from tests.pallas_kernels.triton_on_cpu import both_kernels
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 NUMBERS = {
     "scale": 0.25,

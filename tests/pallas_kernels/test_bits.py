@@ -13,7 +13,6 @@ from hypothesis.extra import numpy as hnp
 
 from pallas_kernels.bits import bit_at, num_words, ones_mask, pack, popcount, unpack
 from tests.pallas_kernels.reference_numpy import numpy_pack, with_garbage
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 BLOCK = 4096
 LENGTHS = (0, 1, 13, 31, 32, 33, 63, 64, 65, BLOCK - 1, BLOCK, BLOCK + 1)

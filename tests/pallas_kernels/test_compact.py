@@ -22,7 +22,6 @@ from pallas_kernels.compact import (
     word_starts,
 )
 from tests.pallas_kernels.reference_numpy import numpy_pack
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 BLOCK = 4096
 LENGTHS = (1, 32, 1000)

@@ -9,7 +9,6 @@ import pytest
 from pallas_kernels import _compress
 from pallas_kernels._compress import arg_specs
 from tests.pallas_kernels.triton_on_cpu import needs_triton
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 
 @pytest.mark.long

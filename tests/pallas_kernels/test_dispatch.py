@@ -24,7 +24,6 @@ from tests.gpu_compile import deviceless
 from tests.gpu_compile.compile_kernels import apply_with
 from tests.helpers import make_mesh
 from tests.pallas_kernels.triton_on_cpu import needs_triton
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 OPERATIONS = {
     "pack_rows": (bits.pack_rows, PACK_ROWS),

@@ -5,7 +5,6 @@ import numpy as np
 import pytest
 
 from pallas_kernels.few_bits import STEPS, from_bits, hadamard, hadamard_transform, to_bits
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 
 def told(x: np.ndarray, bits: int) -> np.ndarray:

@@ -25,7 +25,6 @@ from tests.pallas_kernels.test_rows import (
     wide,
 )
 from tests.pallas_kernels.triton_on_cpu import both_kernels, needs_triton
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 # XLA may divide by 1 - b1 or multiply by its inverse. Where bits are compared, b1 is HALF: there both are exact.
 B1, HALF = np.float32(0.9), np.float32(0.5)

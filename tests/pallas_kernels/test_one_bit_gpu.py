@@ -12,7 +12,6 @@ from pallas_kernels.one_bit import gpu
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.test_one_bit import COUNTS, WORKERS, numbers, scalars
 from tests.pallas_kernels.triton_on_cpu import needs_triton
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 pytestmark = needs_triton
 # Entries of a row, and those that travel: the usual row at both ends and in the middle, and every other row.

@@ -28,7 +28,6 @@ from tests.pallas_kernels.reference_numpy import (
     with_garbage,
 )
 from tests.pallas_kernels.triton_on_cpu import both_kernels, needs_triton
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 FORMS = {"xla": {"implementation": "xla"}, "pallas": {"implementation": "pallas", "interpret": True}}
 # Of the operations that have a Triton kernel too.

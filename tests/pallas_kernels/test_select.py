@@ -17,7 +17,6 @@ from hypothesis.extra import numpy as hnp
 from pallas_kernels.select import pallas, select
 from tests.pallas_kernels.reference_numpy import numpy_select
 from tests.pallas_kernels.test_rows import leaves
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 BLOCK = 4096
 ROWS, WIDTHS = 3, (1, 32, 65)

@@ -8,7 +8,6 @@ import pytest
 from pallas_kernels._whiten import LIBRARY
 from scape_jax._whiten.transformation import _whiten_by_xla, _whiten_stack
 from tests.helpers import assert_bit_equal
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import whiten as reference_whiten
 
 

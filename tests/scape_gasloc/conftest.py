@@ -1,9 +1,8 @@
-"""Every module here compiles quickly. The token files are shared, so no test may write into their folders."""
+"""The token files are shared, so no test may write into their folders."""
 
 import pytest
 
 from scape_gasloc.launch import Cluster
-from tests.quick_compile import quick_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import write_corpus
 
 

@@ -20,7 +20,6 @@ from pallas_kernels import _dispatch, masked
 from scape_jax._scape import backend_gpu
 from tests.helpers import assert_close, long, make_mesh
 from tests.pallas_kernels.triton_on_cpu import needs_pallas, needs_triton
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import scape as reference
 from tests.scape_jax.side_by_side import (
     kernels_in,

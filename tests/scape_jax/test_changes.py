@@ -15,7 +15,6 @@ from pallas_kernels import _dispatch
 from scape_jax._core.exchange import communicating_states
 from scape_jax._scape import consistency, decay_factor
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import tree_step
 from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, make_step, on_host
 

@@ -12,7 +12,6 @@ from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 from tests.helpers import assert_bit_equal, long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import Module, batch_of, mesh_of, module_loss, numbers
 from tests.scape_jax.test_value_and_grad import ours
 

@@ -16,7 +16,6 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 
 from tests.helpers import assert_bit_equal, make_mesh, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import COMMUNICATING, SCAPE, make_params
 from tests.scape_jax.side_by_side import specs_of
 

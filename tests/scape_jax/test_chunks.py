@@ -11,7 +11,6 @@ import scape_jax
 from scape_jax._baselines.chunks import leaf_chunks
 from scape_jax._baselines.demo import dct_basis
 from tests.helpers import assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import chunks as reference_chunks
 from tests.reference import scape as reference
 from tests.scape_jax.side_by_side import (

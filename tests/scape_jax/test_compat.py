@@ -12,7 +12,6 @@ import gasloc_jax
 import scape_jax
 from scape_jax import _compat
 from tests.helpers import assert_bit_equal, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import batch_of, mesh_of, scape, tree, tree_step
 
 # optax's names, with other variables.

@@ -9,7 +9,6 @@ import pytest
 import scape_jax
 from scape_jax.plain import compensated_step
 from tests.helpers import assert_close, long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import scape as reference
 from tests.scape_jax.side_by_side import make_batches, make_params, make_step, run, worker_gradients
 

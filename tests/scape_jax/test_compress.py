@@ -14,7 +14,6 @@ from scape_jax import plain
 from scape_jax._compress.layout import state_entries
 from tests.helpers import assert_bit_equal, long, make_mesh
 from tests.pallas_kernels.triton_on_cpu import needs_triton
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import compress as reference_compress
 from tests.scape_jax.compress_cases import assert_nearly_all_close, gradients
 from tests.scape_jax.side_by_side import kernels_in

@@ -13,7 +13,6 @@ from jax.sharding import PartitionSpec as P
 import gasloc_jax
 import scape_jax
 from tests.helpers import assert_bit_equal, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax import own_steps
 from tests.scape_jax.own_steps import batch_of, mesh_of, traced, trained, tree, tree_loss, tree_step
 

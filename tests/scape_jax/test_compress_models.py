@@ -11,7 +11,6 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from tests.helpers import long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import tree_step
 
 pytestmark = long

@@ -14,7 +14,6 @@ from jax.sharding import PartitionSpec
 
 import scape_jax
 from tests.helpers import assert_bit_equal, assert_close, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import (
     NEEDS_PARAMS,
     TABLE,

@@ -12,7 +12,6 @@ from jax.sharding import PartitionSpec
 import scape_jax
 from scape_jax._baselines.vote import majority_vote
 from tests.helpers import assert_close, long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import lion as reference_lion
 from tests.reference import scape as reference
 from tests.scape_jax.side_by_side import make_batches, make_params, make_step, run, state_of, worker_gradients

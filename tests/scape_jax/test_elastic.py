@@ -12,7 +12,6 @@ import scape_jax
 from _scape_common.arrays.resize import resize_worker_axis
 from pallas_kernels.bits import unpack
 from tests.helpers import assert_bit_equal, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax import side_by_side
 from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, next_mask, one_program
 

@@ -12,7 +12,6 @@ import pytest
 
 import scape_jax
 from scape_jax._core.exchange import communicating_states
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 SHAPE = (16, 32)
 MAKE: dict[str, Any] = {

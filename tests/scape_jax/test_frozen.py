@@ -10,7 +10,6 @@ import pytest
 
 import scape_jax
 from tests.helpers import assert_bit_equal
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 LABELS = {"base": "frozen", "head": "train"}
 

@@ -10,7 +10,6 @@ import pytest
 
 import scape_jax
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 draw = functools.partial(np.random.default_rng(0).standard_normal, dtype=np.float32)
 # So narrow that nothing is quantized, and results can equal the dense ones.

@@ -11,7 +11,6 @@ from jax.sharding import PartitionSpec as P
 import scape_jax
 from scape_jax._optax.node_traffic import flat_mesh_factor, node_bytes
 from tests.helpers import long, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 METHODS = {
     "compress": lambda: optax.chain(scape_jax.compress("data"), optax.sgd(0.1)),

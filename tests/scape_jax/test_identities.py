@@ -11,7 +11,6 @@ import pytest
 import scape_jax
 from tests.helpers import assert_bit_equal, assert_close
 from tests.pallas_kernels.reference_numpy import numpy_unpack
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import scape as reference
 from tests.scape_jax.side_by_side import (
     BLOCK,

@@ -17,7 +17,6 @@ import scape_jax
 from scape_jax._scape import backend_gpu
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
 from tests.pallas_kernels.triton_on_cpu import needs_pallas
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
     BLOCK,
     make_batches,

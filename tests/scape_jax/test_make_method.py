@@ -13,7 +13,6 @@ import scape_jax
 from examples import powersgd as example
 from examples.powersgd import PowerSGDState, powersgd
 from tests.helpers import assert_bit_equal, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import batch_of, mesh_of, trained, tree, tree_loss, tree_step
 
 RANK, RATE, STEPS = 4, 0.5, 3

@@ -9,7 +9,6 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from tests.helpers import assert_close, long, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import mesh_of
 from tests.scape_jax.test_value_and_grad import assert_as_jax, ours
 

@@ -9,7 +9,6 @@ import pytest
 import scape_jax
 from pallas_kernels import masked, one_bit
 from tests.helpers import make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import linear_loss
 
 # 1 M parameters in whole blocks of 4096 for 8 workers, so that the formulas hold to the byte.

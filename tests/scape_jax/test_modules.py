@@ -16,7 +16,6 @@ from jax.sharding import PartitionSpec
 import scape_jax
 from tests.helpers import assert_bit_equal, assert_close
 from tests.own_models import Net, loss_fn, make_batch, values
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 
 def mesh_of(workers: int) -> jax.sharding.Mesh:

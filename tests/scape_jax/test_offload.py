@@ -6,7 +6,6 @@ import pytest
 
 import scape_jax
 from tests.helpers import assert_bit_equal, long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import BLOCK, linear_loss, make_batches, make_params, on_host
 
 

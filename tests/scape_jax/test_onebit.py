@@ -10,7 +10,6 @@ from pallas_kernels import one_bit
 from pallas_kernels._dispatch import interpret_mode
 from tests.helpers import assert_close, long
 from tests.pallas_kernels.triton_on_cpu import needs_triton
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import onebit as reference_onebit
 from tests.reference import scape as reference
 from tests.scape_jax.side_by_side import (

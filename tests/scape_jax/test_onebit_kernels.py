@@ -13,7 +13,6 @@ from pallas_kernels._dispatch import interpret_mode
 from scape_jax._onebit import backend
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.triton_on_cpu import needs_triton
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import linear_loss, make_batches, make_mesh, make_params, on_host, state_of
 from tests.scape_jax.test_onebit import BLOCK, SHAPES, with_idle_parts
 

@@ -12,7 +12,6 @@ from jax.sharding import PartitionSpec
 import scape_jax
 from scape_jax import plain
 from tests.helpers import assert_bit_equal, long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 WORKERS, STEPS = 2, 4
 START = np.random.default_rng(0).normal(size=(64, 64)).astype(np.float32) / 8

@@ -13,7 +13,6 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from tests.helpers import assert_close, pairs
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import (
     KINDS,
     Module,

@@ -10,7 +10,6 @@ import pytest
 import scape_jax
 from scape_jax.plain import onebit_step, scape_step
 from tests.helpers import assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import make_batches, make_params, make_step, mask_in_use, run, state_of
 
 W, STEPS = 4, 10

@@ -7,7 +7,6 @@ import pytest
 
 import scape_jax
 from tests.helpers import assert_bit_equal, assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
     BLOCK,
     make_batches,

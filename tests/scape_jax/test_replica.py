@@ -17,7 +17,6 @@ from jax.sharding import PartitionSpec as P
 import scape_jax
 from scape_gasloc import models
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import on_host, one_program
 
 CONFIG, STEPS = models.preset("tiny"), 4

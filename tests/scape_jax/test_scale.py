@@ -10,7 +10,6 @@ import scape_jax
 from scape_jax._compress import layout, series
 from scape_jax._core import shared_code
 from tests.helpers import assert_bit_equal, assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.compress_cases import assert_nearly_all_close
 from tests.scape_jax.contract_table import COMMUNICATING
 from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, make_step, on_host, run

@@ -9,7 +9,6 @@ from jax.sharding import PartitionSpec
 import scape_jax
 from scape_jax._core.collectives import reduce_scatter
 from tests.helpers import assert_close, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, make_step, on_host
 
 

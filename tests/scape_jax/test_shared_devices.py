@@ -14,7 +14,6 @@ from jax.sharding import PartitionSpec
 import scape_jax
 from tests import own_models
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, one_program, run
 
 W = 4

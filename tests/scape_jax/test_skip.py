@@ -11,7 +11,6 @@ import pytest
 import scape_jax
 from scape_jax._core.exchange import communicating_states
 from tests.helpers import assert_bit_equal, assert_close, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import (
     make_batches,
     make_params,

@@ -19,7 +19,6 @@ import scape_jax
 from scape_jax._core.density import WARM_UP, DensityLevels
 from tests.helpers import assert_bit_equal, assert_close, make_mesh
 from tests.pallas_kernels.reference_numpy import numpy_unpack
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.contract_table import SCAPE, avals, make_params
 from tests.scape_jax.side_by_side import on_host
 

@@ -12,7 +12,6 @@ import pytest
 import scape_jax
 from tests.helpers import assert_close
 from tests.own_models import LinenNet, make_batch
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.test_modules import mean, mesh_of, sgd
 
 

@@ -11,7 +11,6 @@ from jax.sharding import PartitionSpec
 
 import scape_jax
 from tests.helpers import assert_close, make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 SPLITS = [(1, 2), (4, 1), (2, 2)]  # (workers, micro-batches)
 

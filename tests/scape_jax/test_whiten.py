@@ -13,7 +13,6 @@ from scape_jax._core import matrices
 from scape_jax._whiten import cost, transformation
 from scape_jax._whiten import inverse_root as roots
 from tests.helpers import assert_bit_equal
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import whiten as reference_whiten
 
 ROUNDING = 0.03  # of the root to bfloat16, 2**-9, times the ratio of its eigenvalues

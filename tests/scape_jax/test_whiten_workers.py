@@ -14,7 +14,6 @@ from jax.sharding import PartitionSpec as P
 import gasloc_jax
 import scape_jax
 from tests.helpers import assert_bit_equal, assert_close, long, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import whiten as reference_whiten
 from tests.scape_jax.own_steps import (
     KINDS,

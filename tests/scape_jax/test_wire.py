@@ -17,7 +17,6 @@ from _scape_common.collectives import low_latency
 from scape_jax._core.collectives import all_reduce_sum
 from scape_jax._scape.options import ScapeOptions
 from tests.helpers import make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.side_by_side import SHAPES, specs_of
 
 ALL_SHAPES = SHAPES | {"b": (5, 64)}

@@ -10,7 +10,6 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from tests.helpers import assert_bit_equal, assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_jax.own_steps import (
     batch_of,
     by_make_train_step,

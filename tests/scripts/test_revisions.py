@@ -13,7 +13,6 @@ from scripts.bench._lib.tables import write_table
 from scripts.bench._race.task import Run as RaceRun
 from scripts.bench._race.timings import Timings
 from tests.helpers import long
-from tests.quick_compile import quickest_compile  # noqa: F401
 
 STORED = json.loads(revisions.TRAJECTORIES.read_text())
 # Baselines, and the rounds whose numbers tests/gasloc_jax/test_backends.py checks in the quick tier.

@@ -21,7 +21,6 @@ from scape_gasloc.migrations import migrate_checkpoint
 from scape_gasloc.report import compare, metrics, read_run
 from scape_gasloc.train import _state, _train, build
 from tests.helpers import long
-from tests.quick_compile import quick_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import options, python, stored_arrays, tiny, write_corpus
 
 RUN = {

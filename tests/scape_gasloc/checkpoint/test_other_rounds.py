@@ -12,7 +12,6 @@ from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.train import build, restore, save, start
 from scape_gasloc.train.outer import growth_warning
 from tests.helpers import assert_bit_equal, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.checkpoint.test_resume_matrix import ISLANDS, ROUNDS, three_leaves
 from tests.scape_gasloc.runs_for_tests import advance, tiny, write_corpus
 

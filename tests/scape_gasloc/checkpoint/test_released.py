@@ -20,7 +20,6 @@ from scape_gasloc.config import dotted
 from scape_gasloc.report import metrics
 from scape_gasloc.train import build, restore, train
 from tests.helpers import assert_bit_equal, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import free_port, pretrain, python, stored_arrays
 
 

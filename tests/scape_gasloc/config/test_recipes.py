@@ -13,7 +13,6 @@ from scape_gasloc.train import build
 from scape_gasloc.train.schedules import make_schedule
 from scape_jax._scape.options import COMPENSATED_WARMUP_STEPS
 from tests.helpers import long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import train_in
 
 SCAPE = {

@@ -17,7 +17,6 @@ from jax.sharding import PartitionSpec as P
 from scape_gasloc import models
 from scape_gasloc.models._layers import attention_implementation, rotary_at
 from tests.helpers import TOLERANCES, assert_bit_equal, assert_close, make_mesh, marked_long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
 
 FAMILIES = {"gpt": models.preset("tiny_gpt"), "llama": models.preset("tiny")}

@@ -7,7 +7,6 @@ import pytest
 
 from scape_gasloc import models
 from tests import helpers
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
 
 LENGTHS = (5, 1, 10)

@@ -23,7 +23,6 @@ from scape_gasloc.train._hardware import flops_per_token
 from scape_gasloc.train._memory import estimate_memory
 from scape_jax._core.matrices import leaf_matrices
 from tests.helpers import assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import decoder as reference
 from tests.scape_gasloc.models.random_models import of_family, random_params, random_tokens
 

@@ -10,7 +10,6 @@ import pytest
 from scape_gasloc import models
 from scape_gasloc.models._generate import Cache, cache_shape, extend, sample
 from tests.helpers import make_mesh
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
 
 LLAMA = dataclasses.replace(models.preset("tiny"), rope_scaling=models.RopeScaling(original_length=16))

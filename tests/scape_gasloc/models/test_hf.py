@@ -15,7 +15,6 @@ import safetensors.numpy
 import scape_jax
 from scape_gasloc import models
 from tests.helpers import assert_bit_equal
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.reference import decoder as reference
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
 

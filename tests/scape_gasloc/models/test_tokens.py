@@ -11,7 +11,6 @@ import pytest
 from scape_gasloc import models
 from scape_gasloc.models._targets import in_vocab, target_weights
 from tests.helpers import assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_params
 
 

@@ -12,7 +12,6 @@ import pytest
 
 from scape_gasloc import models
 from tests.helpers import assert_bit_equal
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
 
 torch = pytest.importorskip("torch", reason="torch is not installed: make ecosystem")

@@ -14,7 +14,6 @@ from scape_gasloc import models
 from scape_gasloc.data.tokenizer import ByteTokenizer
 from scape_gasloc.evaluate import trained
 from tests.helpers import assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.models.random_models import random_tokens
 from tests.scape_gasloc.runs_for_tests import pretrain, write_corpus
 

@@ -7,7 +7,6 @@ from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.train import _last_good, build
 from tests.helpers import long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import tiny, train_in, write_corpus
 
 

@@ -15,7 +15,6 @@ from scape_gasloc.report import metrics, read_run, run_figure
 from scape_gasloc.train import _memory, build, train
 from scape_gasloc.train._sharing import devices_for, prepare_for
 from tests.helpers import assert_close
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import environment, tiny, write_corpus
 
 ROUNDS = {"outer.name": "gasloc", "mesh.worker": 4, "mesh.data": 1, "outer.local_steps": [3, 1, 2, 3]}

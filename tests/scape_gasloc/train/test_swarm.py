@@ -30,7 +30,6 @@ from scape_gasloc.train.summary import startup_text
 from scripts.bench._lib.processes import Group
 from tests.gasloc_jax.members import until
 from tests.helpers import assert_close, long
-from tests.quick_compile import quickest_compile  # noqa: F401
 from tests.scape_gasloc.runs_for_tests import ROOT, environment, options, python, tiny, train_in
 
 PASSWORD = "correct horse battery"
