@@ -35,16 +35,18 @@ NEXT_PYTHON = $(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info >= (
 # the private names that hosts and the checks of a user's step need.
 NEXT_TESTS = tests/scape_jax/test_check_vma.py tests/pallas_kernels/test_dispatch.py tests/pallas_kernels/test_verify.py \
 	tests/test_project.py tests/test_readme.py::test_first_script_trains tests/scape_jax/test_meshes.py \
+	tests/scape_jax/test_global_loss.py::test_references_are_read_and_written \
+	tests/scape_jax/test_global_loss.py::test_random_losses_equal_jax \
 	tests/scape_jax/test_shared_devices.py::test_sharing_options_match_separate_devices \
-	tests/scape_jax/test_gradient_audit.py::test_reading_gradients_warns_even_after_the_update \
+	tests/scape_jax/test_gradient_audit.py::test_reading_gradients_is_refused_even_after_the_update \
 	tests/pallas_kernels/test_decoder_kernels.py::test_kernels_work_under_jax_transformations \
 	tests/scape_jax/test_diagnostics.py::test_unsupported_use_is_refused_with_advice \
-	tests/scape_jax/test_diagnostics.py::test_out_shardings_that_replicate_the_state_warn \
+	tests/scape_jax/test_diagnostics.py::test_out_shardings_that_replicate_the_state_are_refused \
 	tests/gasloc_jax/test_with_gossip_selection.py::test_an_array_is_trained_only_by_a_gradient_of_its_own \
 	$(if $(IS_QUICK),,$(NEXT_LONG_TESTS))
 NEXT_LONG_TESTS = tests/scape_jax/test_contract.py tests/scape_jax/test_backends.py \
-	tests/scape_jax/test_whiten_workers.py tests/scape_jax/test_check.py tests/scape_jax/test_masked_mean.py tests/scape_jax/test_overlap.py \
-	tests/scape_jax/test_gradient_audit.py tests/scape_jax/test_compat.py tests/scape_jax/test_diagnostics.py::test_a_state_that_pmap_does_not_map_warns \
+	tests/scape_jax/test_whiten_workers.py tests/scape_jax/test_check.py tests/scape_jax/test_global_loss.py tests/scape_jax/test_loss_shard_map.py tests/scape_jax/test_overlap.py \
+	tests/scape_jax/test_gradient_audit.py tests/scape_jax/test_compat.py tests/scape_jax/test_diagnostics.py::test_a_state_that_pmap_does_not_map_is_refused \
 	tests/gasloc_jax/test_with_gossip_selection.py tests/gasloc_jax/test_recovery.py \
 	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
 

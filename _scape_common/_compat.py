@@ -1,9 +1,12 @@
-"""Isolates this package's read-only use of stack frames, on which only warnings depend."""
+"""Isolates this package's use of stack frames, on which only warnings depend, and of one private function of JAX."""
 
 import inspect
 import warnings
 from collections.abc import Iterator
-from types import FrameType
+from types import FrameType, SimpleNamespace
+from typing import Any
+
+import jax
 
 OUR_LIBRARIES = ("scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common")
 LIBRARIES = (*OUR_LIBRARIES, "optax", "jax", "flax", "equinox", "haiku", "jmp", "contextlib")
@@ -22,3 +25,30 @@ def warn(message: str) -> None:
     """Warns at the line of the user's code. Before Python 3.12 `warnings.warn` cannot skip frames by their package."""
     depth = next((i for i, (package, _) in enumerate(list(iter_frames())) if package not in LIBRARIES), 1)
     warnings.warn(message, stacklevel=depth + 1)
+
+
+def discharge_references(closed: Any) -> tuple[Any, list[Any]]:
+    """Returns a closed jaxpr without references, and those that it closes over and writes, whose new values it returns last.
+
+    Its constants are still the references, in place of their values. JAX has no public way to remove them.
+    """
+    if not any(
+        type(x).__name__.startswith(("Read", "Write", "Accum", "InternalMutable")) for x in closed.effects
+    ):
+        return closed, []
+    from jax._src.state.discharge import discharge_state
+
+    jaxpr, count = closed.jaxpr, len(closed.consts)
+    with_arguments = jax.make_jaxpr(lambda consts, args: jax.core.eval_jaxpr(jaxpr, consts, *args))
+    pure = discharge_state(with_arguments([x.aval for x in jaxpr.constvars], closed.in_avals))
+    consts, outputs = pure.jaxpr.invars[:count], pure.jaxpr.outvars
+    references = [(x, var) for x, var in zip(closed.consts, consts, strict=True) if isinstance(x, jax.Ref)]
+    finals = zip(references, outputs[len(jaxpr.outvars) :], strict=True)
+    written = [(x, final) for (x, var), final in finals if final is not var]
+    view = SimpleNamespace(
+        constvars=[*pure.jaxpr.constvars, *consts],
+        invars=pure.jaxpr.invars[count:],
+        outvars=[*outputs[: len(jaxpr.outvars)], *(final for _, final in written)],
+        eqns=pure.jaxpr.eqns,
+    )
+    return SimpleNamespace(jaxpr=view, consts=[*pure.consts, *closed.consts]), [x for x, _ in written]

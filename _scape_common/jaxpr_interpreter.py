@@ -1,11 +1,9 @@
 """Walks a jaxpr with a custom rule for its equations, to analyze it or to evaluate it with changes."""
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from jax.extend import source_info_util
-from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
 Value = TypeVar("Value")
 
@@ -33,7 +31,28 @@ def bind_equation(eqn: JaxprEqn, operands: Sequence[Any], params: dict[str, Any]
     return results if eqn.primitive.multiple_results else [results]
 
 
-def source_context(eqn: JaxprEqn) -> AbstractContextManager[None]:
-    """Returns a context in which new operations get the equation's source location and name stack."""
-    names = source_info_util.current_name_stack() + eqn.source_info.name_stack
-    return source_info_util.user_context(eqn.source_info.traceback, name_stack=names)
+def open_jaxpr(program: Any) -> tuple[Jaxpr, Sequence[Any]]:
+    """Returns the jaxpr and the constants of an open or closed jaxpr."""
+    return getattr(program, "jaxpr", program), getattr(program, "consts", ())
+
+
+def scan_counts(eqn: JaxprEqn) -> tuple[int, int]:
+    """Returns the numbers of a scan's constants and carries, which newer versions of JAX keep in a tree."""
+    if "num_carry" in eqn.params:
+        return eqn.params["num_consts"], eqn.params["num_carry"]
+    consts, carries, _ = eqn.params["ft_in"].unpack()
+    return len(consts), len(carries)
+
+
+def named_axes(eqn: JaxprEqn) -> tuple[str, ...]:
+    """Returns the mesh axes that a collective names."""
+    axes = eqn.params.get("axis_name", eqn.params.get("axes")) or ()
+    return tuple(a for a in (axes if isinstance(axes, tuple) else [axes]) if isinstance(a, str))
+
+
+def all_equations(program: Any) -> Iterator[JaxprEqn]:
+    """Yields the equations of an open or closed jaxpr, each followed by those of the functions that it calls."""
+    for eqn in open_jaxpr(program)[0].eqns:
+        yield eqn
+        for inner in jaxprs_in_params(eqn.params):
+            yield from all_equations(inner)

@@ -134,6 +134,28 @@ def check_initial_params(
         )
 
 
+def check_same_batch(batch: PyTree, mesh: Mesh) -> None:
+    """Checks that all processes have the same host arrays in a batch, since each takes only its workers' rows of them.
+
+    Communicates 4 bytes a device between processes, and nothing for a batch of global arrays.
+    """
+    is_on_host = lambda x: isinstance(x, np.ndarray) or (isinstance(x, jax.Array) and x.is_fully_addressable)  # noqa: E731
+    arrays = (
+        [x for x in jax.tree.leaves(batch) if is_on_host(x) and x.ndim and not is_key(x)]
+        if mesh.is_multi_process
+        else []
+    )
+    if not arrays:
+        return
+    checksum = zlib.crc32(b"".join(np.asarray(x).tobytes() for x in arrays))
+    if len(np.unique(_all_gather_host_vector(np.array([checksum], np.uint32), mesh, mesh.axis_names))) > 1:
+        raise ValueError(
+            "the hosts have passed different batches. An array in host memory counts as the global batch, of which each "
+            "host takes only its workers' rows, so the others would never be trained on. If each has loaded its own rows, "
+            "join them by jax.make_array_from_process_local_data(jax.NamedSharding(mesh, jax.P(axis_name)), rows)."
+        )
+
+
 def _check_same_trees(params: Params, mesh: Mesh, workers: tuple[str, ...]) -> None:
     """Checks that all processes have the same leaves, shapes and dtypes.
 

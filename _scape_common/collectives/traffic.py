@@ -5,6 +5,7 @@ Collectives are counted as ring algorithms. In a group of G devices with n bytes
 n/G to each other device. A ring over several axes is laid so that it leaves each worker once, the least that it can.
 """
 
+import contextlib
 import dataclasses
 import functools
 import math
@@ -235,7 +236,9 @@ def traffic(compiled: Any, mesh: Mesh | AbstractMesh | None = None) -> Traffic:
 def _program_meshes(compiled: Any) -> list[Mesh]:
     """Returns the distinct meshes on which a compiled program's arguments and results are sharded."""
     compiled = getattr(compiled, "compiled", compiled)  # nnx wraps JAX's
-    shardings = jax.tree.leaves((compiled.input_shardings, compiled.output_shardings))
+    shardings = jax.tree.leaves(compiled.input_shardings)
+    with contextlib.suppress(ValueError):  # JAX cannot list the results of a program that updates references
+        shardings += jax.tree.leaves(compiled.output_shardings)
     meshes = dict.fromkeys(x.mesh for x in shardings if isinstance(x, NamedSharding))
     return [mesh for mesh in meshes if isinstance(mesh, Mesh) and not mesh.empty]
 

@@ -1,5 +1,6 @@
 """Queries the worker axis from inside a mapped function, and marks values as replicated along it."""
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -33,6 +34,20 @@ def is_simulated(axis_name: str | tuple[str, ...] | None) -> bool:
     mesh = jax.sharding.get_abstract_mesh()
     # On a shared device, an island's axis has the name of a mesh axis but a larger size.
     return any(a not in mesh.manual_axes or mesh.shape[a] != lax.axis_size(a) for a in axes)
+
+
+def varying_marker(axes: tuple[str, ...]) -> Callable[[Any], Any]:
+    """Returns a function that types an array as varying along the axes, if `shard_map` checks such types at all."""
+    manual = tuple(a for a in axes if a in jax.sharding.get_abstract_mesh().manual_axes)
+    index_type = jax.eval_shape(lambda: lax.axis_index(manual)).manual_axis_type if manual else None
+    if index_type is None or not index_type.varying:
+        return lambda x: x
+
+    def mark(x: Any) -> Any:
+        missing = tuple(a for a in manual if a not in jax.typeof(x).manual_axis_type.varying)
+        return lax.pcast(x, missing, to="varying") if missing else x
+
+    return mark
 
 
 def assume_replicated(x: jax.Array, axes: tuple[str, ...]) -> jax.Array:

@@ -7,7 +7,7 @@ scalars cross the inner axes.
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -37,7 +37,10 @@ def is_spec(x: object) -> bool:
 def axes_in(spec: PartitionSpec) -> tuple[str, ...]:
     """Returns the mesh axes that a PartitionSpec names, in order."""
     return tuple(
-        a for entry in spec if entry is not None for a in ([entry] if isinstance(entry, str) else entry)
+        a
+        for entry in spec.partitions
+        if entry is not None
+        for a in ([entry] if isinstance(entry, str) else entry)
     )
 
 
@@ -53,6 +56,18 @@ def restrict_specs(specs: Specs, axes: Iterable[str]) -> Any:
         return PartitionSpec(*entries)
 
     return jax.tree.map(restrict, specs, is_leaf=is_spec)
+
+
+def drop_axes(spec: PartitionSpec, axes: Collection[str]) -> PartitionSpec:
+    """Removes `axes` from a PartitionSpec, also where it is reduced or unreduced over them."""
+
+    def drop(entry: Any) -> Any:
+        if entry is PartitionSpec.UNCONSTRAINED:
+            return entry
+        return tuple(a for a in axes_in(PartitionSpec(entry)) if a not in axes) or None
+
+    tags = {"reduced": spec.reduced - set(axes), "unreduced": spec.unreduced - set(axes)}
+    return PartitionSpec(*map(drop, spec.partitions), **tags)
 
 
 def unused_axes(specs: Specs, sizes: Mapping[str, int]) -> tuple[str, ...]:

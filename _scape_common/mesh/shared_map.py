@@ -130,12 +130,18 @@ def _concatenate_shards(shards: jax.Array, d: int) -> jax.Array:
 
 
 @contextlib.contextmanager
-def _set_context(context: _MapContext) -> Iterator[None]:
+def _set_context(context: _MapContext | None) -> Iterator[None]:
     token = _context.set(context)
     try:
         yield
     finally:
         _context.reset(token)
+
+
+def as_one_worker() -> contextlib.AbstractContextManager[None]:
+    """Returns a context for tracing what `loop_over_workers` is going to run."""
+    context = _context.get()
+    return _set_context(context._replace(axis=None) if context and not context.workers.together else context)
 
 
 def loop_over_workers(fn: Callable) -> Callable:

@@ -1,6 +1,7 @@
 """Finds the mesh of a user-defined step, and enters `shard_map` from its Auto or Explicit axes."""
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -10,9 +11,10 @@ from jax.extend.core import Primitive
 from jax.extend.mlir import ir
 from jax.extend.mlir.dialects import sdy
 from jax.interpreters import mlir
-from jax.sharding import AbstractMesh, AxisType, PartitionSpec
+from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec
 
-from _scape_common.mesh.replica import restrict_specs
+from _scape_common.mesh.axis import is_simulated
+from _scape_common.mesh.replica import axes_in, drop_axes, restrict_specs
 from _scape_common.typing import PyTree, Shaped, Specs
 
 
@@ -36,7 +38,7 @@ def find_mesh(axes: tuple[str, ...], tree: PyTree) -> AbstractMesh | None:
 
 def typed_spec(x: Shaped) -> PartitionSpec:
     """Returns the PartitionSpec in an array's type, which covers only Explicit axes."""
-    return PartitionSpec(*jax.typeof(x).sharding.spec)
+    return PartitionSpec(*jax.typeof(x).sharding.spec.partitions)
 
 
 @contextlib.contextmanager
@@ -44,6 +46,62 @@ def on_mesh(mesh: AbstractMesh) -> Iterator[None]:
     """Sets the context's abstract mesh, even if the previous one has a different size."""
     with jax.sharding.use_abstract_mesh(AbstractMesh((), ())), jax.sharding.use_abstract_mesh(mesh):
         yield
+
+
+def global_mesh(axes: tuple[str, ...]) -> AbstractMesh | None:
+    """Returns the context's mesh as it is outside of the `shard_map` over `axes`, or None if they are not its axes."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if not axes or is_simulated(axes):
+        return None
+    return mesh.update_axis_types(dict.fromkeys(axes, AxisType.Auto))
+
+
+def worker_mesh(traced: Mesh | AbstractMesh, axes: tuple[str, ...]) -> AbstractMesh:
+    """Returns the context's mesh, with its non-worker axes typed as they were in the mesh `traced`."""
+    return _with_axis_types(jax.sharding.get_abstract_mesh(), traced, axes)
+
+
+@functools.lru_cache(maxsize=64)
+def _with_axis_types(mesh: AbstractMesh, traced: Mesh | AbstractMesh, axes: tuple[str, ...]) -> AbstractMesh:
+    types = dict(zip(traced.axis_names, traced.axis_types or (), strict=True))
+    return (
+        mesh.update_axis_types({a: kind for a, kind in types.items() if a not in (*axes, *mesh.manual_axes)})
+        if types
+        else mesh
+    )
+
+
+def on_context_mesh(x: jax.Array) -> jax.Array:
+    """Replicates an array on the context's mesh, if its own has other types of axes, as inside `auto_axes`."""
+    own, mesh = jax.typeof(x).sharding.mesh, jax.sharding.get_abstract_mesh()
+    return (
+        x
+        if own.empty or mesh.empty or own.axis_types == mesh.axis_types
+        else jax.reshard(x, NamedSharding(mesh, PartitionSpec()))
+    )
+
+
+def localize_param(value: Any, axes: tuple[str, ...]) -> Any:
+    """Rewrites a primitive's parameter for the inside of a worker, if it is a sharding or a tuple of them."""
+    if isinstance(value, NamedSharding) and not value.mesh.empty:
+        return value.update(mesh=worker_mesh(value.mesh, axes), spec=drop_axes(value.spec, axes))
+    return tuple(localize_param(x, axes) for x in value) if type(value) is tuple else value
+
+
+def constant_specs(consts: list[Any], axes: tuple[str, ...]) -> list[PartitionSpec]:
+    """Returns the PartitionSpecs of the arrays that a retraced function closes over.
+
+    Raises:
+      ValueError: one is sharded over the workers, as a batch is.
+    """
+    specs = [typed_spec(x) for x in consts]
+    for x, spec in zip(consts, specs, strict=True):
+        if set(axes_in(spec)) & set(axes):
+            raise ValueError(
+                f"the loss function must get all of the batch as arguments, but it closes over {jax.typeof(x)}, which is "
+                "sharded over the workers. Pass that array as an argument."
+            )
+    return specs
 
 
 def reshard_explicit(tree: PyTree, specs: Specs) -> Any:

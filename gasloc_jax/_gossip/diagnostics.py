@@ -7,7 +7,6 @@ arrays. If that fails, there is no warning.
 
 import contextlib
 import functools
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -72,8 +71,8 @@ def is_outer_state(x: object) -> bool:
     return getattr(type(x), "_fields", ())[:1] == ("round",) and type(x).__module__.startswith("gasloc_jax.")
 
 
-def warn_if_chained(axis_name: str | None) -> None:
-    """Warns if the calling `update` runs in a chain whose other transformations negate the gradient, as optimizers do."""
+def check_not_chained(axis_name: str | None) -> None:
+    """Raises ValueError if the calling `update` runs in a chain whose other links negate the gradient, as optimizers do."""
     for update_fns, states, position, updates in running_chains():
         # After the outer step a plain factor is the user's own business, and a chain of outer steps is no inner optimizer.
         others = [
@@ -85,13 +84,11 @@ def warn_if_chained(axis_name: str | None) -> None:
         leaves, treedef = jax.tree.flatten((updates, other_states))
         leaf_types = tuple((np.ndim(x), getattr(x, "dtype", np.float32)) for x in leaves)
         if _acts_as_optimizer(tuple(update_fns[i] for i in others), treedef, leaf_types):
-            warnings.warn(
-                "an outer optimizer of gasloc_jax is in one optax.chain with an inner optimizer, so the loss will "
+            raise ValueError(
+                "an outer optimizer of gasloc_jax is in one optax.chain with an inner optimizer, so the loss would "
                 "climb: it takes the pseudo-gradient of many local steps, not an optimizer's update. "
-                + USAGE_ADVICE.format(axis=axis_name or "data"),
-                stacklevel=3,
+                + USAGE_ADVICE.format(axis=axis_name or "data")
             )
-            return
 
 
 @functools.lru_cache(maxsize=16)

@@ -13,7 +13,7 @@ from _scape_common.arrays import finite
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.typing import Grads, OptState, Params, PyTree
 from gasloc_jax._checks import check_floating
-from gasloc_jax._gossip.diagnostics import warn_if_chained
+from gasloc_jax._gossip.diagnostics import check_not_chained
 from gasloc_jax._gossip.graphs import Pool
 from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._gossip.spice import CHUNK, Sparse, check_int32_indexable
@@ -60,7 +60,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
                     f"the outer optimizer's state differs from what init makes for this worker's parameters: {differs}. "
                     "Inside shard_map give each worker its own shard, as gasloc_jax.make_round does."
                 )
-            warn_if_chained(mixer.axis_name)
+            check_not_chained(mixer.axis_name)
             return update(updates, state, params, **extra)
 
         optimizer = cls(init_with_checks, update_with_checks)

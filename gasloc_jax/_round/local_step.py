@@ -1,18 +1,16 @@
 """Builds a worker's local step between two exchanges, for any optax transformation and any model."""
 
+import contextlib
 import functools
-import math
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import jax
 import optax
-from jax.tree_util import Partial
 
-from _scape_common.adapters.gradients import LossAndGrads, accumulate_gradients
-from _scape_common.adapters.masked_mean_guard import guard_masked_means
-from _scape_common.adapters.micro_batches import relative_weight, scale_by_share
+from _scape_common.adapters.gradients import split_model_loss
+from _scape_common.adapters.micro_batches import scale_by_share
 from _scape_common.adapters.partition import EMPTY_REST, Rest, apply_changes
 from _scape_common.checks import check_integer
 from _scape_common.typing import Batch, Filter, Params, Scalar
@@ -64,16 +62,17 @@ def make_local_step(
     accumulate: int = 1,
     wrt: Filter = None,
     has_aux: bool = False,
+    local_statistics: bool = False,
 ) -> LocalStep:
     """Builds the inner step for a loss function and any optax transformation.
 
-    Communicates only as `tx` does: not at all, or over the devices of an island.
+    Communicates only among the devices of an island.
 
     Args:
-      loss_fn: (model, batch) -> scalar loss, the mean over the batch. The model is any tree of parameters, or a
-        flax.nnx.Module, whose state it may change. It may have an attribute `batch_weight`, a function batch -> float32 ()
-        or None that gives the sum of the weights that the loss divides by. Micro-batches, devices of an island and steps of
-        a round are then averaged by this weight.
+      loss_fn: (model, batch) -> the scalar loss of a worker's batch, whose results do not depend on how an island's devices
+        and micro-batches split it. The model is any tree of parameters, or a flax.nnx.Module, whose state it may change. An
+        attribute `batch_weight`, a function batch -> float32 () or None, declares the loss a weighted mean of its rows, and
+        gives the sum of those weights. A round then also weights the losses of its steps by it.
       tx: the inner optimizer. On an island of several devices it must average gradients over them itself, as
         scape_jax.scape(..., axis_name="data") does.
       value_and_grad: makes a function (params, batch) -> (loss, gradients) from `loss_fn`, for gradients of your own. It
@@ -81,8 +80,9 @@ def make_local_step(
       accumulate: micro-batches per step, one after the other; clipping and counting happen once a step.
       wrt: what is trained. For a module a filter of flax.nnx, None for nnx.Param; for a dict the name of one entry, None for
         the whole tree. The rest of the model stays with its worker: it is not exchanged.
-      has_aux: loss_fn returns (loss, a dict). Scalars in it are averaged as the loss is and become metrics. With `wrt`, what
-        has the name of another entry of the model is its new value.
+      has_aux: loss_fn returns (loss, a dict). Scalars in it become metrics. With `wrt`, what has
+        the name of another entry of the model is its new value.
+      local_statistics: let each device of an island use its own batch statistics, as in `scape_jax.value_and_grad`.
 
     Returns:
       A LocalStep with the metric "loss".
@@ -106,14 +106,16 @@ def make_local_step(
     # scape_jax's optimizers can write into the parameters, without an update tree of the same size.
     apply = getattr(tx, "apply", None)
 
-    def compute_gradients(params: Params, rest: Rest, batch: Batch, share: Scalar) -> LossAndGrads:
+    options: Any = {"accumulate": accumulate, "has_aux": has_aux, "local_statistics": local_statistics}
+
+    def compute_gradients(
+        params: Params, rest: Rest, batch: Batch, share: Scalar
+    ) -> tuple[jax.Array, Any, Any]:
+        """Returns (loss, gradients, (auxiliary values, state changes))."""
         if not has_custom_grad:
-            shares = _make_weighting(loss_fn, batch, accumulate, share)
-            num_shards = accumulate * math.prod(map(jax.lax.axis_size, _island.get()))
-            rest = guard_masked_means(rest, loss_fn, num_shards)
-            return accumulate_gradients(
-                loss_fn, params, rest, batch, accumulate=accumulate, has_aux=has_aux, share=shares
-            )
+            with jax.named_scope(NO_GRADIENTS) if _island.get() else contextlib.nullcontext():
+                split = split_model_loss(loss_fn, params, rest, batch, _island.get(), **options)
+                return split((params, rest), batch, share)
         if jax.tree.leaves(rest):
             raise ValueError(
                 "value_and_grad does not work for a model with state or frozen parameters. Leave it out, and use "
@@ -123,27 +125,27 @@ def make_local_step(
         loss, grads = value_and_grad(loss_of_params)(params, batch)
         if share is not None:
             loss, grads = scale_by_share((loss, grads), share)
-        return LossAndGrads(loss, grads, {}, [])
+        return loss, grads, ({}, [])
 
     def step(params, state, batch, share=None):
         rest, opt_state = EMPTY_REST, state
         if isinstance(state, InnerState):
             opt_state, rest = state.opt_state, jax.tree.map(lambda x: x[0], state.rest)
-        local = compute_gradients(params, rest, batch, share)
-        value = local.loss
+        loss, grads, (aux, changes) = compute_gradients(params, rest, batch, share)
+        value = loss
         if _island.get() and reads_loss(opt_state):  # its devices must all decide alike
             with jax.named_scope(NO_GRADIENTS):
                 value = jax.lax.pmean(value, _island.get())
         if apply is not None:
-            params, opt_state = apply(local.grads, opt_state, params, value=value)
+            params, opt_state = apply(grads, opt_state, params, value=value)
         else:
-            updates, opt_state = update(local.grads, opt_state, params, value=value)
+            updates, opt_state = update(grads, opt_state, params, value=value)
             params = optax.apply_updates(params, updates)
         if isinstance(state, InnerState):
-            state = InnerState(opt_state, jax.tree.map(lambda x: x[None], apply_changes(rest, local.changes)))
+            state = InnerState(opt_state, jax.tree.map(lambda x: x[None], apply_changes(rest, changes)))
         else:
             state = opt_state
-        return params, state, {"loss": local.loss} | ({"aux": local.aux} if has_aux else {})
+        return params, state, {"loss": loss} | ({"aux": aux} if has_aux else {})
 
     for name in ("batch_weight", "batch_on_host"):
         if hasattr(loss_fn, name):
@@ -163,21 +165,3 @@ def bind_island_axes(step: Callable[..., Any], axes: tuple[str, ...]) -> Callabl
             _island.reset(token)
 
     return step_on_island if axes else step
-
-
-def _make_weighting(
-    loss_fn: Callable[..., Any], batch: Batch, accumulate: int, share: Scalar
-) -> Callable[[Any], Any] | None:
-    """Returns a function from a micro-batch to its weight, or None if all count equally.
-
-    share: this device's part of the island's total weight, times the number of devices; None without weights.
-    """
-    weight_fn = getattr(loss_fn, "batch_weight", None)
-    if accumulate == 1 or weight_fn is None or (weight := weight_fn(batch)) is None:
-        return None if share is None else Partial(lambda share, micro_batch: share / accumulate, share)
-    total = 1.0 if share is None else share
-    return Partial(
-        lambda total, weight, micro_batch: total * relative_weight(weight_fn(micro_batch), weight),
-        total,
-        weight,
-    )

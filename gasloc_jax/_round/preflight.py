@@ -1,6 +1,11 @@
 """Checks a round's collectives before it is compiled, since a wrong one would deadlock or never exchange."""
 
+from collections.abc import Iterator
+from typing import NamedTuple
+
 from jax.extend.core import Jaxpr, jaxprs_in_params
+
+from _scape_common.jaxpr_interpreter import named_axes
 
 # The scope of collectives that do not count as those of an inner optimizer.
 NO_GRADIENTS = "loss_of_island"
@@ -18,10 +23,10 @@ def check_collectives(jaxpr: Jaxpr, axis_name: str, inner_axes: tuple[str, ...],
     Raises:
       ValueError: names the one that does not hold.
     """
-    inside: set[str] = set()
-    outside: set[str] = set()
-    _collect_collective_axes(jaxpr, inside, outside, in_loop=False)
-    if axis_name in inside:
+    collectives = list(_collectives(jaxpr))
+    inside = {x.axis for x in collectives if x.is_in_loop and not x.is_of_loss}
+    outside = {x.axis for x in collectives if not x.is_in_loop}
+    if any(x.axis == axis_name and x.is_in_loop for x in collectives):
         raise ValueError(
             f"a local step must not communicate over the workers' axis {axis_name!r}: workers take different numbers of "
             "steps and would wait for each other forever. Give the inner optimizer axis_name=None, or an island's axis. "
@@ -42,21 +47,22 @@ def check_collectives(jaxpr: Jaxpr, axis_name: str, inner_axes: tuple[str, ...],
 
 def axes_of_collectives(jaxpr: Jaxpr) -> set[str]:
     """Returns all mesh axes over which a jaxpr communicates."""
-    axes: set[str] = set()
-    _collect_collective_axes(jaxpr, axes, axes, in_loop=False)
-    return axes
+    return {x.axis for x in _collectives(jaxpr)}
 
 
-def _collect_collective_axes(jaxpr: Jaxpr, inside: set[str], outside: set[str], in_loop: bool) -> None:
-    """Adds the axes of a jaxpr's collectives to `inside` if they are in a loop, and else to `outside`."""
+class _Collective(NamedTuple):
+    axis: str
+    is_in_loop: bool
+    is_of_loss: bool
+
+
+def _collectives(jaxpr: Jaxpr, is_in_loop: bool = False, is_of_loss: bool = False) -> Iterator[_Collective]:
+    """Yields each axis of each collective in a jaxpr and in those that it calls."""
     for eqn in jaxpr.eqns:
-        name = eqn.primitive.name
-        if NO_GRADIENTS in str(eqn.source_info.name_stack):
-            continue
+        name, in_scope = eqn.primitive.name, is_of_loss or NO_GRADIENTS in str(eqn.source_info.name_stack)
         if name.startswith(
             ("psum", "pmax", "pmin", "ppermute", "all_gather", "all_to_all", "reduce_scatter")
         ):
-            axes = eqn.params.get("axes", eqn.params.get("axis_name", ()))
-            (inside if in_loop else outside).update((axes,) if isinstance(axes, str) else axes)
+            yield from (_Collective(axis, is_in_loop, in_scope) for axis in named_axes(eqn))
         for inner in jaxprs_in_params(eqn.params):
-            _collect_collective_axes(inner, inside, outside, in_loop or name in ("while", "scan"))
+            yield from _collectives(inner, is_in_loop or name in ("while", "scan"), in_scope)

@@ -14,6 +14,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from _scape_common.adapters.initial_params import (
     check_initial_params,
+    check_same_batch,
     copy_aliased_buffers,
     place_host_array,
     place_param,
@@ -309,6 +310,8 @@ class Round:
             wanted=getattr(self.worker.outer, "local_steps", None),
         )
         check_on_host = getattr(self.worker.local_step.step, "batch_on_host", None)
+        if not self._placed_steps:
+            check_same_batch(batches, self.mesh)
         batches = self.place(batches if check_on_host is None else check_on_host(batches, steps))
         if steps not in self._placed_steps:
             # Only the last ones are kept: numbers of steps that are adapted may take many values.

@@ -75,7 +75,7 @@ def batch_specs(
     arrays = [i for i, x in enumerate(values) if is_array(x) and x.shape and not is_raw_key(x)]
     user_specs = [spec or PartitionSpec() for spec in placed]
     sharded = {i for i in arrays if axes[0] in axes_in(user_specs[i])}
-    rows = {names[i]: values[i].shape[_batch_axis(user_specs[i], axes[0])] for i in arrays}
+    rows = {names[i]: values[i].shape[batch_axis(user_specs[i], axes[0])] for i in arrays}
     batch_rows = {rows[names[i]] for i in sharded}
     replicated = [i for i in arrays if sharded and i not in sharded and placed[i] is not None]
     unplaced = {rows[names[i]] for i in arrays if i not in (*sharded, *replicated)}
@@ -124,13 +124,13 @@ def trace_first_that_fits(
     return trace(choices[-1])
 
 
-def _batch_axis(spec: PartitionSpec, axis: str) -> int:
+def batch_axis(spec: PartitionSpec, axis: str) -> int:
     return next((d for d, entry in enumerate(spec) if axis in axes_in(PartitionSpec(entry))), 0)
 
 
 def _shard_rows(x: Any, name: str, spec: PartitionSpec, mesh: Mesh, axes: Sequence[str]) -> PartitionSpec:
     """Returns `spec` with the batch dimension of `x` sharded over the workers. Raises ValueError unless it divides."""
-    entries, dim = [axes_in(PartitionSpec(entry)) for entry in spec] or [()], _batch_axis(spec, axes[0])
+    entries, dim = [axes_in(PartitionSpec(entry)) for entry in spec] or [()], batch_axis(spec, axes[0])
     # The workers' axis comes first, so that the rows of a worker are consecutive.
     entries[dim] = (axes[0], *[a for a in entries[dim] if a != axes[0]]) if axes_in(spec) else tuple(axes)
     num_shards = math.prod(mesh.shape[a] for a in entries[dim])

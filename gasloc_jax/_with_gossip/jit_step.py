@@ -3,6 +3,7 @@
 The mesh's other axes keep their types, so that XLA partitions the step over them as before.
 """
 
+import contextlib
 import re
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
@@ -10,16 +11,18 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import Jaxpr
+from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from _scape_common.adapters.model_state import is_key, is_raw_key, per_worker_key, synchronize_state
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
-from _scape_common.mesh.replica import axes_in, restrict_specs
-from _scape_common.mesh.retrace import constant_specs, map_with_retrace
-from _scape_common.mesh.user_mesh import on_mesh, shard_map_workers
+from _scape_common.mesh.replica import axes_in, drop_axes, restrict_specs
+from _scape_common.mesh.user_mesh import constant_specs, on_mesh, shard_map_workers
+from _scape_common.split.graph import SplitError
+from _scape_common.split.tracing import Program, Tracing
 from _scape_common.typing import Shaped
 from gasloc_jax._round.preflight import axes_of_collectives
+from gasloc_jax._with_gossip.batch_args import batch_axis
 from gasloc_jax._with_gossip.flat_step import FlatStep
 
 
@@ -80,23 +83,23 @@ def jit_local_step(
 
     def step_with_gossip(donated: Any, steps: jax.Array, kept: Any, values: Any) -> Any:
         leaves = jax.tree.leaves(donated | kept)
-
-        def abstract_arguments() -> tuple[Any, ...]:
-            state = [
-                _struct_like(x, x.shape[1:], spec[1:]) for x, spec in zip(leaves, state_specs, strict=True)
-            ]
-            return state, [
-                _local_shard_struct(*match, axis_name) for match in zip(values, value_specs, strict=True)
-            ]
-
         with on_mesh(mesh.abstract_mesh):
-            new, *others = map_with_retrace(
-                lambda take, consts: run_on_workers(take, consts, leaves, steps, values),
-                step,
-                axes,
-                abstract_arguments,
-                (_CommunicationError,),
+            direct = jax.jit(
+                lambda: run_on_workers(lambda _, *args: step(*args), [], leaves, steps, values), inline=True
             )
+            try:
+                _check_annotations(direct.trace().jaxpr.jaxpr, axis_name)
+            except _CommunicationError:
+                raise
+            except Exception as error:
+                state = [
+                    _struct_like(x, x.shape[1:], spec[1:])
+                    for x, spec in zip(leaves, state_specs, strict=True)
+                ]
+                program = _trace_on_global_mesh(step, state, values, value_specs, axis_name, error)
+                new, *others = run_on_workers(_as_function(program), program.consts(), leaves, steps, values)
+            else:
+                new, *others = direct()
         return {i: new[i] for i in donated}, *others
 
     shardings = {i: NamedSharding(mesh, spec) for i, spec in enumerate(state_specs) if i not in constant}
@@ -111,15 +114,68 @@ def _struct_like(x: Shaped, shape: Sequence[int], spec: Any) -> jax.ShapeDtypeSt
     return jax.ShapeDtypeStruct(tuple(shape), x.dtype, sharding=sharding, weak_type=jax.typeof(x).weak_type)
 
 
-def _local_shard_struct(x: Shaped, spec: PartitionSpec, axis_name: str) -> jax.ShapeDtypeStruct:
-    """Returns the ShapeDtypeStruct of one worker's shard of a value, with the global spec if its rows still divide."""
-    mesh, shape = jax.sharding.get_abstract_mesh(), list(x.shape)
-    for d, entry in enumerate(spec):
-        if axis_name in axes_in(PartitionSpec(entry)):
-            shape[d] //= mesh.shape[axis_name]
-            if shape[d] % mesh.shape[axis_name]:
-                spec = restrict_specs(spec, set(mesh.axis_names) - {axis_name})
-    return _struct_like(x, shape, spec)
+class _AnnotationError(ValueError):
+    """The step names the workers' axis in a sharding, which JAX does not take inside a worker."""
+
+
+def _check_annotations(jaxpr: Jaxpr, axis_name: str) -> None:
+    """Raises if the step inside the outer `shard_map` has a constraint or a `shard_map` that JAX would refuse later."""
+
+    def check(jaxpr: Jaxpr, is_inside: bool) -> None:
+        for eqn in jaxpr.eqns:
+            if (
+                is_inside
+                and eqn.primitive.name in ("sharding_constraint", "shard_map")
+                and _names_axis(eqn.params, axis_name)
+            ):
+                raise _AnnotationError(
+                    f"the step's {eqn.primitive.name} names the workers' axis {axis_name!r}."
+                )
+            for called in jaxprs_in_params(eqn.params):
+                check(called, is_inside or eqn.primitive.name == "shard_map")
+
+    check(jaxpr, False)
+
+
+def _names_axis(params: dict[str, Any], axis_name: str) -> bool:
+    spec = getattr(params.get("sharding"), "spec", PartitionSpec())
+    specs = [spec, *params.get("in_specs", ()), *params.get("out_specs", ())]
+    return axis_name in params.get("newly_manual_axes", ()) or any(
+        drop_axes(x, [axis_name]) != x for x in specs
+    )
+
+
+def _trace_on_global_mesh(
+    step: FlatStep,
+    state: list[Any],
+    values: Sequence[Any],
+    specs: Sequence[PartitionSpec],
+    axis_name: str,
+    error: Exception,
+) -> Program:
+    """Traces a step outside of `shard_map`, for one worker's rows. If that fails too, it raises the clearer `error`."""
+    mesh = jax.sharding.get_abstract_mesh()
+    row_axes = [batch_axis(spec, axis_name) if axis_name in axes_in(spec) else None for spec in specs]
+    values = [_struct_like(x, x.shape, spec) for x, spec in zip(values, specs, strict=True)]
+    workers = mesh.shape[axis_name]
+    tracing = Tracing(step, (state, values), [None] * len(state) + row_axes, {axis_name: workers}, mesh)
+    with contextlib.suppress(Exception):
+        return tracing.part_program(tracing.rows // workers)
+    # A shard_map that was given the global mesh has the right body only for the global batch.
+    try:
+        return tracing.global_program(tracing.rows)
+    except SplitError as refusal:
+        raise _CommunicationError(
+            f"the step {refusal}, but workers train alone between their exchanges."
+        ) from refusal
+    except Exception:
+        raise error from None
+
+
+def _as_function(program: Program) -> Callable[..., Any]:
+    """Returns one worker's function of (the program's constants, *the step's arguments)."""
+    results = jax.tree.structure(program.trace.like)
+    return lambda *args: results.unflatten(program.run_alone(jax.tree.leaves(args)))
 
 
 def _to_averageable(x: jax.Array) -> jax.Array:

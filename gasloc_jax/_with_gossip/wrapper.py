@@ -10,6 +10,7 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
+from _scape_common.adapters.initial_params import check_same_batch
 from _scape_common.checks import check_integer
 from _scape_common.typing import Filter, PyTree
 from gasloc_jax._checks import check_transformation
@@ -169,6 +170,9 @@ class GossipStep:
         """
         manager = self._require_manager()
         program, values, (structure, leaves, gossip, count) = self._prepare_call(args, kwargs)
+        if not manager.has_stepped:
+            sharded = [x for x, sharding in zip(values, program.shardings, strict=True) if sharding.spec]
+            check_same_batch(sharded, manager.ops.mesh)
         gossip = manager.before_step(leaves, gossip, count, starts_round=count % self._local_steps == 0)
         new, steps, results = program.jitted(*program.arguments(leaves, gossip.steps, values))
         leaves, gossip = [new.get(i, x) for i, x in enumerate(leaves)], gossip._replace(steps=steps)

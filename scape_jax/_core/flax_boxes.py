@@ -4,6 +4,7 @@ An optimizer's state inherits the parameters' boxes, and trainers shard it by th
 shapes, and a residual that is mistaken for replicated would be gathered in every step.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -12,6 +13,9 @@ from jax.sharding import NamedSharding
 from _scape_common.adapters.flatten import is_box, is_nnx_variable, nnx
 from _scape_common.mesh.replica import axes_in
 from _scape_common.typing import OptState, Params, PyTree, Specs
+
+# Linen's collection for the state of fp8 layers, whose new value `TrainState` takes from its gradient.
+OVERWRITTEN = "_overwrite_with_gradient"
 
 
 def sharding_annotation(x: Any) -> Any:
@@ -24,12 +28,12 @@ def unbox(tree: PyTree) -> Any:
     return jax.tree.map(lambda x: next(iter(jax.tree.leaves(x)), None), tree, is_leaf=is_box)
 
 
-def annotate_state(state: OptState, specs: Specs, params: Params) -> Any:
-    """Wraps each sharded array of the state in a Flax box with its spec, if the parameters are boxed."""
+def annotate_state(state: OptState, specs: Callable[[], Specs], params: Params) -> Any:
+    """Wraps each sharded array of the state in a Flax box with its spec from `specs`, if the parameters are boxed."""
     template = next(filter(is_box, jax.tree.leaves(params, is_leaf=is_box)), None)
     if template is None:
         return state
-    remaining_specs = iter(jax.tree.leaves(specs))
+    remaining_specs = iter(jax.tree.leaves(specs()))
 
     def annotate(x: Any) -> Any:
         value = unbox(x)

@@ -10,18 +10,20 @@ import jax.numpy as jnp
 import numpy as np
 
 from _scape_common.adapters.flatten import find_nodes, is_box, is_equinox, is_nnx_object, nnx, split
+from _scape_common.adapters.gradients import with_integer_zeros
 from _scape_common.adapters.model_state import is_key, is_raw_key
-from _scape_common.adapters.partition import Changes, diff_state
-from _scape_common.arrays.trees import path_name
+from _scape_common.arrays.trees import path_name, tree_signature
+from _scape_common.mesh.user_mesh import typed_spec
 from _scape_common.typing import Filter, Model
+from scape_jax._core.flax_boxes import OVERWRITTEN
 
 
 class Arrays(NamedTuple):
     """Groups the arrays among a loss function's arguments by their role."""
 
     trained: list[Any]
-    state: list[Any]  # the other variables of flax.nnx objects, which the call may mutate
-    shared: list[Any]  # replicated on all workers
+    overwritten: list[Any]  # the state of Flax's fp8 layers, whose new value comes as its gradient
+    shared: list[Any]  # replicated on all workers, among them the other variables of flax.nnx objects
     batch: list[Any]  # with the batch axis first
 
 
@@ -37,6 +39,7 @@ class LossSpec:
     accumulate: int
     batch_argnums: Sequence[int | str] | None
     batch_axis: Any
+    local_statistics: bool
 
 
 class LossCall:
@@ -68,23 +71,42 @@ class LossCall:
         model_indices, *other_indices = self._treedef.unflatten(indices)
         self._trained = _trainable_indices(model, model_indices, values, loss.wrt)
         trained = jax.tree.leaves(self._trained)
+        overwritten = _overwritten_indices(self._trained)
         state = sorted(set(jax.tree.leaves([indices[i] for i in self._structure.objects])) - set(trained))
+        self.has_results = bool(loss.has_aux or self._structure.objects or overwritten)
         places = dict(enumerate(other_indices[0])) | other_indices[1]
         self._batch_axes = _find_batch_axes(loss, places, values, state)
         self.batch_places = [p for p, x in places.items() if self._batch_axes.keys() & jax.tree.leaves(x)]
-        shared = sorted(set(range(len(values))) - {*trained, *state, *self._batch_axes})
-        self._positions = Arrays(trained, state, shared, list(self._batch_axes))
+        # References are closed over, like those that are no arguments.
+        self._references = {i: x for i, x in enumerate(values) if isinstance(x, jax.Ref) and i not in trained}
+        shared = sorted(set(range(len(values))) - {*trained, *self._references, *self._batch_axes})
+        trained = [i for i in trained if i not in overwritten]
+        self._positions = Arrays(trained, overwritten, shared, list(self._batch_axes))
         for i, axis in self._batch_axes.items():
             values[i] = jnp.moveaxis(values[i], axis, 0) if axis else values[i]
         self.arrays: Arrays = jax.tree.map(values.__getitem__, self._positions)
 
-    def unflatten_gradients(self, gradients: list[Any]) -> Any:
+    def unflatten_gradients(self, gradients: list[Any], overwritten: list[Any]) -> Any:
         """Arranges gradient leaves in the pytree that jax.grad, nnx.grad or eqx.filter_grad would return."""
-        return jax.tree.structure(self._trained).unflatten(gradients)
+        positions = self._positions.trained + self._positions.overwritten
+        return jax.tree.map(dict(zip(positions, gradients + overwritten, strict=True)).get, self._trained)
 
-    def run(self, arrays: Arrays) -> tuple[jax.Array, Any, Changes]:
-        """Calls the loss function on `arrays` inside a trace, and returns (loss, aux, state changes)."""
+    def differentiate(self, model: tuple[list[Any], Any], batch: list[Any]) -> Any:
+        """Maps ((trained, (overwritten, shared)), batch) to (loss, gradients, (aux, (overwritten, changed variables)))."""
+        trained, (overwritten, shared) = model
+
+        def run(trained: list[Any], overwritten: list[Any]) -> Any:
+            return self._run(Arrays(trained, overwritten, shared, batch))
+
+        grad_fn = jax.value_and_grad(run, (0, 1), has_aux=True, allow_int=True)
+        (loss, (aux, variables)), (grads, overwritten) = grad_fn(trained, overwritten)
+        return loss, with_integer_zeros(grads, trained), (aux, (overwritten, variables))
+
+    def _run(self, arrays: Arrays) -> tuple[jax.Array, Any]:
+        """Calls the loss function, and returns (loss, (aux, the changed and new variables of nnx objects))."""
         items = self._structure.join(self._in_leaf_order(arrays))
+        objects = [items[i] for i in self._structure.objects]
+        before = {path: jax.tree.leaves(x) for path, x in _variables(objects).items()}
         args, kwargs = self._to_args_and_kwargs(items)
         result = self.loss.fn(*args, **kwargs)
         if self.loss.has_aux and not (isinstance(result, tuple | list) and len(result) == 2):
@@ -97,20 +119,28 @@ class LossCall:
                 "has_aux=True."
             )
         loss, aux = result if self.loss.has_aux else (result, None)
-        if not arrays.state:
-            return loss, aux, []
-        # Variables that the call has added, such as intermediate values, are dropped.
-        structure, values = split(items, _is_array)
-        after, names = dict(zip(structure.names(), values, strict=True)), self._structure.names()
-        before = {names[i]: x for i, x in zip(self._positions.state, arrays.state, strict=True)}
-        changes = [diff_state({name: x}, [after.get(name, x)])[0] for name, x in before.items()]
-        return loss, aux, changes
+        changed = {
+            path: x
+            for path, x in _variables(objects).items()
+            if path not in before or list(map(id, jax.tree.leaves(x))) != list(map(id, before[path]))
+        }
+        return loss, (_Static.wrap(aux), nnx().from_flat_state(changed) if changed else None)
 
-    def write(self, changes: Changes) -> None:
-        """Writes state changes back into the user's nnx objects."""
-        new = dict(zip(self._positions.state, changes, strict=True))
-        values = [new.get(i) for i in range(sum(map(len, self._positions)))]
-        self._structure.write(self._items, values, lambda path, variable: bool(jax.tree.leaves(variable)))
+    def write(self, changed: Any, is_finite: jax.Array) -> None:
+        """Writes variables back into the user's nnx objects, but keeps those that a non-finite batch would corrupt."""
+        objects = [self._items[i] for i in self._structure.objects]
+        old, new = _variables(objects), {}
+
+        def choose(x: jax.Array, before: jax.Array) -> jax.Array:
+            # Along Explicit axes the statistics of sharded activations come out sharded.
+            x = x if typed_spec(x) == typed_spec(before) else jax.reshard(x, typed_spec(before))
+            return jnp.where(is_finite, x if is_key(x) else x.astype(before.dtype), before)
+
+        for path, x in nnx().to_flat_state(changed) if changed else ():
+            is_kept = path in old and tree_signature(x) == tree_signature(old[path])
+            new[path] = jax.tree.map(choose, x, old[path]) if is_kept else x
+        if new:
+            nnx().update(objects, nnx().from_flat_state(new))
 
     def weight(self, batch: list[Any]) -> Any:
         """Returns the loss function's `batch_weight` for this batch, or None if it has none."""
@@ -140,13 +170,42 @@ class LossCall:
     def _in_leaf_order(self, arrays: Arrays) -> list[Any]:
         found = {
             i: x for role in zip(self._positions, arrays, strict=True) for i, x in zip(*role, strict=True)
-        }
+        } | self._references
         found |= {i: jnp.moveaxis(found[i], 0, axis) for i, axis in self._batch_axes.items() if axis}
         return [found[i] for i in range(len(found))]
 
     def _to_args_and_kwargs(self, items: list[Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         model, args, kwargs = self._treedef.unflatten(items)
         return (*args[: self.loss.at], model, *args[self.loss.at + 1 :]), kwargs
+
+
+@jax.tree_util.register_static
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Static:
+    """Carries an auxiliary value that is no array or number, such as a string, through a trace."""
+
+    value: Any
+
+    @staticmethod
+    def wrap(aux: Any) -> Any:
+        is_traced = lambda x: isinstance(x, jax.Array) or type(x) in (int, float)  # noqa: E731
+        return jax.tree.map(lambda x: x if is_traced(x) else _Static(x), aux)
+
+
+def unwrap_aux(aux: Any) -> Any:
+    """Returns the auxiliary values of `LossCall.differentiate` as the loss function returned them."""
+    is_static = lambda x: isinstance(x, _Static)  # noqa: E731
+    return jax.tree.map(lambda x: x.value if is_static(x) else x, aux, is_leaf=is_static)
+
+
+def _variables(objects: list[Any]) -> dict[Any, Any]:
+    """Returns the variables of nnx objects by their paths."""
+    return dict(nnx().to_flat_state(nnx().state(objects))) if objects else {}
+
+
+def _overwritten_indices(trained: Any) -> list[int]:
+    """Returns the leaves in Linen's collection for the state of fp8 layers."""
+    return [i for path, i in jax.tree.leaves_with_path(trained) if OVERWRITTEN in path_name(path).split("/")]
 
 
 def _is_array(x: object) -> bool:

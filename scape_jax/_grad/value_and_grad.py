@@ -4,12 +4,14 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import jax.numpy as jnp
+
 from _scape_common.checks import check_integer
 from _scape_common.mesh.user_mesh import is_bound
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._grad.check import check
 from scape_jax._grad.data_parallel import differentiate_on_workers
-from scape_jax._grad.loss_call import LossCall, LossSpec
+from scape_jax._grad.loss_call import LossCall, LossSpec, unwrap_aux
 from scape_jax._optax.per_worker_gradient import PerWorkerGradient
 
 
@@ -22,39 +24,42 @@ def value_and_grad(
     accumulate: int = 1,
     batch_argnums: int | str | Sequence[int | str] | None = None,
     batch_axis: Any = 0,
+    local_statistics: bool = False,
 ) -> Any:
     """Works like `jax.value_and_grad` and `nnx.value_and_grad`, but does not sum the gradients over the workers.
 
-    Each worker calls `loss_fn` with its shard of the batch and its own random numbers. Use it in a jitted step under
-    `jax.set_mesh`, or inside pmap or shard_map. Communicates the loss, the auxiliary values and the state of the model.
+    Each worker computes `loss_fn` on its shard of the batch, and its reductions over rows are completed over all workers. So
+    the loss, the mean of the gradients, the auxiliary values and a module's state are those of the global batch. Use it in a
+    jitted step under `jax.set_mesh`. Inside pmap or shard_map the loss is that of one worker, and the workers' are averaged.
 
     Args:
-      loss_fn: (parameters, batch, ...) -> the mean loss of that batch. If it divides by a count, such as that of the
-        unmasked targets, it gets the count of all workers' rows. It may change the state of objects of flax.nnx among its
-        arguments, which is then averaged as in `make_train_step`. An attribute `batch_weight` means what it does there, and
-        takes the arguments that hold the batch, or any of the loss function's by their names.
+      loss_fn: (parameters, batch, ...) -> the loss of that batch. It may change the state of objects of flax.nnx among its
+        arguments. An attribute `batch_weight` means what it does in `make_train_step`, and takes the arguments that hold the
+        batch, or any of the loss function's by their names.
       argnums: the position of the parameters: a tree, an Equinox module, whose floating-point arrays are trained, or
         nnx.Modules, whose nnx.Params are; `nnx.DiffState(place, filter)` trains others.
-      has_aux: loss_fn returns (loss, any tree). Arrays in it with a row for each example are concatenated, sums, counts,
-        maxima and minima over the rows as those of all workers, and other floating-point arrays as means over the workers.
+      has_aux: loss_fn returns (loss, any tree).
       axis_name: mesh axis (or axes) of the workers, as the optimizer has it.
-      accumulate: micro-batches that each worker takes one after the other, with the memory of one.
+      accumulate: micro-batches that each worker takes one after the other, with the memory of one. Sums, counts, maxima
+        and a module's state are still the whole batch's. Statistics that the gradient needs are each micro-batch's.
       batch_argnums: positions or names of the arguments that hold the batch. By default all arrays beside the parameters do,
         except scalars and keys.
       batch_axis: the axis of the rows in the arrays of the batch, such as 1 if time comes first; a vector has only one. Or a
         tree of axes like the batch, as `in_axes` of jax.vmap is, which is a tuple if several arguments hold the batch.
+      local_statistics: let each worker use its own batch statistics, as in a normalization or a balancing loss, which saves
+        their round trips. A loss that mixes its rows is then not refused, but averaged over the workers.
 
     Returns:
-      A function with the arguments of `loss_fn` that returns (loss, gradients), or ((loss, aux), gradients). The loss is the
-      mean over the workers. Each gradient is a pytree node whose `value` has a row for each worker.
+      A function with the arguments of `loss_fn` that returns (loss, gradients), or ((loss, aux), gradients). Each gradient
+      is a pytree node whose `value` has a row for each worker.
 
       Its method `check` takes the same arguments, outside of jit, and changes nothing. It compares the workers' mean loss
-      and gradient with those of `jax.value_and_grad` on the whole batch. If they differ by more than dropout and batch
-      statistics explain, or all workers draw the same random numbers, it raises a ValueError with the likely cause and its
-      fix. It warns if batch statistics, low precision or a single worker kept it from comparing exactly.
+      and gradient with those of `jax.value_and_grad` on the whole batch, and raises a ValueError if they differ. It warns
+      if local statistics, low precision or a single worker kept it from comparing exactly.
 
     Raises:
-      ValueError: there is no such axis, no batch among the arguments, or its rows do not divide among the workers.
+      ValueError: there is no such axis, no batch among the arguments, its rows do not divide among the workers, or the
+        loss needs rows of other workers.
 
     Example:
       >>> import jax, jax.numpy as jnp, optax, scape_jax
@@ -68,7 +73,6 @@ def value_and_grad(
       ...     return optax.apply_updates(params, updates), state, loss
       >>> with jax.set_mesh(jax.sharding.Mesh(jax.devices()[:2], ("data",))):
       ...     params = {"w": jnp.ones((64, 128))}
-      ...     grad_fn.check(params, jnp.ones((8, 64)))
       ...     params, state, loss = step(params, tx.init(params), jnp.ones((8, 64)))
     """
     check_integer("accumulate", accumulate, 1, "1 is no accumulation.")
@@ -80,17 +84,17 @@ def value_and_grad(
             "jax.value_and_grad."
         )
     places = (batch_argnums,) if isinstance(batch_argnums, int | str) else batch_argnums
-    loss = LossSpec(loss_fn, at, wrt, has_aux, axis_tuple(axis_name), accumulate, places, batch_axis)
+    loss = LossSpec(
+        loss_fn, at, wrt, has_aux, axis_tuple(axis_name), accumulate, places, batch_axis, local_statistics
+    )
 
     @functools.wraps(loss_fn)
     def grad_fn(*args: Any, **kwargs: Any) -> Any:
         call = LossCall(loss, args, kwargs)
-        value, aux, changes, grads = differentiate_on_workers(call, call.arrays)
-        call.write(changes)
-        grads = call.unflatten_gradients(
-            grads if is_bound(loss.axes) else [PerWorkerGradient(x, loss.axes) for x in grads]
-        )
-        return ((value, aux) if has_aux else value), grads
+        value, grads, (aux, (overwritten, variables)) = differentiate_on_workers(call, call.arrays)
+        call.write(variables, jnp.isfinite(value))
+        grads = grads if is_bound(loss.axes) else [PerWorkerGradient(x, loss.axes) for x in grads]
+        return ((value, unwrap_aux(aux)) if has_aux else value), call.unflatten_gradients(grads, overwritten)
 
     grad_fn.check = lambda *args, **kwargs: check(loss, args, kwargs)  # type: ignore[attr-defined]
     return grad_fn

@@ -7,20 +7,21 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
 from jax.sharding import PartitionSpec
 
-from _scape_common.adapters.flatten import is_equinox
+from _scape_common.adapters.flatten import find_nodes, is_equinox
 from _scape_common.mesh.replica import axes_in
 from _scape_common.mesh.user_mesh import find_mesh, is_bound, typed_spec
 from _scape_common.typing import Grads, OptState, Params, PyTree
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
-from scape_jax._core.flax_boxes import annotate_state
+from scape_jax._core.flax_boxes import OVERWRITTEN, annotate_state
 from scape_jax._core.state_layout import StateLayout, convert_state, infer_state_layout
 from scape_jax._core.varying import AxisName, axis_tuple
-from scape_jax._optax import diagnostics
+from scape_jax._optax import chain_checks, diagnostics
 from scape_jax._optax.gradient_audit import SCOPE, audit_exchange
 from scape_jax._optax.node_traffic import warn_if_link_wasted
 from scape_jax._optax.per_worker_gradient import SOURCE, PerWorkerGradient, is_per_worker_gradient
@@ -59,6 +60,27 @@ def auto_shard_map(
     return optimizer
 
 
+def _has_overwritten(grads: Grads) -> bool:
+    """Returns whether Linen's variables hold per-worker gradients beside the new state of fp8 layers."""
+    if not isinstance(grads, dict) or OVERWRITTEN not in grads:
+        return False
+    return bool(find_nodes(grads, is_per_worker_gradient)) and not find_nodes(
+        grads[OVERWRITTEN], is_per_worker_gradient
+    )
+
+
+def _has_several_workers(grads: Grads, axes: tuple[str, ...]) -> bool:
+    """Returns whether these are the local gradients of more than one worker."""
+    if axes and is_bound(axes):
+        return jax.lax.axis_size(axes) > 1
+    return any(len(x.value) > 1 for x in find_nodes(grads, is_per_worker_gradient))
+
+
+def _returns_mean(state: OptState) -> bool:
+    """Returns whether a state is that of `compress`, which hands the mean gradient on to an optimizer."""
+    return getattr(type(state), "hands_on", False)
+
+
 def _is_traced(tree: PyTree) -> bool:
     return any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(tree))
 
@@ -87,6 +109,7 @@ class ShardMapDispatcher:
     def init(self, params: Params) -> Any:
         if probing_axis.get():
             raise AxisFound(self.axis_name)
+        params = jax.tree.map(lambda x: x[...] if isinstance(x, jax.Ref) else x, params)
         placement = self._find_placement(params, jax.tree.leaves(params))
         if placement is None:
             # Inside a step or a round these are shards or copies, and the step has checked the parameters.
@@ -99,20 +122,23 @@ class ShardMapDispatcher:
         if not self.optimizer.in_front:
             diagnostics.warn_if_updates_underflow(params, self.learning_rate)
             self._check_equal_on_hosts(params)
-        return self._init(placement, params)
+        state = self._init(placement, params)
+        # Outside of the jit, which cannot return the references that Flax's boxes may hold.
+        return annotate_state(state, lambda: self._state_layout(placement, params).specs, params)
 
     def call(self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
         """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
         # Outside jit, once is all that a run can afford.
-        if self.learning_rate is not None and (_is_traced(updates) or not self._has_checked_chain):
-            self._has_checked_chain = True
-            diagnostics.warn_if_reversed(updates)
+        if _is_traced(updates) or not self._has_checked_chain:
+            self._check_chain(updates)
         if (step := extra.pop("in_step", None)) is not None:
             return step.run(self.optimizer, self.workers, updates, state, params, extra)
         if self.workers:
             if "nonfinite" not in extra:  # which our own steps compute from all gradients
                 diagnostics.warn_if_partitioned()
             diagnostics.check_not_after_compress(self.axis_name)
+        if _has_overwritten(updates):
+            return self._call_around_overwritten(method, updates, state, params, extra)
         nodes, treedef = jax.tree.flatten(updates, is_leaf=is_per_worker_gradient)
         if is_equinox(params):  # whose leaves without a gradient may be anything
             is_leaf = lambda x: x is None or is_per_worker_gradient(x)  # noqa: E731
@@ -121,38 +147,77 @@ class ShardMapDispatcher:
         values = [x.value for x in nodes] if is_per_worker else nodes
         like = (values, int(is_per_worker)) if params is None else (jax.tree.leaves(params), 0)
         placement = self._find_placement((params, values), *like)
-        warns = self.compresses and not self.optimizer.in_front
-        returns_mean = getattr(type(state), "hands_on", False)
-        if warns and self.workers and jax.process_count() > 1 and hasattr(self.optimizer, "wire"):
+        if self._saves_bytes and self.workers and jax.process_count() > 1 and hasattr(self.optimizer, "wire"):
             shapes = treedef.unflatten(jax.ShapeDtypeStruct(x.shape[is_per_worker:], x.dtype) for x in values)
             warn_if_link_wasted(self.optimizer, shapes, self.workers, placement)
         if placement is None:
-            if warns and not self.workers:
-                updates = diagnostics.warn_if_multi_device(updates)
-            elif warns:
-                diagnostics.check_not_averaged(updates, self.workers)
-            with jax.named_scope(SCOPE):
-                results, new_state = getattr(self.tx, method)(updates, state, params, **extra)
-            state = diagnostics.check_state_may_grow(state, new_state)
-            if returns_mean and self.workers and jax.lax.axis_size(self.workers) > 1:
-                results = audit_exchange(values, results, is_per_worker)
-            return results, diagnostics.warn_if_state_unmapped(state, self.workers)
-        if is_per_worker:
-            diagnostics.check_not_clipped(values)
-        elif warns and any(placement.mesh.shape[a] > 1 for a in self.workers or placement.mesh.axis_names):
+            return self._call_in_worker(method, updates, state, params, extra)
+        return self._call_on_mesh(
+            placement, method, is_per_worker, treedef.unflatten(values), state, params, extra
+        )
+
+    @property
+    def _saves_bytes(self) -> bool:
+        return self.compresses and not self.optimizer.in_front
+
+    def _check_chain(self, grads: Grads) -> None:
+        if self.learning_rate is not None:
+            chain_checks.check_not_reversed(grads)
+        if _has_several_workers(grads, self.workers):
+            chain_checks.check_linear_before()
+        self._has_checked_chain = True
+
+    def _call_in_worker(self, method: str, grads: Grads, state: OptState, params: Params, extra: Any) -> Any:
+        """Calls the transformation directly, since its axis is bound or it has none."""
+        if self._saves_bytes and self.workers:
+            diagnostics.check_not_averaged(grads, self.workers)
+        elif self._saves_bytes:
+            grads = diagnostics.warn_if_multi_device(grads)
+        with jax.named_scope(SCOPE):
+            results, new_state = getattr(self.tx, method)(grads, state, params, **extra)
+        new_state = diagnostics.check_state_may_grow(state, new_state)
+        if _returns_mean(state) and _has_several_workers(grads, self.workers):
+            results = audit_exchange(jax.tree.leaves(grads), results, is_per_worker=False, returns_mean=True)
+        return results, diagnostics.refuse_if_state_unmapped(new_state, self.workers)
+
+    def _call_on_mesh(
+        self,
+        placement: Placement,
+        method: str,
+        is_per_worker: bool,
+        grads: Grads,
+        state: OptState,
+        params: Params,
+        extra: Any,
+    ) -> Any:
+        """Enters `shard_map` from a user's step. If `is_per_worker`, the gradients have a leading worker axis."""
+        sizes = placement.mesh.shape
+        if self._saves_bytes and not is_per_worker and any(sizes[a] > 1 for a in self.workers or sizes):
             diagnostics.warn_already_summed(self.axis_name or "data")
         check_replicated_over_workers(params, self.workers, placement.mesh)
         scalars = {name: extra[name] for name in ("value", "nonfinite") if name in extra}
         run = self._call_preprocessor if self.optimizer.in_front else self._call
-        level, grads = extra.get("level"), treedef.unflatten(values)
         with jax.named_scope(SCOPE):
-            results, new_state = run(placement, method, is_per_worker, level, grads, state, params, scalars)
-        state = diagnostics.check_state_may_grow(state, new_state)
-        if returns_mean and any(placement.mesh.shape[a] > 1 for a in self.workers):
-            results = audit_exchange(values, results, is_per_worker)
+            results, new_state = run(
+                placement, method, is_per_worker, extra.get("level"), grads, state, params, scalars
+            )
+        new_state = diagnostics.check_state_may_grow(state, new_state)
         if is_per_worker and self.optimizer.in_front:
             results = jax.tree.map(lambda x: PerWorkerGradient(x, self.workers), results)
-        return results, state
+        elif (is_per_worker or _returns_mean(state)) and any(sizes[a] > 1 for a in self.workers):
+            results = audit_exchange(jax.tree.leaves(grads), results, is_per_worker, _returns_mean(state))
+        return results, new_state
+
+    def _call_around_overwritten(
+        self, method: str, updates: Any, state: OptState, params: Params, extra: Any
+    ) -> Any:
+        """Passes on the new state of fp8 layers, which is the global batch's already, and exchanges zeros in its place."""
+        like = find_nodes(updates, is_per_worker_gradient)[0]
+        zeros = lambda x: PerWorkerGradient(jnp.zeros((len(like.value), *x.shape), x.dtype), like.axes)  # noqa: E731
+        results, state = self.call(
+            method, updates | {OVERWRITTEN: jax.tree.map(zeros, updates[OVERWRITTEN])}, state, params, **extra
+        )
+        return results | {OVERWRITTEN: updates[OVERWRITTEN]}, state
 
     def _find_placement(self, arrays: PyTree, leaves: list[Any], lead: int = 0) -> Placement | None:
         """Returns the mesh and shardings for `shard_map`, or None if the transformation can be called directly.
@@ -217,7 +282,7 @@ class ShardMapDispatcher:
     def _init_on_devices(self, placement: Placement, params: Params) -> Any:
         specs = self._state_layout(placement, params).specs
         init = placement.shard_map(self.tx.init, (placement.param_specs(params),), specs)
-        return annotate_state(init(placement.isolate_shardings(params)), specs, params)
+        return init(placement.isolate_shardings(params))
 
     def _call_on_devices(
         self,
@@ -272,5 +337,5 @@ class ShardMapDispatcher:
         )
         results, state = mapped(grads, state, params, scalars)
         if any(placement.mesh.shape[a] > 1 for a in self.workers):
-            state = diagnostics.warn_if_state_replicated(state, self.workers, layout.specs)
+            state = diagnostics.refuse_if_state_replicated(state, self.workers, layout.specs)
         return placement.isolate_shardings(results), treedef.unflatten(jax.tree.leaves(state))

@@ -1,6 +1,5 @@
 """Detects silent mistakes in a user-defined step, such as dense traffic, diverging replicas and vanishing updates."""
 
-import concurrent.futures
 import math
 import re
 from typing import Any
@@ -15,12 +14,12 @@ from jax.interpreters import ad, batching, mlir
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.axis import is_simulated
 from _scape_common.mesh.replica import axes_in
-from _scape_common.typing import Grads, OptState, Params, PyTree, Specs
+from _scape_common.typing import Grads, OptState, Params, Specs
 from scape_jax import _compat
 from scape_jax._compat import warn
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.varying import AxisName
-from scape_jax._optax.per_worker_gradient import is_averaged, is_per_worker_gradient, mixes_workers
+from scape_jax._optax.per_worker_gradient import is_averaged
 
 EXCHANGE_FIRST_ADVICE = (
     "Take compress out of the chain, and call `grads, exchange_state = exchange.update(grads, exchange_state)` right after "
@@ -97,8 +96,8 @@ batching.defvectorized(_device_check_p)
 ad.deflinear2(_device_check_p, lambda cotangent, x: [cotangent])
 
 
-def warn_if_state_replicated(state: OptState, workers: tuple[str, ...], specs: Specs) -> Any:
-    """Tags the optimizer state, so that lowering warns if the jit's out_shardings replicate its per-worker buffers."""
+def refuse_if_state_replicated(state: OptState, workers: tuple[str, ...], specs: Specs) -> Any:
+    """Tags the optimizer state, so that lowering fails if the jit's out_shardings replicate its per-worker buffers."""
     leaves, treedef = jax.tree.flatten(state)
     per_worker = [i for i, spec in enumerate(jax.tree.leaves(specs)) if set(axes_in(spec)) & set(workers)]
     # Inside another shard_map, such as that of `with_gossip`, the state is not yet what the jit returns.
@@ -108,8 +107,8 @@ def warn_if_state_replicated(state: OptState, workers: tuple[str, ...], specs: S
     return treedef.unflatten(leaves)
 
 
-def warn_if_state_unmapped(state: OptState, workers: tuple[str, ...]) -> Any:
-    """Tags the optimizer state, so that lowering warns if pmap or shard_map returns per-worker buffers as replicated."""
+def refuse_if_state_unmapped(state: OptState, workers: tuple[str, ...]) -> Any:
+    """Tags the optimizer state, so that lowering fails if pmap or shard_map returns per-worker buffers as replicated."""
     per_worker = [
         getattr(x, name) for x in communicating_states(state) for name in getattr(x, "per_worker", ())
     ]
@@ -122,7 +121,7 @@ def warn_if_state_unmapped(state: OptState, workers: tuple[str, ...]) -> Any:
 
 
 def _lower_state_check(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]:
-    """Lowers to the identity, and warns if per-worker state is replicated. `inside` is W in a worker, and else 0."""
+    """Lowers to the identity, and raises if per-worker state is replicated. `inside` is W in a worker, and else 0."""
     results = _compat.program_results(ctx)
     # Another result may have the state's shape by chance.
     shardings = [sharding for result_type, sharding in results if result_type == x.type]
@@ -130,14 +129,14 @@ def _lower_state_check(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]
     local_shape, shapes = x.type.shape, [getattr(result_type, "shape", []) for result_type, _ in results]
     sizes = [math.prod(shape) for shape in shapes if len(local_shape) == 1 or shape[-1:] == local_shape[-1:]]
     if inside and shardings and all(size % (inside * math.prod(local_shape) or 1) for size in sizes):
-        warn(
+        raise ValueError(
             "the optimizer's state is returned as if it were the same on all replicas, by out_axes=None or an empty spec, "
             "but each has its own buffers. A checkpoint would hold only those of the first, and a resumed run would differ. "
             "Give the state in_axes=0 and out_axes=0 in pmap, also in its init, or scape_jax.state_specs in shard_map."
         )
     may_be_split = any("?" in sharding or f'"{axis}"' in sharding for sharding in shardings)
     if not inside and shardings and not may_be_split:
-        warn(
+        raise ValueError(
             f"the step's out_shardings replicate the optimizer's state over {axis!r}, so each step gathers every worker's "
             "local buffers, more than dense training sends. Leave the state's shardings out, or take them from "
             f"jax.tree.map(lambda spec: NamedSharding(mesh, spec), scape_jax.state_specs(opt_state, {axis!r})), which also "
@@ -212,56 +211,6 @@ def warn_if_partitioned() -> None:
             )
 
 
-def warn_if_reversed(grads: Grads) -> None:
-    """Warns if the rest of an optax chain reverses the updates of a whole optimizer, as any second optimizer does."""
-    for chain in _compat.running_chains("update_fn"):
-        names = [name for name, _ in chain.get("transforms", ())]
-        links = chain.get("update_fns") or [tx.update for _, tx in chain.get("transforms", ())]
-        states = [chain["state"][name] for name in names] if names else chain.get("state", ())
-        # The chain's `new_state` has an entry for each link that has run, so its length is the index of this one.
-        later_links = list(zip(links, states, strict=False))[len(chain.get("new_state", links)) + 1 :]
-        if not later_links:
-            continue
-        # A thread of its own is outside the caller's trace and mesh.
-        with concurrent.futures.ThreadPoolExecutor(1) as thread:
-            probe = thread.submit(_reverses, later_links, grads)
-        # Links that cannot run on a miniature, such as those with collectives, give no advice.
-        if probe.exception() is None and probe.result():
-            warn(
-                "the transformations after this optimizer in optax.chain reverse its updates, so the loss will rise. It "
-                "is a whole optimizer, with its own learning rate: leave out the second optimizer. To keep that one "
-                "instead, chain scape_jax.compress(axis_name) before it."
-            )
-            return
-
-
-def _reverses(links: list[tuple[Any, OptState]], grads: Grads) -> bool:
-    """Returns whether these transformations turn positive updates into negative ones, on a miniature of each array."""
-
-    def miniature(tree: PyTree, value: float) -> Any:
-        def shrink(x: Any) -> np.ndarray:
-            is_count = jnp.issubdtype(jnp.result_type(x), jnp.integer)  # a warm-up begins at a rate of 0
-            return np.full(
-                np.minimum(np.shape(x), 2).astype(int), 1 if is_count else value, jnp.result_type(x)
-            )
-
-        return jax.tree.map(shrink, tree)
-
-    def run(updates: Grads, states: list[OptState]) -> jax.Array:
-        params = optax.tree.zeros_like(updates)
-        for (update, _), state in zip(links, states, strict=True):
-            updates, _ = update(updates, state, params)
-        return jnp.stack([x.min() for x in jax.tree.leaves(updates)]).min() < 0
-
-    grads_like = jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct(x.shape, jnp.float32), grads, is_leaf=is_per_worker_gradient
-    )
-    arguments = miniature(grads_like, 1.0), miniature([state for _, state in links], 0.5)
-    traced = jax.jit(run).trace(*arguments)
-    # A user's callbacks must not see these numbers.
-    return not traced.jaxpr.effects and bool(traced.lower().compile()(*arguments))
-
-
 def check_state_may_grow(old: OptState, new: OptState) -> OptState:
     """Returns the new state. Raises ValueError if a conversion has added arrays that an `nnx.Optimizer` cannot take."""
     if len(jax.tree.leaves(new)) > len(jax.tree.leaves(old)) and _compat.is_in_nnx_optimizer():
@@ -270,41 +219,6 @@ def check_state_may_grow(old: OptState, new: OptState) -> OptState:
             "skip_spike, and an nnx.Optimizer cannot add them. Make a new nnx.Optimizer, whose moments and step restart."
         )
     return new
-
-
-def check_not_clipped(values: list[Any]) -> None:
-    """Raises ValueError if the gradients (W, ...) were scaled by a norm over those of all workers."""
-    if not any(isinstance(x, jax.core.Tracer) for x in values):
-        _check_clipping_in_chains()
-    elif mixes_workers(values):
-        raise ValueError(
-            "per-worker gradients were scaled by a global statistic, as optax.clip_by_global_norm does. That is not the "
-            "norm of their mean, which exists only after the exchange. Leave that out, and give the limit to the "
-            f"optimizer as clip_norm= (1.0 by default); it also skips steps that are not finite. {CHAIN_ORDER_ADVICE} "
-            f"Or keep your step as it is: {EXCHANGE_FIRST_ADVICE}"
-        )
-
-
-def _check_clipping_in_chains() -> None:
-    """Traces the running optax chains to detect clipping before the exchange, since eager arrays have no provenance."""
-    for chain in _compat.running_chains("update_fn"):
-        if not {"update_fns", "fn", "updates", "state", "params"} <= set(chain):
-            continue
-
-        def run_preceding(updates: Grads, chain: Any = chain) -> None:
-            for fn, state in zip(chain["update_fns"], chain["state"], strict=True):
-                if fn is chain["fn"]:
-                    break
-                updates, _ = fn(updates, state, chain["params"], **chain.get("extra_args", {}))
-            check_not_clipped(
-                [
-                    x.value
-                    for x in jax.tree.leaves(updates, is_leaf=is_per_worker_gradient)
-                    if is_per_worker_gradient(x)
-                ]
-            )
-
-        jax.eval_shape(run_preceding, chain["updates"])
 
 
 def warn_if_unsharding(params: Params, specs: Specs) -> None:

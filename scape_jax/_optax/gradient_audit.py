@@ -1,4 +1,4 @@
-"""Warns if a user's step reads per-worker gradients that `compress` has yet to average, or sends frozen parameters.
+"""Refuses a user's step that takes per-worker gradients for their mean, and warns if `compress` sends frozen parameters.
 
 Both can depend on lines after the exchange, which have not been traced when it runs. So the mean gradient passes through an
 identity primitive. Dead-code elimination records which of its results are unused, and its lowering inspects the full trace.
@@ -17,11 +17,16 @@ from jax.interpreters import ad, batching, mlir, partial_eval
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Grads
 from scape_jax import _compat
+from scape_jax._core.flax_boxes import OVERWRITTEN
 from scape_jax._optax.diagnostics import EXCHANGE_FIRST_ADVICE
 from scape_jax._optax.gradient_flow import GradientFlow, Kind, computes_gradients, contains, shape_of
 
 SCOPE = "scape_jax"  # the named scope of our transformations, which may read per-worker gradients
 MAX_FROZEN_SHARE = 0.1  # of the entries; less is not worth a warning
+_OPTIMIZER_ADVICE = (
+    "The optimizer clips by its clip_norm=, skips steps that are not finite, and has the norm in its new state: "
+    "`optax.tree.get(opt_state, 'grad_norm')`. To work with the mean gradient, use scape_jax.compress."
+)
 
 
 def _is_exchange(eqn: JaxprEqn) -> bool:
@@ -29,15 +34,15 @@ def _is_exchange(eqn: JaxprEqn) -> bool:
 
 
 def _describe_misuse(flow: GradientFlow) -> str | None:
-    """Returns the warning for the first line of the user's that misreads a per-worker gradient, if there is one."""
+    """Returns the error for the first line of the user's that misreads a per-worker gradient, if there is one."""
     checks = [] if flow.combines_flags else flow.finite_checks
     if not (line := next(filter(None, map(_compat.user_line, flow.misuses + checks)), None)):
         return None
     message = (
-        f"{line} uses gradients that scape_jax.compress has not averaged. They are per-worker gradients, so a norm, "
-        "clipping, a check for non-finite values, a mask or an index does not mean what it did in the dense step. "
-        f"{EXCHANGE_FIRST_ADVICE}"
+        f"{line} uses gradients that have not been averaged. They are per-worker gradients, so a norm, clipping, a check "
+        "for non-finite values, a mask or an index does not mean what it did in the dense step. "
     )
+    message += EXCHANGE_FIRST_ADVICE if flow.is_quantized else _OPTIMIZER_ADVICE
     if checks and not flow.has_worker_axis:
         message += (
             " For a built-in check, as in DynamicScale, add `is_finite = jax.lax.pmin(is_finite, axis_name)`."
@@ -55,6 +60,7 @@ class _Audit:
       readers: return the equations of the exchange's trace and of those around it, as far as they are available.
       is_per_worker: whether the leaves have a worker axis, which also identifies them among a jit's arguments.
       constants: the NumPy arrays among the constants of the exchange's trace.
+      returns_mean: whether the exchange is `compress`, and not a whole optimizer.
     """
 
     sizes: list[tuple[str, int]]
@@ -62,6 +68,7 @@ class _Audit:
     readers: list[Callable[[], list[JaxprEqn]]]
     is_per_worker: bool
     constants: dict[Var, np.ndarray]
+    returns_mean: bool
 
     def __repr__(self) -> str:
         return "audit"
@@ -90,22 +97,22 @@ class _Audit:
         return {x for x in sources if shape_of(x) in shapes}
 
     def follow_gradients(self, eqns: list[JaxprEqn]) -> GradientFlow:
-        flow = GradientFlow(self.find_sources(eqns), self.is_per_worker, self.constants)
+        flow = GradientFlow(self.find_sources(eqns), self.is_per_worker, self.constants, self.returns_mean)
         for eqn in eqns if flow.sources else ():
             if SCOPE not in str(eqn.source_info.name_stack) and not _is_exchange(eqn):
                 flow.visit(eqn, eqn)
         return flow
 
     def report(self, used: tuple[int, ...]) -> None:
-        """Emits the warnings, given the indices of the mean's leaves that the step uses."""
+        """Raises or warns, given the indices of the mean's leaves that the step uses."""
         flows = [self.follow_gradients(read_equations()) for read_equations in self.readers]
         self.readers = []  # the jaxpr outlives the traces, and must not keep their tracers alive
         if message := next(filter(None, map(_describe_misuse, flows)), None):
-            _compat.warn(message)
+            raise ValueError(message)
         trained = {i for i in used if all(flow.kind(self.inputs[i]) is not Kind.ZERO for flow in flows)}
         frozen = {name: size for i, (name, size) in enumerate(self.sizes) if i not in trained}
         fraction = sum(frozen.values()) / max(sum(size for _, size in self.sizes), 1)
-        if trained and fraction > MAX_FROZEN_SHARE:
+        if self.returns_mean and trained and fraction > MAX_FROZEN_SHARE:
             _compat.warn(
                 f"{fraction:.0%} of the entries that scape_jax.compress sends belong to frozen parameters, such as "
                 f"{max(frozen, key=frozen.__getitem__)!r}, whose gradient is unused or always zero. To save their traffic "
@@ -114,19 +121,22 @@ class _Audit:
             )
 
 
-def audit_exchange(inputs: Sequence[jax.Array], mean: Grads, is_per_worker: bool) -> Grads:
-    """Tags the mean of the gradient leaves `inputs`, so that lowering warns of mistakes in the surrounding step."""
+def audit_exchange(
+    inputs: Sequence[jax.Array], mean: Grads, is_per_worker: bool, returns_mean: bool
+) -> Grads:
+    """Tags the result of exchanging the gradient leaves `inputs`, so that lowering finds mistakes in the step."""
     leaves, treedef = jax.tree.flatten(mean)
     if not leaves or not isinstance(leaves[0], jax.core.Tracer):
         return mean
     # Otherwise jax.grad has summed the gradients, which has its own warning.
     is_unreduced = is_per_worker or jax.sharding.get_abstract_mesh().manual_axes or _compat.is_in_pmap()
     audit = _Audit(
-        [(name, x.size) for name, x in named_leaves(mean)],
+        [(name, 0 if name.startswith(OVERWRITTEN) else x.size) for name, x in named_leaves(mean)],
         [_compat.tracer_variable(x) for x in inputs],
         _compat.trace_readers(leaves[0]) if is_unreduced else [],
         is_per_worker,
         {k: x for k, x in _compat.trace_constants(leaves[0]).items() if isinstance(x, np.ndarray)},
+        returns_mean,
     )
     return treedef.unflatten(_audit_p.bind(*leaves, audit=audit, used=tuple(range(len(leaves)))))
 

@@ -41,12 +41,15 @@ class GradientFlow:
       sources: the unmodified gradients.
       has_worker_axis: whether they hold the rows of all workers, as under `jit`.
       constants: known values, up to casts and broadcasts.
+      is_quantized: whether the exchange fills entries that a mask has set to zero.
       misuses: the equations that do not commute with the exchange.
       finite_checks: those that test gradients for overflow, which is right if the step `combines_flags` of all workers.
     """
 
-    def __init__(self, sources: set[Var], has_worker_axis: bool, constants: dict[Var, np.ndarray]):
-        self.sources, self.has_worker_axis = sources, has_worker_axis
+    def __init__(
+        self, sources: set[Var], has_worker_axis: bool, constants: dict[Var, np.ndarray], is_quantized: bool
+    ):
+        self.sources, self.has_worker_axis, self.is_quantized = sources, has_worker_axis, is_quantized
         self.kinds = dict.fromkeys(sources, Kind.GRADIENT)
         self.constants = dict(constants)
         self.misuses: list[JaxprEqn] = []
@@ -64,7 +67,7 @@ class GradientFlow:
         is_cast = eqn.primitive.name in ("convert_element_type", "broadcast_in_dim", "pvary")
         if is_cast and (value := self._constant(eqn.invars[0])) is not None:
             self.constants[eqn.outvars[0]] = value
-        if self._masks_entries(eqn, operands) and not computes_gradients(caller):
+        if self.is_quantized and self._masks_entries(eqn, operands) and not computes_gradients(caller):
             self.misuses.append(caller)
         if eqn.primitive.name in ("jit", "shard_map"):
             (body,) = jaxprs_in_params(eqn.params)

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 from _scape_common.typing import Shaped
-from scape_jax._compat import literal_value, optax_callers, tracer_origin, warn
+from scape_jax._compat import literal_value, optax_callers, tracer_origin
 
 # The name of the jitted function that computes the gradients. Provenance searches stop at it.
 SOURCE = "gradients_of_workers"
@@ -57,7 +57,7 @@ class PerWorkerGradient(metaclass=_AdviceInRepr):
         if not isinstance(value, str | bool | np.bool_):
             return cls(value, axes)
         if any(name.endswith("update_fn") for name in optax_callers()):
-            warn(
+            raise ValueError(
                 "a function for labels or a mask was mapped over gradients of scape_jax.value_and_grad, whose arrays have "
                 "one more axis and one more key in their path than the parameters. Give optax its result for the "
                 "parameters, as in optax.partition(transforms, labels(params))."
@@ -125,18 +125,6 @@ def _ancestors(start: Sequence[Any], follows: Callable[[jax.Array, jax.Array], b
 
 def _same_shape(x: Shaped, y: Shaped) -> bool:
     return x.shape == y.shape
-
-
-def mixes_workers(values: Sequence[Any]) -> bool:
-    """Returns whether per-worker gradients depend on a reduction over all workers' gradients, such as a global norm."""
-    gradients = {id(x) for x in _ancestors(values, _same_shape)}
-    num_workers = values[0].shape[0]
-
-    def lacks_workers(x: Any) -> bool:
-        return not x.shape or num_workers not in x.shape
-
-    reduced = [x for x in _ancestors(values, lambda x, y: True) if lacks_workers(x)]
-    return any(id(x) in gradients for x in _ancestors(reduced, lambda x, y: True))
 
 
 def is_averaged(x: object, axes: tuple[str, ...]) -> bool:

@@ -106,8 +106,10 @@ def check_replicated_over_workers(params: Params, workers: tuple[str, ...], mesh
             workers
         ):
             axis = min(used)
+            inner = next(a for a in ("fsdp", "shard", "inner") if a not in mesh.axis_names)
             raise ValueError(
                 f"each worker must hold all parameters, but {name!r} is sharded over the workers' axis {axis!r}, so every "
-                f"step would gather it over their links. Give FSDP an axis of its own, in a mesh of the axes ({axis!r}, "
-                f"'fsdp') in place of {mesh.axis_names}, and shard the parameters over 'fsdp' and the batch over both."
+                f"step would gather it over their links. Give FSDP an axis of its own, in a mesh of the axes "
+                f"{(*mesh.axis_names, inner)} in place of {mesh.axis_names}. Shard the parameters over {inner!r}, and the "
+                f"batch over {(axis, inner)}."
             )

@@ -9,6 +9,7 @@ from jax.sharding import PartitionSpec
 
 from _scape_common.collectives.hierarchical import shard_messages
 from _scape_common.collectives.latency_hiding import jit_hiding_latency
+from _scape_common.split.stages import SplitLoss
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree
 from scape_jax._core.density import Level
 from scape_jax._scape.telemetry import telemetry
@@ -17,12 +18,11 @@ from scape_jax._train_step.worker_step import optimizer_step, worker_step
 
 
 def jit_train_step(
-    loss_fn: Callable[..., Any],
+    split_loss: Callable[..., SplitLoss],
     layout: StepLayout,
     *,
     level: Level,
     accumulate: int,
-    has_aux: bool,
     with_telemetry: bool,
 ) -> Any:
     """Builds the jitted step (params, opt_state, rest, batch) -> (params, opt_state, state changes, metrics).
@@ -44,11 +44,8 @@ def jit_train_step(
         )
         return params, opt_state, metrics | (telemetry_fn(opt_state) if with_telemetry else {})
 
-    options: Any = {"accumulate": accumulate, "has_aux": has_aux, "frozen": layout.frozen}
     step = layout.map_workers(
-        functools.partial(
-            worker_step, loss_fn, layout.tx, update, layout.batch_axes, layout.on_host, **options
-        ),
+        functools.partial(worker_step, split_loss, layout.tx, update, layout.on_host),
         (layout.param_specs, state, replicated, PartitionSpec(layout.batch_axes)),
         (layout.param_specs, state, replicated, replicated),
     )

@@ -27,15 +27,15 @@ def make_train_step(
     has_aux: bool = False,
     replica_axis: AxisName = None,
     overlap: bool = False,
+    local_statistics: bool = False,
 ) -> TrainStep:
     """Builds a jitted data-parallel training step for a transformation that exchanges gradients itself.
 
     Args:
-      loss_fn: (model, batch) -> scalar loss, the mean over the batch it is given. The model is a flax.nnx.Module or any tree
-        of parameters. Of a module it may change the state, as dropout and batch statistics do; see `has_aux` for a tree. It
-        may have an attribute `batch_weight`, a function batch -> float32 () or None: the sum of the weights that the loss is
-        divided by. Workers and micro-batches then count by it, see `loss_and_grads`; without it they count equally, with a
-        warning if the loss divides by such a sum.
+      loss_fn: (model, batch) -> the scalar loss of the global batch, which is split as `value_and_grad` does. The model is a
+        flax.nnx.Module or any tree of parameters. Of a module it may change the state, as dropout and batch statistics do;
+        see `has_aux` for a tree. An attribute `batch_weight`, a function batch -> float32 () or None, declares the loss a
+        weighted mean of its rows, and gives the sum of those weights. Such a loss is traced once, and is never refused.
       tx: an optimizer of scape_jax, such as scape, adamw or onebit, or an optax chain that holds one, built with the
         same axis_name.
       mesh: any mesh that has the axis, also with JAX's default axis types; parameters are replicated on it. Or a number of
@@ -52,18 +52,17 @@ def make_train_step(
       wrt: what is trained; the rest of the model is neither sent nor stored for the optimizer. For a module a filter of
         flax.nnx, as `nnx.Optimizer` takes it; None: nnx.Param. For a dict the name of one entry, such as "params" among the
         variables of flax.linen; None: the whole tree.
-      has_aux: loss_fn returns (loss, a dict). Scalars in it are averaged as the loss is and become metrics. With `wrt`, what
-        has the name of another entry of the model is its new value.
+      has_aux: loss_fn returns (loss, a dict). Scalars in it become metrics. With `wrt`, what has
+        the name of another entry of the model is its new value.
       replica_axis: the mesh axis of the devices inside a node. They share the worker's batch, all-reduce their gradients
         densely once a step, and each send one shard of the worker's messages. The state does not depend on their number.
       overlap: exchange each step's gradients during the next step, which meanwhile computes at the parameters that the
         worker's own gradient predicts. It needs `compress` or a dense all-reduce. The returned parameters, and the metrics
         of the optimizer, are then one update behind: call `step.flush` at the end. In mixed precision, save memory by giving
         loss_fn an attribute `compute_dtype`, which maps a path such as "mlp/kernel" to its prediction's dtype, or to None.
+      local_statistics: as for `value_and_grad`.
 
-    The non-trainable state is synchronized after each step: floating-point arrays are averaged, and everything else is taken
-    from worker 0. Its PRNG keys differ for each worker, step and micro-batch. They belong to the model, so a run that
-    resumes from a checkpoint draws the same numbers.
+    Each row draws its own random numbers from the model's keys, so a run that resumes from a checkpoint draws the same ones.
 
     Returns:
       A TrainStep: `opt_state = step.init(model)`, then `model, opt_state, metrics = step(model, opt_state, batch)`.
@@ -97,5 +96,16 @@ def make_train_step(
             "overlap=True uses the buffers that offload keeps on the host during a step. Leave one out."
         )
     return (OverlappedStep if overlap else TrainStep)(
-        loss_fn, tx, mesh, axis_name, accumulate, telemetry, offload, param_specs, wrt, has_aux, replica_axis
+        loss_fn,
+        tx,
+        mesh,
+        axis_name,
+        accumulate,
+        telemetry,
+        offload,
+        param_specs,
+        wrt,
+        has_aux,
+        replica_axis,
+        local_statistics,
     )

@@ -31,7 +31,7 @@ class OverlapPrograms:
         }
         self._predict, self._differentiate = jax.jit(stages.predict), jax.jit(stages.differentiate)
         self._apply = jax.jit(stages.apply, donate_argnums=(0, 1))
-        self._finish = jax.jit(stages.finish, donate_argnums=(0, 1))
+        self._finish = jax.jit(stages.finish, donate_argnums=(1, 2))
         self._thread = concurrent.futures.ThreadPoolExecutor(1, "overlap")
         self._compiled: dict[Any, jax.stages.Compiled | None] = {}
         self._last_flag: jax.Array | None = None
@@ -61,7 +61,7 @@ class OverlapPrograms:
 
         All collectives stay in the caller's thread. So they keep their order, and the caller sees a lost peer.
         """
-        arguments = *jax.block_until_ready(self._predict(params, state, batch)), rest, batch
+        arguments = *jax.block_until_ready(self._predict(params, state, rest, batch)), rest, batch
         program, exchanged = self._compile_for_thread(arguments), threading.Event()
         passes = program and self._thread.submit(self._run_passes, program, arguments, exchanged)
         began = time.perf_counter()
@@ -70,7 +70,7 @@ class OverlapPrograms:
         exchanged.set()
         grads, results, _ = passes.result() if passes else self._differentiate(*arguments)
         self._slack_secs.append(max(0.0, exchange_secs - self.passes_secs))
-        return params, *self._finish(state, grads, rest, results)
+        return params, *self._finish(params, state, grads, results, rest, batch)
 
     def _run_passes(self, program: Any, arguments: tuple[Any, ...], exchanged: threading.Event) -> Any:
         """Runs the forward and backward passes, and records their time.

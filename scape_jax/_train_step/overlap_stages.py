@@ -12,20 +12,17 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import PartitionSpec
 
-from _scape_common.adapters.gradients import HALFWAY
-from _scape_common.adapters.model_state import synchronize_state
 from _scape_common.arrays.finite import is_computed
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis, path_name
 from _scape_common.mesh.shared_mesh import SharedMesh
+from _scape_common.split.stages import SplitLoss
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree, Specs
 from scape_jax._compress.transformation import CompressState
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.overlap import Overlap, OverlapState
-from scape_jax._core.varying import axis_tuple
-from scape_jax._grad.masked_mean import mean_batch_weight
 from scape_jax._train_step.jit_step import make_update_fn
 from scape_jax._train_step.layout import StepLayout
-from scape_jax._train_step.worker_step import changes_if, join_metrics, local_gradients, step_metrics
+from scape_jax._train_step.worker_step import changes_if, join_metrics, step_metrics
 
 _REPLICATED = PartitionSpec()
 
@@ -34,56 +31,47 @@ _REPLICATED = PartitionSpec()
 class Stages:
     """Holds the stages as functions of global arrays, to be jitted together or apart. `specs` are those of the state."""
 
-    loss_fn: Callable[..., Any]
+    split_loss: Callable[[Params, Any, Batch], SplitLoss]
+    compute_dtype: Callable[[str], Any] | None
     layout: StepLayout
     specs: Specs
-    accumulate: int
-    has_aux: bool
+    _traced: dict[Any, SplitLoss] = dataclasses.field(default_factory=dict)
 
-    def predict(self, params: Params, state: OverlapState, batch: Batch) -> tuple[Params, jax.Array | None]:
-        """Returns the next parameters as each worker predicts them, and the mean weight of the workers' batches."""
+    def predict(
+        self, params: Params, state: OverlapState, rest: PyTree, batch: Batch
+    ) -> tuple[Params, PyTree]:
+        """Returns the next parameters as each worker predicts them, and the counts of the global batch."""
 
-        def on_worker(params: Params, state: OverlapState, batch: Batch) -> Any:
+        def on_worker(params: Params, state: OverlapState, rest: PyTree, batch: Batch) -> Any:
             # A non-finite prediction would spoil the next gradient, and that the next prediction.
             usable = lambda y, x: jnp.where(state.is_pending & jnp.isfinite(y), y, x)  # noqa: E731
-            predicted = jax.tree.map(usable, self._update(params, state, Overlap(predicts=True))[0], params)
-            if dtype_of := getattr(self.loss_fn, "compute_dtype", None):
-                cast = lambda path, x: x.astype(dtype_of(path_name(path)) or x.dtype)  # noqa: E731
-                predicted = jax.tree.map_with_path(cast, predicted)
-            weight_fn = getattr(self.loss_fn, "batch_weight", None)
-            return add_leading_axis(predicted), mean_batch_weight(weight_fn, batch, self.layout.batch_axes)
+            predicted = self._cast(
+                jax.tree.map(usable, self._update(params, state, Overlap(predicts=True))[0], params)
+            )
+            loss, inputs = self._loss(predicted, rest, batch)
+            return add_leading_axis(predicted), loss.sum_counts(inputs, batch)
 
-        in_specs = self.layout.param_specs, self.specs, self._local
+        in_specs = self.layout.param_specs, self.specs, _REPLICATED, self._local
         return self.layout.map_workers(on_worker, in_specs, (self.specs.gradients, _REPLICATED))(
-            params, state, batch
+            params, state, rest, batch
         )
 
     def differentiate(
-        self, predicted: Params, weight: jax.Array | None, rest: PyTree, batch: Batch, *, halves: bool = False
+        self, predicted: Params, counts: PyTree, rest: PyTree, batch: Batch, *, halves: bool = False
     ) -> tuple[Grads, PyTree, Overlap]:
         """Returns the gradients, the local results for `finish`, and the points in time for `apply`."""
-        layout = self.layout
-        options: Any = {"accumulate": self.accumulate, "has_aux": self.has_aux, "frozen": layout.frozen}
 
-        def on_worker(predicted: Params, weight: jax.Array | None, rest: PyTree, batch: Batch) -> Any:
-            loss, grads, aux, changes, _ = local_gradients(
-                self.loss_fn,
-                drop_leading_axis(predicted),
-                rest,
-                batch,
-                weight,
-                layout.batch_axes,
-                halves=halves,
-                **options,
-            )
-            end = jnp.stack([is_computed(x) for x in jax.tree.leaves(grads)]).all()
-            times = Overlap(halfway=is_computed(aux.pop(HALFWAY, loss)), end=end)
-            loss, grads = jax.tree.map(lambda x: x.astype(jnp.float32), (loss, grads))
-            return add_leading_axis((grads, (loss, aux, changes), times))
+        def on_worker(predicted: Params, counts: PyTree, rest: PyTree, batch: Batch) -> Any:
+            loss, inputs = self._loss(drop_leading_axis(predicted), rest, batch)
+            passes = loss.differentiate(inputs, counts, batch, halves)
+            end = jnp.stack([is_computed(x) for x in jax.tree.leaves(passes.grads)]).all()
+            times = Overlap(halfway=is_computed(passes.halfway), end=end)
+            value, grads = jax.tree.map(lambda x: x.astype(jnp.float32), (passes.loss, passes.grads))
+            return add_leading_axis((grads, (value, passes.pending, counts), times))
 
         in_specs = self.specs.gradients, _REPLICATED, _REPLICATED, self._local
         out_specs = self._local_gradients, self._local, self._local
-        return layout.map_workers(on_worker, in_specs, out_specs)(predicted, weight, rest, batch)
+        return self.layout.map_workers(on_worker, in_specs, out_specs)(predicted, counts, rest, batch)
 
     def apply(self, params: Params, state: OverlapState, times: Overlap) -> tuple[Params, OverlapState]:
         """Exchanges the pending gradients, and updates the true parameters by their mean."""
@@ -95,23 +83,35 @@ class Stages:
         specs = self.layout.param_specs, self.specs
         return self.layout.map_workers(on_worker, (*specs, self._local), specs)(params, state, times)
 
-    def finish(self, state: OverlapState, grads: Grads, rest: PyTree, results: PyTree) -> Any:
-        """Averages the local results, and returns (the state with the new gradients, model state changes, metrics)."""
+    def finish(
+        self, params: Params, state: OverlapState, grads: Grads, results: PyTree, rest: PyTree, batch: Batch
+    ) -> Any:
+        """Combines the local results, and returns (the state with the new gradients, model state changes, metrics)."""
 
-        def on_worker(state: OverlapState, grads: Grads, rest: PyTree, results: PyTree) -> Any:
+        def on_worker(
+            params: Params, state: OverlapState, grads: Grads, results: PyTree, rest: PyTree, batch: Batch
+        ) -> Any:
             grads = lax.pmean(grads, self.layout.replica_axes)
-            loss, aux, changes = synchronize_state(
-                drop_leading_axis(results), axis_tuple(self.layout.batch_axes)
-            )
+            split, inputs = self._loss(self._cast(params), rest, batch)
+            loss, pending, counts = drop_leading_axis(results)
+            loss, leaves = split.finish(inputs, counts, pending, loss)
+            aux, changes = split.unflatten(leaves)
             # Whether the optimizer skips this batch is known only in the next step.
             floats = [x for x in jax.tree.leaves((loss, changes)) if jnp.issubdtype(x.dtype, jnp.floating)]
             changes = changes_if(jnp.stack([jnp.isfinite(x).all() for x in floats]).all(), changes, rest)
             metrics = join_metrics(aux, step_metrics(state.optimizer) | {"loss": loss})
             return OverlapState(state.optimizer, grads, loss, jnp.ones((), bool)), changes, metrics  # type: ignore[call-arg]
 
-        in_specs = self.specs, self._local_gradients, _REPLICATED, self._local
+        in_specs = (
+            self.layout.param_specs,
+            self.specs,
+            self._local_gradients,
+            self._local,
+            _REPLICATED,
+            self._local,
+        )
         mapped = self.layout.map_workers(on_worker, in_specs, (self.specs, _REPLICATED, _REPLICATED))
-        return mapped(state, grads, rest, results)
+        return mapped(params, state, grads, results, rest, batch)
 
     def step(self, is_pending: bool, params: Params, state: OverlapState, rest: PyTree, batch: Batch) -> Any:
         """Runs all stages, and returns (params, state, model state changes, metrics)."""
@@ -120,13 +120,25 @@ class Stages:
         # XLA starts no collective of the outer program inside a loop, so each of the two in `compress` needs its own loop.
         halves = is_timed and any(isinstance(x, CompressState) for x in communicating_states(state))
         grads, results, times = self.differentiate(
-            *self.predict(params, state, batch), rest, batch, halves=halves
+            *self.predict(params, state, rest, batch), rest, batch, halves=halves
         )
         if is_pending:
             params, state = self.apply(params, state, times if is_timed else Overlap())
             # XLA has one collective in flight at a time, so those of `finish` must not come before the exchange's.
             params, state, grads, results = lax.optimization_barrier((params, state, grads, results))
-        return params, *self.finish(state, grads, rest, results)
+        return params, *self.finish(params, state, grads, results, rest, batch)
+
+    def _loss(self, params: Params, rest: PyTree, batch: Batch) -> tuple[SplitLoss, list[Any]]:
+        """Returns one worker's loss and its inputs. The stages share one trace of it, whose reductions they hand on."""
+        leaves, treedef = jax.tree.flatten((params, rest, batch))
+        key = treedef, *((x.shape, x.dtype) for x in leaves)
+        if key not in self._traced:
+            self._traced[key] = self.split_loss(params, rest, batch)
+        return self._traced[key], self._traced[key].inputs((params, rest))
+
+    def _cast(self, params: Params) -> Params:
+        dtype_of = self.compute_dtype or (lambda _: None)
+        return jax.tree.map_with_path(lambda path, x: x.astype(dtype_of(path_name(path)) or x.dtype), params)
 
     @property
     def _local(self) -> PartitionSpec:

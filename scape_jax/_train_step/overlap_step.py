@@ -67,7 +67,9 @@ class OverlappedStep(TrainStep):
     def _overlap_programs(self) -> OverlapPrograms:
         layout = self._require_layout("the step")
         specs = state_specs(self._like, self.axis_name, layout.replica)
-        return OverlapPrograms(Stages(self._loss_fn, layout, specs, self.accumulate, self._has_aux))
+        return OverlapPrograms(
+            Stages(self._split_loss, getattr(self._loss_fn, "compute_dtype", None), layout, specs)
+        )
 
     @functools.cached_property
     def _like(self) -> OverlapState:

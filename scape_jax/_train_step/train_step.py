@@ -11,13 +11,15 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
-from _scape_common.adapters.initial_params import copy_aliased_buffers, place_param
+from _scape_common.adapters.gradients import split_model_loss
+from _scape_common.adapters.initial_params import check_same_batch, copy_aliased_buffers, place_param
 from _scape_common.adapters.model_state import unwrap_keys
 from _scape_common.adapters.partition import Rest, apply_changes, partition_model
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.checks import check_integer
 from _scape_common.memory.host_memory import has_host_memory
 from _scape_common.mesh.shared_mesh import Workers, check_unshared, device_mesh, resolve_mesh
+from _scape_common.split.stages import SplitLoss
 from _scape_common.typing import Batch, Filter, OptState, Params, PyTree, Shaped, Specs
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
@@ -56,6 +58,7 @@ class TrainStep:
         wrt: Filter = None,
         has_aux: bool = False,
         replica_axis: AxisName = None,
+        local_statistics: bool = False,
     ):
         names, mesh = axis_tuple(axis_name), resolve_mesh(mesh, axis_name)
         missing = [n for n in names if n not in mesh.axis_names]
@@ -79,7 +82,12 @@ class TrainStep:
         self._param_specs = param_specs
         self.accumulate = accumulate
         self.tx = tx
-        self._loss_fn, self._wrt, self._has_aux = loss_fn, wrt, has_aux
+        self._loss_fn, self._wrt = loss_fn, wrt
+        self._loss_options = {
+            "accumulate": accumulate,
+            "has_aux": has_aux,
+            "local_statistics": local_statistics,
+        }
         self._with_telemetry = with_telemetry
         self._offload = has_host_memory(mesh, offload)
         self._reset_layout(None)
@@ -191,6 +199,8 @@ class TrainStep:
             compiled.
         """
         trained, opt_state, rest, batch = self._prepare_arguments(params, opt_state, batch)
+        if not self._returned:
+            check_same_batch(batch, self.mesh)
         trained, opt_state = self._donatable((trained, opt_state), (rest, batch))
         trained, opt_state, changes, metrics = self._run(trained, opt_state, rest, batch)
         self._returned = list(map(id, jax.tree.leaves((trained, opt_state))))
@@ -359,13 +369,18 @@ class TrainStep:
         replicated = NamedSharding(self.mesh, PartitionSpec())
         return jax.tree.map(lambda x: place_param(x, replicated), rest)
 
+    def _split_loss(self, params: Params, rest: Rest, batch: Batch) -> SplitLoss:
+        """Traces the loss for one worker's arguments."""
+        layout = self._require_layout("the step")
+        options: Any = self._loss_options | {"frozen": layout.frozen}
+        return split_model_loss(self._loss_fn, params, rest, batch, axis_tuple(layout.batch_axes), **options)
+
     def _build_program(self, level: Level) -> Any:
         """Builds the jitted step for a density level."""
         return jit_train_step(
-            self._loss_fn,
+            self._split_loss,
             self._require_layout("the step"),
             level=level,
             accumulate=self.accumulate,
-            has_aux=self._has_aux,
             with_telemetry=self._with_telemetry,
         )

@@ -1,6 +1,6 @@
 """Implements one worker's step, which computes local gradients and passes them to the communicating optimizer."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -9,21 +9,18 @@ import numpy as np
 import optax
 from jax import lax
 
-from _scape_common.adapters.gradients import LossAndGrads, accumulate_gradients
-from _scape_common.adapters.masked_mean_guard import guard_masked_means
-from _scape_common.adapters.model_state import per_worker_keys, synchronize_state
-from _scape_common.adapters.partition import EMPTY_REST, Changes, Rest
+from _scape_common.adapters.gradients import split_model_loss
+from _scape_common.adapters.partition import EMPTY_REST, Changes
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.replica import Parts
+from _scape_common.split.stages import SplitLoss
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree
-from scape_jax._core import collectives
 from scape_jax._core.chain import apply_unless_skipped, step_was_taken
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import step_stats
 from scape_jax._core.layout import path_name
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.varying import AxisName, axis_tuple
-from scape_jax._grad.masked_mean import make_weighting, mean_batch_weight
 
 
 def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:
@@ -57,18 +54,15 @@ def loss_and_grads(
 ) -> tuple[jax.Array, Any]:
     """Computes the mean loss and gradient over micro-batches, without clipping.
 
-    Micro-batches count equally unless `loss_fn` has an attribute `batch_weight`: a function batch -> float32 () or None,
-    which returns the sum of the weights that the loss is divided by. The mean is then over all targets, however they are
-    split, and a micro-batch of weight 0 adds nothing.
+    They are those of the whole batch, also for a mean over unmasked targets, however these are spread.
 
     Args:
       loss_fn: (params, batch) -> scalar, the mean over the batch it is given.
       params: a tree of arrays.
       batch: a tree of arrays whose leading axis `accumulate` divides.
       accumulate: micro-batches, one after the other; the memory of one is needed.
-      axis_name: the workers' mesh axis or axes. Loss and gradients are then multiplied by the weight of this worker's batch
-        over the mean one, so that the mean over the workers, which an optimizer takes, is that over all targets.
-        Communicates 4 bytes, before the gradients are computed, and nothing where batches have no weight.
+      axis_name: the workers' mesh axis or axes. The mean of the results over the workers, which an optimizer takes, is then
+        that of all their rows. A count of targets is all-reduced before the gradients are computed.
 
     Returns:
       (loss, gradients), float32 where there is more than one micro-batch.
@@ -84,37 +78,13 @@ def loss_and_grads(
 
       >>> def masked(params, batch):
       ...     return jnp.sum(batch["mask"] * params * batch["x"]) / jnp.sum(batch["mask"])
-      >>> masked.batch_weight = lambda batch: jnp.sum(batch["mask"])
       >>> batch = {"x": jnp.arange(4.0), "mask": jnp.array([1.0, 1.0, 1.0, 0.0])}
       >>> loss, grad = scape_jax.loss_and_grads(masked, jnp.float32(2.0), batch, 2)
       >>> float(loss), float(grad)
       (2.0, 1.0)
     """
-    weight_fn = getattr(loss_fn, "batch_weight", None)
-    share = make_weighting(weight_fn, mean_batch_weight(weight_fn, batch, axis_name))
-    rest = _guard_masked_means(EMPTY_REST, loss_fn, axis_name, accumulate)
-    result = accumulate_gradients(loss_fn, params, rest, batch, accumulate=accumulate, share=share)
-    return result.loss, result.grads
-
-
-def _guard_masked_means(rest: Rest, loss_fn: Any, axis_name: AxisName, accumulate: int) -> Any:
-    return guard_masked_means(rest, loss_fn, collectives.axis_size(axis_name) * accumulate)
-
-
-def local_gradients(
-    loss_fn: Any,
-    params: Params,
-    rest: Rest,
-    batch: Batch,
-    mean_weight: Any,
-    axis_name: AxisName,
-    **options: Any,
-) -> LossAndGrads:
-    """Runs `accumulate_gradients` with this worker's keys, weighting its batch relative to `mean_batch_weight`."""
-    rest = per_worker_keys(rest, lax.axis_index(axis_tuple(axis_name)))
-    rest = _guard_masked_means(rest, loss_fn, axis_name, options["accumulate"])
-    share = make_weighting(getattr(loss_fn, "batch_weight", None), mean_weight)
-    return accumulate_gradients(loss_fn, params, rest, batch, share=share, **options)
+    split = split_model_loss(loss_fn, params, EMPTY_REST, batch, axis_tuple(axis_name), accumulate=accumulate)
+    return split((params, EMPTY_REST), batch)[:2]
 
 
 def optimizer_step(
@@ -155,46 +125,27 @@ def step_metrics(opt_state: OptState) -> dict[str, jax.Array]:
 
 
 def worker_step(
-    loss_fn: Callable[[Any, Any], Any],
+    split_loss: Callable[[Params, Any, Batch], SplitLoss],
     tx: optax.GradientTransformation,
     update: Callable[..., tuple[Any, Any, dict[str, jax.Array]]],
-    axis_name: AxisName,
     offloaded: PyTree,
     params: Params,
     opt_state: OptState,
     rest: PyTree,
     batch: Batch,
-    *,
-    accumulate: int,
-    has_aux: bool,
-    frozen: Sequence[bool],
 ) -> tuple[Any, Any, Changes, dict[str, jax.Array]]:
     """Trains one worker on its shard of the batch, and returns (params, opt_state, state changes, metrics).
 
     Args:
+      split_loss: a `split_model_loss` of the parameters, the rest and the batch.
       update: an `optimizer_step`.
       offloaded: a tree like opt_state, True for arrays that are in host memory.
       params, rest: the results of `partition_model`.
-      frozen: for each parameter whether `tx` makes no use of its gradient.
     """
     sharded = getattr(tx, "sharded", None)
     weights = params if sharded is None else sharded.weights(params, opt_state)
-    mean_weight = mean_batch_weight(getattr(loss_fn, "batch_weight", None), batch, axis_name)
-    result = local_gradients(
-        loss_fn,
-        weights,
-        rest,
-        batch,
-        mean_weight,
-        axis_name,
-        accumulate=accumulate,
-        has_aux=has_aux,
-        frozen=frozen,
-    )
-    params, new_state, metrics = update(
-        params, _fetch_offloaded(opt_state, offloaded, result.grads), result.grads, result.loss
-    )
-    aux, changes = synchronize_state((result.aux, result.changes), axis_tuple(axis_name))
+    loss, grads, (aux, changes) = split_loss(weights, rest, batch)((weights, rest), batch)
+    params, new_state, metrics = update(params, _fetch_offloaded(opt_state, offloaded, grads), grads, loss)
     changes = changes_if(step_was_taken(opt_state, new_state), changes, rest)
     return params, new_state, changes, join_metrics(aux, metrics)
 

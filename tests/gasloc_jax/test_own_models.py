@@ -123,7 +123,7 @@ def test_auxiliary_values_are_averaged_over_targets(accumulate):
     wanted = np.average(batches["x"], weights=batches["mask"])
     assert float(metrics["mean"][0]) == pytest.approx(wanted, rel=1e-6)
     assert float(metrics["loss"][0]) == pytest.approx(2 * wanted, rel=1e-6)
-    assert run_round.mean_params(state)["calls"] == 2 * accumulate
+    assert run_round.mean_params(state)["calls"] == 2
 
 
 @pytest.mark.long

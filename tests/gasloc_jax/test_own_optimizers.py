@@ -19,7 +19,7 @@ from tests.helpers import assert_bit_equal, long, marked_long
 
 W = {"w": np.ones(4, np.float32)}
 BATCHES = np.arange(1, 17, dtype=np.float32).reshape(2, 2, 4) / 8
-CLIMBS = r"the loss will climb.*gasloc_jax.with_gossip\(step, gasloc_jax.gasloc\(axis_name='data'\)"
+CLIMBS = r"the loss would climb.*gasloc_jax.with_gossip\(step, gasloc_jax.gasloc\(axis_name='data'\)"
 
 
 def loss_fn(params, x):
@@ -55,8 +55,8 @@ RIGHT = {
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_chain_of_inner_and_outer_optimizer_warns(name):
-    with pytest.warns(UserWarning, match=CLIMBS):
+def test_chain_of_inner_and_outer_optimizer_is_refused(name):
+    with pytest.raises(ValueError, match=CLIMBS):
         jax.jit(one_update, static_argnums=0).trace(WRONG[name](gj.gasloc()), W)
 
 
@@ -84,9 +84,9 @@ PLACES = {"pmap": in_pmap, "shard_map": in_shard_map, "make_round": in_round}
 
 @pytest.mark.parametrize("axis", [None, "data"])
 @pytest.mark.parametrize("place", marked_long(PLACES, "pmap", "make_round"))
-def test_chain_warning_appears_in_every_kind_of_step(place, axis):
+def test_the_chain_is_refused_in_every_kind_of_step(place, axis):
     tx = WRONG["adamw"](gj.gasloc(axis_name=axis))
-    with pytest.warns(UserWarning, match=CLIMBS):
+    with pytest.raises(ValueError, match=CLIMBS):
         if (place, axis) == ("make_round", "data"):
             with raises(
                 ValueError, "must not communicate over the workers' axis .. give that to make_round alone"
@@ -98,13 +98,13 @@ def test_chain_warning_appears_in_every_kind_of_step(place, axis):
 
 @long
 @pytest.mark.parametrize(("inner", "axis"), [("adamw", None), ("scape", "data")])
-def test_chain_warning_appears_in_make_train_step(inner, axis):
+def test_the_chain_is_refused_in_make_train_step(inner, axis):
     """It takes only chains that begin with an exchange of gradients."""
     links = [scape_jax.all_reduce_gradients("data"), optax.adamw(0.1)]
     if inner == "scape":
         links = [scape_jax.scape(0.1, density=0.5, axis_name="data")]
     step = scape_jax.make_train_step(loss_fn, optax.chain(*links, gj.gasloc(axis_name=axis)), mesh_of(data=2))
-    with pytest.warns(UserWarning, match=CLIMBS):
+    with pytest.raises(ValueError, match=CLIMBS):
         step(W, step.init(W), BATCHES[0])
 
 

@@ -350,9 +350,9 @@ def test_two_optimizers_in_a_partition_get_advice():
 )
 @pytest.mark.parametrize("name", ["scape", "onebit"])
 def test_a_second_optimizer_gets_advice(name, second):
-    with pytest.warns(UserWarning, match="leave out the second optimizer"):
+    with pytest.raises(ValueError, match="leave out the second optimizer"):
         trace_own_step(optax.chain(METHODS[name](), second))
-    with pytest.warns(UserWarning, match="leave out the second optimizer"):
+    with pytest.raises(ValueError, match="leave out the second optimizer"):
         tx = optax.named_chain(("first", optax.chain(METHODS[name]())), ("second", second))
         make_step(tx, 2).abstract_state(make_params(shapes=EMBEDDED))
     trace_own_step(optax.chain(METHODS[name](), optax.clip(1.0), optax.ema(0.5)))

@@ -111,15 +111,14 @@ def test_clipping_is_refused_outside_jit_too():
 
 
 @pytest.mark.long
-def test_per_worker_transformations_are_accepted():
+def test_linear_transformations_may_come_before_the_exchange():
     def make():
-        return optax.chain(optax.scale(0.5), optax.clip(1e-3), scape(), optax.clip_by_global_norm(0.01))
+        return optax.chain(optax.scale(0.5), scape(), optax.clip_by_global_norm(0.01))
 
     def step(params, state, batch):
         loss, grads = scape_jax.value_and_grad(tree_loss, axis_name="data", accumulate=2)(params, batch)
-        norm = optax.tree.norm(grads)
         updates, state = make().update(jax.tree.map(lambda g: g * (loss / loss), grads), state, params)
-        return optax.apply_updates(params, updates), state, norm
+        return optax.apply_updates(params, updates), state, optax.tree.get(state, "grad_norm")
 
     wanted, *_ = by_make_train_step(tree_loss, make(), tree(), 3, accumulate=2)
     with jax.set_mesh(mesh_of()):
@@ -128,21 +127,61 @@ def test_per_worker_transformations_are_accepted():
     assert np.isfinite(norms).all()
 
 
-def test_a_mask_that_is_computed_from_the_gradients_warns():
+@pytest.mark.parametrize("route", ["own", "ready-made"])
+@pytest.mark.parametrize(
+    "link", [optax.clip(1.0), optax.clip_by_global_norm(1.0), optax.centralize(), optax.zero_nans()]
+)
+def test_a_transformation_of_one_workers_gradient_is_refused_until_it_follows_the_exchange(route, link):
+    def trace(*links):
+        tx = optax.chain(*links, optax.sgd(0.1))
+        return (
+            traced(tx)
+            if route == "own"
+            else scape_jax.make_train_step(tree_loss, tx, mesh_of()).abstract_state(tree())
+        )
+
+    with pytest.raises(ValueError, match=r"link 1 of an optax.chain .* one worker's gradient"):
+        trace(link, scape_jax.all_reduce_gradients("data"))
+    trace(scape_jax.all_reduce_gradients("data"), link)
+
+
+def test_a_norm_of_local_gradients_is_refused_with_scape_too():
+    def step(params, state, batch):
+        grads = scape_jax.value_and_grad(tree_loss, axis_name="data")(params, batch)[1]
+        return scape().update(grads, state, params), optax.tree.norm(grads)
+
+    with jax.set_mesh(mesh_of()), pytest.raises(ValueError, match=r"have not been averaged.*'grad_norm'"):
+        jax.jit(step).lower(tree(), scape().init(tree()), batch_of(0))
+
+
+def test_the_advice_for_parameters_that_are_sharded_over_the_workers_works():
+    def init(mesh, axis):
+        with jax.set_mesh(mesh):
+            scape(axis_name="fsdp").init(jax.device_put(tree()["in"], P(axis)))
+
+    with pytest.raises(
+        ValueError,
+        match=r"axes \('fsdp', 'shard'\) in place of \('fsdp',\). Shard the parameters over 'shard'",
+    ):
+        init(mesh_of("explicit", fsdp=4), "fsdp")
+    init(mesh_of("explicit", fsdp=2, shard=2), "shard")
+
+
+def test_a_mask_that_is_computed_from_the_gradients_is_refused():
     def frozen(mask):
         return optax.chain(optax.masked(optax.set_to_zero(), mask), scape_jax.adams(1e-3, axis_name="data"))
 
     by_rank = functools.partial(jax.tree.map, lambda x: x.ndim == 1)
-    with pytest.warns(UserWarning, match=r"one more axis.* labels\(params\)"):
+    with pytest.raises(ValueError, match=r"one more axis.* labels\(params\)"):
         traced(frozen(by_rank))
     traced(frozen(by_rank(tree())))
 
 
-def test_out_shardings_that_replicate_the_state_warn():
+def test_out_shardings_that_replicate_the_state_are_refused():
     with jax.set_mesh(mesh_of()):
         tx = optax.chain(scape_jax.onebit(1e-3, axis_name="data"))
         step, state = tree_step(tx).__wrapped__, tx.init(tree())
-        with pytest.warns(UserWarning, match="out_shardings replicate the optimizer's state"):
+        with pytest.raises(ValueError, match="out_shardings replicate the optimizer's state"):
             jax.jit(step, out_shardings=P()).lower(tree(), state, batch_of(0))
         specs = scape_jax.state_specs(jax.eval_shape(tx.init, tree()), "data")
         advised = jax.tree.map(lambda spec: NamedSharding(mesh_of(), spec), specs)
@@ -151,14 +190,14 @@ def test_out_shardings_that_replicate_the_state_warn():
         jax.jit(with_twins, out_shardings=((P(), advised, P()), P())).lower(tree(), state, batch_of(0))
 
 
-def test_a_state_that_pmap_does_not_map_warns():
+def test_a_state_that_pmap_does_not_map_is_refused():
     tx, batch = scape_jax.topk(1e-3, axis_name="data"), {k: x[:, None] for k, x in batch_of(0, 4).items()}
 
     def lowered(axis):
         step = lambda batch: tree_step(tx).__wrapped__(tree(), tx.init(tree()), batch)  # noqa: E731
         jax.pmap(step, "data", out_axes=axis).lower(batch)
 
-    with pytest.warns(UserWarning, match="same on all replicas.* out_axes=0"):
+    with pytest.raises(ValueError, match=r"same on all replicas.* out_axes=0"):
         lowered(None)
     lowered(0)
 

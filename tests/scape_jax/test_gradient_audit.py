@@ -1,4 +1,4 @@
-"""Steps that touch their gradients: `compress` in a chain warns, and calling it first gives the dense result."""
+"""Steps that touch their gradients: `compress` in a chain refuses them, and calling it first gives the dense result."""
 
 import functools
 
@@ -16,7 +16,7 @@ draw = functools.partial(np.random.default_rng(0).standard_normal, dtype=np.floa
 PARAMS, X = {"base": draw((6, 4)), "adapter": draw((6, 4))}, draw((16, 6))
 EXCHANGE = scape_jax.compress(axis_name="data")
 CHAIN = optax.chain(EXCHANGE, optax.sgd(1.0))
-WARNING = r"test_gradient_audit.py:\d+ uses gradients .*exchange\.update"
+REFUSAL = r"(test_gradient_audit.py:\d+ uses gradients that have not been averaged|link 1 of an optax.chain)"
 STYLES = ["jit", "pmap", "pmap with jax.grad", "shard_map with jax.grad"]
 
 
@@ -59,19 +59,19 @@ MISTAKES = {
 
 @pytest.mark.parametrize("style", STYLES)
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_editing_gradients_before_the_chain_warns(style, mistake):
-    with pytest.warns(UserWarning, match=WARNING):
+def test_editing_gradients_before_the_chain_is_refused(style, mistake):
+    with pytest.raises(ValueError, match=REFUSAL):
         lower(style, lambda grads, params: update(jax.tree.map(MISTAKES[mistake], grads), params))
 
 
-def test_a_mask_of_entire_rows_gets_no_warning():
+def test_a_mask_of_entire_rows_is_accepted():
     mask_rows = lambda g: g * np.broadcast_to(PARAMS["base"][:, :1] > 0, g.shape)  # noqa: E731
     assert lower(next(iter(STYLES)), lambda grads, params: update(jax.tree.map(mask_rows, grads), params))
 
 
 @pytest.mark.parametrize("style", STYLES)
-def test_reading_gradients_warns_even_after_the_update(style):
-    with pytest.warns(UserWarning, match=WARNING):
+def test_reading_gradients_is_refused_even_after_the_update(style):
+    with pytest.raises(ValueError, match=REFUSAL):
         lower(style, lambda grads, params: (update(grads, params), optax.tree.norm(grads)))
 
 
@@ -89,42 +89,42 @@ def accumulated(grad_fn):
 def test_gradients_are_followed_out_of_and_into_nested_functions(style, wrap):
     nested = lambda grads, params: jax.jit(functools.partial(update))(grads, params)  # noqa: E731
     lower(style, nested, wrap=wrap)
-    with pytest.warns(UserWarning, match=WARNING):
+    with pytest.raises(ValueError, match=REFUSAL):
         lower(style, lambda grads, params: (nested(grads, params), optax.tree.norm(grads)), wrap=wrap)
 
 
-def test_overflow_check_warns_unless_it_covers_all_workers():
+def test_overflow_check_is_refused_unless_it_covers_all_workers():
     def step(grads, params, combine=lambda flag: flag):
         return update(grads, params), combine(jnp.isfinite(jax.tree.leaves(grads)[0]).all())
 
     lower("jit", step)
     lower("pmap", functools.partial(step, combine=lambda flag: jax.lax.pmin(flag, "data")))
     for wrong in (step, functools.partial(update, tx=optax.apply_if_finite(CHAIN, 3))):
-        with pytest.warns(UserWarning, match=WARNING + ".*pmin"):
+        with pytest.raises(ValueError, match=REFUSAL + ".*pmin"):
             lower("pmap", wrong)
 
 
-def test_added_terms_warn_only_if_they_differ_between_workers():
+def test_added_terms_are_refused_only_if_they_differ_between_workers():
     lower("pmap", lambda grads, params: update(optax.tree.add_scale(grads, 0.1, params), params))
     add_noise = lambda g: g + jax.random.normal(jax.random.key(0), g.shape)  # noqa: E731
-    with pytest.warns(UserWarning, match=WARNING):
+    with pytest.raises(ValueError, match=REFUSAL):
         lower("jit", lambda grads, params: update(jax.tree.map(add_noise, grads), params))
 
 
 @pytest.mark.parametrize("style", STYLES[1:])
-def test_clipping_before_compress_warns_under_pmap(style):
-    with pytest.warns(UserWarning, match=WARNING):
+def test_clipping_before_compress_is_refused_under_pmap(style):
+    with pytest.raises(ValueError, match=REFUSAL):
         lower(style, functools.partial(update, tx=optax.chain(optax.clip_by_global_norm(1.0), CHAIN)))
 
 
 def test_gradients_from_another_jit_are_audited():
-    with jax.set_mesh(make_mesh(4)), pytest.warns(UserWarning, match=WARNING):
+    with jax.set_mesh(make_mesh(4)), pytest.raises(ValueError, match=REFUSAL):
         grads = jax.eval_shape(scape_jax.value_and_grad(loss_fn, axis_name="data"), PARAMS, X)[1]
         jax.jit(lambda grads, params: (update(grads, params), optax.tree.norm(grads))).lower(grads, PARAMS)
 
 
 @pytest.mark.parametrize("style", STYLES)
-def test_linear_edits_and_whitening_do_not_warn(style):
+def test_linear_edits_and_whitening_are_accepted(style):
     def step(grads, params):
         scale = optax.tree.norm(params)
         grads = jax.tree.map(

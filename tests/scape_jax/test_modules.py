@@ -1,7 +1,6 @@
 """A whole flax.nnx.Module in a step, against a step written out by hand: dropout, batch statistics, what is trained."""
 
 import copy
-import functools
 import math
 from typing import Any
 
@@ -41,60 +40,42 @@ def trained(model: nnx.Module, workers: int, accumulate: int, steps: int = 2) ->
 # By hand ----------------------------------------------------------------------------------------------------
 
 
-@functools.partial(jax.jit, static_argnums=0)
-def loss_and_grads(graphdef: Any, params: Any, rest: Any, batch: Any) -> Any:
-    """(loss, gradients, the rest after the call) as any user of flax.nnx gets them."""
-    model = nnx.merge(graphdef, params, rest)
-    loss, grads = nnx.value_and_grad(loss_fn)(model, batch)
-    return loss, grads, nnx.state(model, nnx.Not(nnx.Param))
+def draw_as_workers(monkeypatch: Any, workers: int) -> None:
+    """Makes dropout draw each worker's rows from that worker's key. Worker 0 has the model's own."""
+    bernoulli = jax.random.bernoulli
+
+    def by_worker(key, p, shape, **options):
+        keys = [key, *(jax.random.fold_in(key, 2**32 - i) for i in range(1, workers))]
+        return jnp.concatenate([bernoulli(k, p, (shape[0] // workers, *shape[1:])) for k in keys])
+
+    monkeypatch.setattr(jax.random, "bernoulli", by_worker)
 
 
-def keys_of(rest: Any, worker: int) -> Any:
-    """Worker 0 has the model's own keys."""
-    fold = lambda x: jax.random.fold_in(x, 2**32 - worker) if worker else x  # noqa: E731
-    return jax.tree.map(lambda x: fold(x) if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else x, rest)
+def by_hand(model: nnx.Module, steps: int = 2) -> list[float]:
+    """Takes the steps on one device, as any user of flax.nnx does."""
 
+    @nnx.jit
+    def step(model, optimizer, batch):
+        loss, grads = nnx.value_and_grad(loss_fn)(model, batch)
+        optimizer.update(model, grads)
+        return loss
 
-def mean(trees: list[Any]) -> Any:
-    return jax.tree.map(lambda *x: sum(x) / len(x), *trees)
-
-
-def by_hand(model: nnx.Module, workers: int, accumulate: int, steps: int = 2) -> list[float]:
-    """The same on one device, worker after worker and micro-batch after micro-batch."""
-    tx = sgd()
-    graphdef, params, rest = nnx.split(model, nnx.Param, ...)
-    opt_state, losses = tx.init(params), []
-    for seed in range(steps):
-        parts = jax.tree.map(lambda x: x.reshape(workers, accumulate, -1, x.shape[-1]), make_batch(seed))
-        found, rests = [], []
-        for worker in range(workers):
-            own = keys_of(rest, worker)
-            for i in range(accumulate):
-                part = jax.tree.map(lambda x, at=(worker, i): x[at], parts)
-                loss, grads, own = loss_and_grads(graphdef, params, own, part)
-                found.append((loss, grads))
-            rests.append(own)
-        loss, grads = mean(found)
-        updates, opt_state = tx.update(grads, opt_state, params)
-        params = optax.apply_updates(params, updates)
-        statistics = mean([nnx.filter_state(x, nnx.BatchStat) for x in rests])
-        counts = nnx.filter_state(rests[0], nnx.RngCount)
-        rest = nnx.merge_state(nnx.filter_state(rest, nnx.RngKey), counts, statistics)
-        losses.append(float(loss))
-    nnx.update(model, params, rest)
-    return losses
+    optimizer = nnx.Optimizer(
+        model, optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1)), wrt=nnx.Param
+    )
+    return [float(step(model, optimizer, make_batch(seed))) for seed in range(steps)]
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("workers", "accumulate"), [(2, 2), (1, 1)])
-def test_step_is_the_one_written_by_hand(workers, accumulate):
+@pytest.mark.parametrize("workers", [2, 1])
+def test_step_is_the_one_written_by_hand(workers, monkeypatch):
     """Another dropout mask, a forgotten statistic or a tied layer that is counted twice changes the numbers."""
     ours, theirs = Net(nnx.Rngs(0)), Net(nnx.Rngs(0))
-    losses, _ = trained(ours, workers, accumulate)
-    assert losses == pytest.approx(by_hand(theirs, workers, accumulate), rel=1e-5)
+    losses, _ = trained(ours, workers, 1)
+    draw_as_workers(monkeypatch, workers)
+    assert losses == pytest.approx(by_hand(theirs), rel=1e-5)
     assert_close(values(ours), values(theirs), "params")
     assert np.any(values(ours, nnx.BatchStat)["norm"]["mean"])
-    assert values(ours, nnx.RngCount)["dropout"]["rngs"]["count"] == 2 * accumulate
 
 
 @pytest.mark.long

@@ -91,7 +91,7 @@ def test_compressed_steps_follow_the_equations(form):
     """The means come from a step without overlap, whose gradients are its batch."""
     nodes = {"mesh": step_of(COMPRESSED, form).mesh, "param_specs": PartitionSpec("gpu")}
     mean = scape_jax.make_train_step(
-        lambda params, g: jnp.sum(params["w"] * g[0]),
+        lambda params, g: jnp.sum(params["w"] * g.mean(0)),
         scape_jax.compress("data"),
         **nodes if form == "sharded" else {"mesh": make_mesh(WORKERS)},
     )

@@ -12,7 +12,7 @@ import pytest
 import scape_jax
 from tests.helpers import assert_close
 from tests.own_models import LinenNet, make_batch
-from tests.scape_jax.test_modules import mean, mesh_of, sgd
+from tests.scape_jax.test_modules import draw_as_workers, mesh_of, sgd
 
 
 def step_of(loss: Any, workers: int = 1, **options: Any) -> scape_jax.TrainStep:
@@ -37,45 +37,31 @@ def make_model() -> dict[str, Any]:
     return {**NET.init(keys, make_batch(0)["x"]), "dropout": jax.random.key(2)}
 
 
-@jax.jit
-def linen_grads(params: Any, model: Any, batch: Any) -> Any:
-    return jax.value_and_grad(lambda p: linen_loss(model | {"params": p}, batch), has_aux=True)(params)
-
-
-def by_hand(model: Any, workers: int, accumulate: int) -> tuple[Any, dict[str, Any]]:
+def by_hand(model: Any) -> tuple[Any, dict[str, Any]]:
     """(the model, loss and auxiliary value) after two steps on one device."""
-    tx = sgd()
-    params, opt_state = model["params"], tx.init(model["params"])
+    tx, opt_state = sgd(), sgd().init(model["params"])
+    grad_fn = jax.jit(
+        jax.value_and_grad(lambda params, rest, x: linen_loss(rest | {"params": params}, x), has_aux=True)
+    )
     for seed in range(2):
-        parts = jax.tree.map(lambda x: x.reshape(workers, accumulate, -1, x.shape[-1]), make_batch(seed))
-        found, statistics, keys = [], [], []
-        for worker in range(workers):
-            stats, key = model["batch_stats"], model["dropout"]
-            key = jax.random.fold_in(key, 2**32 - worker) if worker else key
-            for i in range(accumulate):
-                key, now = jax.random.split(key)
-                part = jax.tree.map(lambda x, at=(worker, i): x[at], parts)
-                (loss, aux), grads = linen_grads(params, {"batch_stats": stats, "dropout": now}, part)
-                stats = aux.pop("batch_stats")
-                found.append((loss, aux["worst"], grads))
-            statistics.append(stats)
-            keys.append(key)
-        loss, worst, grads = mean(found)
-        updates, opt_state = tx.update(grads, opt_state, params)
-        params = optax.apply_updates(params, updates)
-        model = {"params": params, "batch_stats": mean(statistics), "dropout": keys[0]}
-    return model, {"loss": float(loss), "worst": float(worst)}
+        key, now = jax.random.split(model["dropout"])
+        (loss, aux), grads = grad_fn(model["params"], model | {"dropout": now}, make_batch(seed))
+        updates, opt_state = tx.update(grads, opt_state, model["params"])
+        params = optax.apply_updates(model["params"], updates)
+        model = {"params": params, "batch_stats": aux["batch_stats"], "dropout": key}
+    return model, {"loss": float(loss), "worst": float(aux["worst"])}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("workers", "accumulate"), [(1, 1), (2, 2)])
-def test_linen_matches_a_hand_written_step(workers, accumulate):
+@pytest.mark.parametrize("workers", [1, 2])
+def test_linen_matches_a_hand_written_step(workers, monkeypatch):
     model = make_model()
-    wanted, figures = by_hand(model, workers, accumulate)
-    step = step_of(linen_loss, workers, accumulate=accumulate, wrt="params", has_aux=True)
+    step = step_of(linen_loss, workers, wrt="params", has_aux=True)
     opt_state = step.init(model)
     for seed in range(2):
         model, opt_state, metrics = step(model, opt_state, make_batch(seed))
+    draw_as_workers(monkeypatch, workers)
+    wanted, figures = by_hand(make_model())
     numbers = lambda model: model | {"dropout": jax.random.key_data(model["dropout"])}  # noqa: E731
     assert_close(numbers(model), numbers(wanted), "params")
     assert {name: float(metrics[name]) for name in figures} == pytest.approx(figures, rel=1e-5)

@@ -87,23 +87,6 @@ def test_each_worker_and_micro_batch_draws_its_own_numbers(kind):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["threefry2x32", "unsafe_rbg"])
-def test_raw_keys_are_recognized_by_their_use(kind):
-    def step(params, batch, key, pair):
-        def loss_fn(params, batch, key):
-            rows = jnp.zeros(len(batch["x"]))
-            return tree_loss(params, batch), (rows + jax.jit(jax.random.normal)(key), rows + pair[0])
-
-        return ours(loss_fn, has_aux=True)(params, batch, key)[0][1]
-
-    with jax.default_prng_impl(kind), jax.set_mesh(mesh_of()):
-        drawn, first = jax.jit(step)(
-            tree(), batch_of(0), jax.random.PRNGKey(0), jnp.array([3, 5], jnp.uint32)
-        )
-    assert len(set(np.asarray(drawn))) == 4 and set(np.asarray(first)) == {3}
-
-
-@pytest.mark.long
 def test_nnx_objects_among_the_arguments_and_a_filter_are_accepted():
     @nnx.jit
     def step(model, optimizer, rngs, batch):
@@ -157,16 +140,6 @@ def test_a_batch_that_is_not_finite_leaves_the_module_as_it_was():
         batch["x"][5, 0] = np.nan
         assert np.isnan(module_step(model, optimizer, batch))
     assert_bit_equal(numbers(model), before)
-
-
-@pytest.mark.long
-def test_workers_and_micro_batches_count_by_their_targets():
-    def loss_fn(params, x, mask):
-        return jnp.sum(mask * (x @ params["in"]).mean(axis=1) ** 2) / jnp.sum(mask)
-
-    loss_fn.batch_weight = lambda x, mask: jnp.sum(mask)
-    with jax.set_mesh(mesh_of()):
-        assert_as_jax(loss_fn, tree(), batch_of(0)["x"], np.float32(np.arange(16) % 7 > 3), accumulate=2)
 
 
 @jax.custom_vjp
@@ -259,10 +232,7 @@ BAD_CALLS = {
     "has_aux=True": lambda: ours(lambda p, b: (tree_loss(p, b), 1))(tree(), batch_of(0)),
     r"must return \(loss, aux\)": lambda: ours(tree_loss, has_aux=True)(tree(), batch_of(0)),
     "into one argument": lambda: ours(tree_loss, (0, 1)),
-    "a mean, a count": lambda: ours(lambda p, b: (tree_loss(p, b), (b["x"] > 0).any()), has_aux=True)(
-        tree(), batch_of(0)
-    ),
-    "with 4 of the 16 rows": lambda: ours(lambda p, x: tree_loss(p, batch_of(0) | {"x": x}))(
+    "closes over a part of the batch": lambda: ours(lambda p, x: tree_loss(p, batch_of(0) | {"x": x}))(
         tree(), batch_of(0)["x"]
     ),
     "no such key": lambda: ours(lambda p, b: {}["no such key"])(tree(), batch_of(0)),

@@ -91,7 +91,7 @@ def test_make_train_step_matches_reference(where):
 def test_wide_matrix_matches_reference(where):
     grads = np.random.default_rng(0).standard_normal((2, 160, 192), np.float32)
     workers = mesh_of(data=2) if where == "devices" else scape_jax.shared_mesh({"data": 2}, jax.devices()[:1])
-    step = scape_jax.make_train_step(lambda params, x: jnp.sum(params["w"] * x[0]), linear(), workers)
+    step = scape_jax.make_train_step(lambda params, x: jnp.sum(params["w"] * x.mean(0)), linear(), workers)
     start = {"w": np.zeros((160, 192), np.float32)}
     params, _, _ = step(step.place(start), step.init(start), grads)
     wanted = -RATE * np.mean([reference_whiten.Whitening(g.shape).step(g) for g in grads], 0)

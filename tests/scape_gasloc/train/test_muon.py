@@ -35,7 +35,7 @@ def test_steps_match_optax_on_each_matrix_and_a_bad_one_is_skipped():
         table: optax.adamw(RATE, weight_decay=DECAY, **adam),
     }
     # The gradient of this loss is the mean of the workers' rows.
-    loss_fn = lambda params, batch: optax.tree.vdot(params, jax.tree.map(lambda x: x[0], batch))  # noqa: E731
+    loss_fn = lambda params, batch: optax.tree.vdot(params, jax.tree.map(lambda x: x.mean(0), batch))  # noqa: E731
     step = scape_jax.make_train_step(loss_fn, make_optimizer(MUON, lambda _: RATE, "data"), make_mesh(2))
     start, batches = random_like(like, 0), [random_like(like, seed, (2,)) for seed in (1, 2, 3)]
     params, state = step.place(start), step.init(start)

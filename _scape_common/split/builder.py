@@ -1,0 +1,303 @@
+"""Builds a `Graph` from two traces of a function at different batch sizes. A value has rows if its two shapes differ."""
+
+import contextlib
+import copy
+import functools
+import math
+from collections.abc import Callable, Sequence
+from fractions import Fraction
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend import source_info_util
+from jax.extend.core import JaxprEqn, Literal
+
+from _scape_common.jaxpr_interpreter import all_equations, named_axes, open_jaxpr
+from _scape_common.split import row_rules
+from _scape_common.split.graph import (
+    ORIGINAL,
+    OWN_ROW,
+    Apply,
+    Barrier,
+    Bind,
+    Form,
+    Graph,
+    Kind,
+    Layout,
+    Op,
+    Reduction,
+    SplitError,
+    Value,
+)
+
+_CALLS = (
+    "jit",
+    "closed_call",
+    "core_call",
+    "remat2",
+    "custom_jvp_call",
+    "custom_vjp_call",
+    "custom_vmap_call",
+)
+# Only differentiation needs these, and the evaluator says itself what varies over the workers.
+_TYPE_CASTS = ("pvary", "preduced", "reduced_vary_cast_p", "vary_unreduced_cast_p")
+# The parameters that hold sizes, which are extrapolated to a part, and those that hold a function of scalars.
+_SIZES = ("shape", "new_sizes", "sizes", "slice_sizes", "start_indices", "limit_indices", "padding_config")
+_SCALAR_FUNCTIONS = ("update_jaxpr", "select_jaxpr", "scatter_jaxpr", "computation")
+OTHER_OPERATIONS = "runs other operations for another batch size, as a Python loop over the rows does"
+
+
+class Builder:
+    """Adds the operations of two traces to a graph.
+
+    Args:
+      traces: the base trace, and a function that yields traces for a part, since kernels cannot be extrapolated to it.
+      nested: by primitive, the functions (builder, equation, its twin, inputs) -> outputs for control flow.
+
+    Attributes:
+      ops: the list that gets the operations.
+      calls, predicates: of the jitted functions and of the branches around them.
+      is_per_device: whether they run on one device's or one iteration's rows, so that they reduce nothing.
+      worker_sizes: inside a `shard_map`, the sizes of the workers' axes that it maps.
+    """
+
+    def __init__(
+        self, graph: Graph, traces: tuple[Any, Callable[[], Any]], nested: dict[str, Callable[..., Any]]
+    ):
+        self.graph, self.ops, self._nested = graph, graph.ops, nested
+        self._base_trace, self._part_traces = traces
+        self.names = source_info_util.NameStack()
+        self.calls: tuple[JaxprEqn, ...] = ()
+        self.predicates: tuple[Value, ...] = ()
+        self.is_per_device = self.in_while = False
+        self.worker_sizes: dict[str, int] | None = None
+
+    def enter(self, **changes: Any) -> "Builder":
+        """Returns a builder with other attributes, for the body of an operation."""
+        inner = copy.copy(self)
+        vars(inner).update(changes)
+        return inner
+
+    def source(self, eqn: JaxprEqn) -> tuple[JaxprEqn, ...]:
+        return (*self.calls, eqn)
+
+    def add_jaxpr(self, program: Any, twin: Any, arguments: Sequence[Value]) -> list[Value]:
+        """Adds the equations of an open or closed jaxpr, and returns its outputs."""
+        (jaxpr, consts), (twin, twin_consts) = open_jaxpr(program), open_jaxpr(twin)
+        if _skeleton(jaxpr) != _skeleton(twin):
+            raise SplitError(OTHER_OPERATIONS)
+        constants = map(self._constant, jaxpr.constvars, twin.constvars, consts, twin_consts)
+        values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *arguments], strict=True))
+
+        def read(x: Any, other: Any) -> Value:
+            if isinstance(x, Literal) != isinstance(other, Literal):
+                raise SplitError(OTHER_OPERATIONS)
+            return self._constant(x, other, x.val, other.val) if isinstance(x, Literal) else values[x]
+
+        for eqn, other in zip(jaxpr.eqns, twin.eqns, strict=True):
+            inputs = list(map(read, eqn.invars, other.invars))
+            values.update(zip(eqn.outvars, self._add_equation(eqn, other, inputs), strict=False))
+        return list(map(read, jaxpr.outvars, twin.outvars))
+
+    def new_value(self, var: Any, twin: Any, **fields: Any) -> Value:
+        """Adds the value for a variable of the base trace and its twin, and finds its rows."""
+        shape, twin_shape = (getattr(x.aval, "shape", ()) for x in (var, twin))
+        if len(shape) != len(twin_shape):
+            raise SplitError(OTHER_OPERATIONS)
+        value, sizes = Value(var.aval, **fields), self.graph.sizes
+        axes = [i for i in range(len(shape)) if shape[i] != twin_shape[i]]
+        if axes:
+            value.axis, length = axes[0], shape[axes[0]]
+            if len(axes) > 1 or self.is_per_device:
+                value.refusal = row_rules.PAIRS
+            elif length * sizes.twin != twin_shape[axes[0]] * sizes.base or length * sizes.part % sizes.base:
+                value.refusal = (
+                    "shifts, pads or groups the rows, so that they no longer divide among the workers"
+                )
+        self.graph.values.append(value)
+        return value
+
+    def derive(self, x: Value, **fields: Any) -> Value:
+        """Adds a value that is a copy of `x`, except for `fields`."""
+        like = {"axis": x.axis, "layout": x.layout, "is_per_device": x.is_per_device, "degree": x.degree}
+        value = Value(**({"aval": x.aval, "inputs": [x], "source": x.source} | like | fields))
+        self.graph.values.append(value)
+        return value
+
+    def append(self, kind: type[Op], eqn: JaxprEqn, outputs: list[Value], *fields: Any) -> Any:
+        op = kind(eqn, self.names + eqn.source_info.name_stack, outputs, *fields)
+        self.ops.append(op)
+        return op
+
+    def apply(self, eqn: JaxprEqn, fn: Callable[..., Any], x: Value, **fields: Any) -> Value:
+        """Adds a value like `x` that is `fn(the worker's index, *its inputs)`."""
+        return self.append(Apply, eqn, [self.derive(x, **fields)], fn).outputs[0]
+
+    def zeros_like(self, eqn: JaxprEqn, x: Value) -> Value:
+        return self.apply(eqn, lambda _, x: jnp.zeros_like(x), x)
+
+    def reduce(self, eqn: JaxprEqn, local: Value, kind: Kind | None, start: Value | None = None) -> Value:
+        """Adds the reduction of the parts' values `local`, plus `start`. Without a kind, it is assumed to be a sum."""
+        local.is_per_device = True
+        total = self.derive(local, axis=None, is_per_device=False, layout=Layout(), name="reduction")
+        total.inputs += self.predicates
+        total.forms = dict.fromkeys(range(1, len(total.inputs)), Form.GLOBAL)
+        total.degree += kind == "sum"
+        self.graph.reductions[total] = self.append(
+            Reduction, eqn, [total], kind or "sum", not kind, self.in_while
+        )
+        if start is None:
+            return total
+        return self.apply(eqn, lambda _, a, b: a + b, total, inputs=[start, total], name="add")
+
+    def _constant(self, var: Any, twin: Any, x: Any, other: Any) -> Value:
+        """Adds a literal or a closed-over array. Those on the devices become inputs of the graph."""
+        value = self.new_value(var, twin, name="constant")
+        if isinstance(x, jax.Array | jax.Ref) and value.axis is None:
+            self.graph.inputs.append(value)
+            self.graph.consts.append(self.graph.sizes.of_whole(x, other))
+            return value
+        x, other = value.constant = np.asarray(x, var.aval.dtype), np.asarray(other, var.aval.dtype)
+        if value.axis is not None:
+            is_arange = row_rules.is_integer(value) and np.array_equal(x.ravel(), np.arange(x.size))
+            value.layout = Layout(Fraction(1), ORIGINAL, OWN_ROW if is_arange else None)
+        elif x.size == 1 and x != other and np.isfinite(x * other) and x * other:
+            sizes = self.graph.sizes
+            value.degree = round(math.log(abs(other.item() / x.item()), sizes.twin / sizes.base))
+        return value
+
+    def _add_equation(self, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+        name = eqn.primitive.name
+        if name == "optimization_barrier":
+            return self.append(Barrier, eqn, [self.derive(x) for x in inputs]).outputs
+        if name in _TYPE_CASTS and (
+            self.worker_sizes is not None or set(named_axes(eqn)) <= set(self.graph.axes)
+        ):
+            return inputs
+        if name in _CALLS:
+            return self._inline(eqn, twin, inputs)
+        if name in self._nested:
+            return self._nested[name](self, eqn, twin, inputs)
+        if name not in _TYPE_CASTS and named_axes(eqn):
+            return self._nested["collective"](self, eqn, twin, inputs)
+        return self.add_primitive(eqn, twin, inputs)
+
+    def _inline(self, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+        """Inlines a call. The function is not differentiated again, so custom rules are no longer needed."""
+        if eqn.params.get("differentiated") and np.any(eqn.params["prevent_cse"]):
+            inputs = self.append(Barrier, eqn, [self.derive(x) for x in inputs]).outputs
+        key = next(key for key in ("call_jaxpr", "call", "jaxpr") if key in eqn.params)
+        calls = self.source(eqn) if eqn.primitive.name == "jit" else self.calls
+        inner = self.enter(names=self.names + eqn.source_info.name_stack, calls=calls)
+        return inner.add_jaxpr(eqn.params[key], twin.params[key], inputs)
+
+    def add_primitive(self, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+        """Adds an equation without control flow, and a `Reduction` for each output that has lost the inputs' rows."""
+        name, start = eqn.primitive.name, None
+        takes_rows = any(x.has_rows for x in inputs)
+        # Each part scatters into zeros, so that the operand is added only once.
+        if name == "scatter-add" and takes_rows and not inputs[0].has_rows and not self.is_per_device:
+            start, inputs = inputs[0], [self.zeros_like(eqn, inputs[0]), *inputs[1:]]
+        degree = row_rules.degree(name, eqn.params, inputs)
+        outputs = [
+            self.new_value(x, y, name=name, inputs=inputs, source=self.source(eqn), degree=degree)
+            for x, y in zip(eqn.outvars, twin.outvars, strict=True)
+        ]
+        has_rows = takes_rows or any(x.has_rows for x in outputs)
+        has_part_sizes = has_rows or (name == "pallas_call" and self.worker_sizes is None)
+        is_kernel = has_part_sizes and bool(outputs) and not _has_same_params(eqn, twin)
+        params = functools.partial(self._kernel_params if is_kernel else self._extrapolated_params, eqn, twin)
+        self.append(
+            Bind, eqn, outputs + self._effects(eqn, inputs), params, self._draws(name, inputs, outputs)
+        )
+        if not has_rows:
+            return outputs
+        if self.is_per_device or any(x.is_per_device for x in inputs):
+            return self._follow_per_device(eqn, inputs, outputs)
+        for out in outputs:
+            out.forms = row_rules.input_forms(name, eqn.params, inputs, is_kernel)
+        row_rules.follow_rows(name, eqn.params, inputs, outputs)
+        return [
+            x if x.has_rows else self.reduce(eqn, x, row_rules.REDUCTIONS.get(name), start) for x in outputs
+        ]
+
+    def _effects(self, eqn: JaxprEqn, inputs: list[Value]) -> list[Value]:
+        """Returns a value that stands for an equation's effect, such as a print, if it has one."""
+        if not eqn.effects or named_axes(eqn):
+            return []
+        effect = Value(None, eqn.primitive.name, inputs, is_per_device=any(x.has_rows for x in inputs))
+        self.graph.values.append(effect)
+        self.graph.effects.append(self.derive(effect))
+        return [effect]
+
+    def _draws(self, name: str, inputs: list[Value], outputs: list[Value]) -> str | None:
+        """Says for what a primitive must draw other random numbers from one key: each "part", each "micro-batch", or None."""
+        if name not in ("random_bits", "random_split") or inputs[0].axis is not None:
+            return None
+        if outputs[0].axis is not None:
+            return "part"
+        # The body of a shard_map has said itself what differs between its devices.
+        is_repeated = (
+            self.is_per_device and self.worker_sizes and self.graph.sizes.base < self.graph.sizes.whole
+        )
+        return "micro-batch" if is_repeated else None
+
+    def _follow_per_device(self, eqn: JaxprEqn, inputs: list[Value], outputs: list[Value]) -> list[Value]:
+        """Follows values that differ by device. Outside their `shard_map` they are stacked, and can only be reduced."""
+        name, first = eqn.primitive.name, inputs[0] if inputs else outputs[0]
+        for out in outputs:
+            out.is_per_device = True
+        if self.is_per_device:
+            return outputs
+        if name in row_rules.REDUCTIONS and first.axis in eqn.params.get("axes", ()):
+            return [self.reduce(eqn, outputs[0], row_rules.REDUCTIONS[name])]
+        for out in outputs:
+            out.axis, out.layout = first.axis, first.layout
+            if len(inputs) > 1 or out.aval.shape != first.aval.shape:
+                out.refusal = "computes with a result of shard_map that has an entry for each worker"
+        return outputs
+
+    def _extrapolated_params(self, eqn: JaxprEqn, twin: JaxprEqn) -> dict[str, Any]:
+        sizes = {
+            key: self.graph.sizes.of_part(x, twin.params[key])
+            for key, x in eqn.params.items()
+            if key in _SIZES
+        }
+        if eqn.primitive.name in _TYPE_CASTS:
+            sizes["axes"] = tuple(a for a in named_axes(eqn) if a not in self.graph.axes)
+        return eqn.params | sizes
+
+    def _kernel_params(self, eqn: JaxprEqn, twin: JaxprEqn) -> dict[str, Any]:
+        """Returns the parameters of the same call of a kernel in a trace at the size of a part."""
+
+        def shapes(eqn: JaxprEqn) -> tuple[Any, ...]:
+            return tuple(getattr(x.aval, "shape", ()) for x in (*eqn.invars, *eqn.outvars))
+
+        def calls(trace: Any) -> list[JaxprEqn]:
+            return [x for x in all_equations(trace) if x.primitive is eqn.primitive]
+
+        wanted, base_calls = self.graph.sizes.of_part(shapes(eqn), shapes(twin)), calls(self._base_trace)
+        position = next(i for i, x in enumerate(base_calls) if x is eqn)
+        for part_calls in map(calls, self._part_traces()):
+            if len(part_calls) == len(base_calls) and shapes(part_calls[position]) == wanted:
+                return part_calls[position].params
+        raise ValueError(
+            f"the loss function calls {eqn.primitive.name} in another way for a worker's rows. Call it in a shard_map."
+        )
+
+
+def _skeleton(jaxpr: Any) -> list[Any]:
+    """Returns what must be equal in two traces for their equations to correspond."""
+    equations = [
+        (x.primitive, len(x.invars), len(x.outvars), x.params.get("dimension_numbers")) for x in jaxpr.eqns
+    ]
+    return [len(jaxpr.constvars), len(jaxpr.invars), len(jaxpr.outvars), *equations]
+
+
+def _has_same_params(eqn: JaxprEqn, twin: JaxprEqn) -> bool:
+    keys = [key for key in eqn.params if key not in _SIZES + _SCALAR_FUNCTIONS]
+    with contextlib.suppress(ValueError):  # arrays among them
+        return eqn is twin or all(eqn.params[key] == twin.params[key] for key in keys)
+    return False

@@ -1,0 +1,202 @@
+"""Adds loops and branches to a `Graph`, and builds a whole one."""
+
+from collections.abc import Callable
+from fractions import Fraction
+from typing import Any
+
+from jax import lax
+from jax.extend.core import JaxprEqn
+
+from _scape_common.jaxpr_interpreter import scan_counts
+from _scape_common.split import row_rules
+from _scape_common.split.builder import Builder
+from _scape_common.split.graph import (
+    ORIGINAL,
+    Cond,
+    Form,
+    Graph,
+    Layout,
+    Scan,
+    SplitError,
+    Value,
+    While,
+)
+from _scape_common.split.shard_maps import add_collective, add_shard_map
+
+_SCANS_ROWS = "carries a state from row to row, as a recurrent network does if time is taken for the rows"
+_COPIES = ("copy", "convert_element_type", "reshard", "sharding_constraint")
+
+
+def fill_graph(graph: Graph, base: Any, twin: Any, part_traces: Callable[[], Any]) -> Graph:
+    """Merges two closed jaxprs of one function into an empty graph, and returns it.
+
+    Raises:
+      SplitError: the two do not correspond.
+    """
+    nested = {
+        "scan": _scan,
+        "while": _while,
+        "cond": _cond,
+        "shard_map": add_shard_map,
+        "collective": add_collective,
+    }
+    builder = Builder(graph, (base, part_traces), nested)
+    arguments = [builder.new_value(*pair) for pair in zip(base.jaxpr.invars, twin.jaxpr.invars, strict=True)]
+    for x in arguments:
+        x.layout = Layout(Fraction(1), ORIGINAL) if x.has_rows else Layout()
+    graph.outputs = builder.add_jaxpr(base, twin, arguments)
+    graph.inputs += arguments
+    return graph
+
+
+def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+    graph, (num_consts, num_carry) = builder.graph, scan_counts(eqn)
+    consts, starts, xs = (
+        inputs[:num_consts],
+        inputs[num_consts:][:num_carry],
+        inputs[num_consts + num_carry :],
+    )
+    lengths = eqn.params["length"], twin.params["length"]
+    over_rows = lengths[0] != lengths[1]
+    if over_rows and lengths[0] * graph.sizes.part % graph.sizes.base:
+        raise SplitError(f"scans over {lengths[0]} chunks of rows, which do not divide among the workers")
+    zeros = [builder.zeros_like(eqn, x) for x in starts] if over_rows else []
+    first_inner = len(graph.values)
+    body = builder.enter(ops=[], is_per_device=builder.is_per_device or over_rows)
+    carries = [
+        body.derive(x, source=builder.source(eqn), is_per_device=x.is_per_device or body.is_per_device)
+        for x in starts
+    ]
+    slices = [body.derive(x, **_slice_fields(x, over_rows)) for x in xs]
+    results = body.add_jaxpr(eqn.params["jaxpr"], twin.params["jaxpr"], [*consts, *carries, *slices])
+    in_body = graph.values[first_inner:]
+    kinds = [_carry_kind(x, y, in_body, results) for x, y in zip(carries, results, strict=False) if over_rows]
+    outputs = []
+    for carry, result in zip(carries, results, strict=False):
+        carry.inputs.append(result)
+        if carry.axis is not None and any(map(row_rules.is_grouped, xs)):
+            carry.refusal = _SCANS_ROWS
+        outputs.append(builder.derive(carry, layout=result.layout, degree=result.degree))
+    for y, var, other in list(zip(results, eqn.outvars, twin.outvars, strict=True))[num_carry:]:
+        outputs.append(builder.new_value(var, other, inputs=[y], source=builder.source(eqn), degree=y.degree))
+        _stack(y, outputs[-1], xs, over_rows)
+    length = graph.sizes.of_part(*lengths)
+    builder.append(Scan, eqn, list(outputs), [body.ops], graph.values[first_inner:], carries, slices, length)
+    # A scan over the rows is a map, whose carries may only stay as they are or add up.
+    for i, kind in enumerate(kinds):
+        if kind == "sum":
+            carries[i].inputs[0] = zeros[i]
+            outputs[i] = builder.reduce(eqn, outputs[i], "sum", starts[i])
+        elif kind == "constant":
+            outputs[i] = starts[i]
+        else:
+            carries[i].refusal = _SCANS_ROWS
+    return outputs
+
+
+def _slice_fields(x: Value, over_rows: bool) -> dict[str, Any]:
+    """Returns how one iteration's slice differs from the array that is scanned over."""
+    fields = {
+        "aval": x.aval.update(shape=x.aval.shape[1:], sharding=None),
+        "axis": None if not x.axis else x.axis - 1,
+    }
+    if over_rows:
+        return fields | {"is_per_device": True, "layout": Layout()}
+    if row_rules.is_grouped(x):
+        return fields | {"layout": x.layout._replace(cycles=x.layout.cycles * x.aval.shape[0])}
+    return fields
+
+
+def _stack(y: Value, stacked: Value, xs: list[Value], over_rows: bool) -> None:
+    """Says where the rows are in a scan's stacked output."""
+    if over_rows:
+        stacked.layout = row_rules.join_layouts(xs)._replace(points_to=None)
+        return
+    stacked.layout, stacked.is_per_device = y.layout, y.is_per_device
+    stacked.axis = None if y.axis is None else y.axis + 1
+    if y.layout.cycles is not None and any(map(row_rules.is_grouped, xs)):
+        stacked.layout = y.layout._replace(cycles=y.layout.cycles / stacked.aval.shape[0])
+
+
+def _carry_kind(carry: Value, result: Value, in_body: list[Value], results: list[Value]) -> str | None:
+    """Returns "constant" if a loop's body returns a carry unchanged, and "sum" if it does nothing with it but add to it."""
+    x = result
+    while x is not carry and x.name in _COPIES and len(x.inputs) == 1:
+        x = x.inputs[0]
+    if x is carry:
+        return "constant"
+    x = carry
+    while len(readers := [y for y in in_body for z in y.inputs if z is x]) == 1 and x not in results:
+        if readers[0].name not in (*_COPIES, "add", "add_any", "scatter-add"):
+            return None
+        x = readers[0]
+    return "sum" if x is result and not readers and results.count(x) == 1 else None
+
+
+def _while(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+    num_cond, num_body = eqn.params["cond_nconsts"], eqn.params["body_nconsts"]
+    first_inner, num_reductions = len(builder.graph.values), len(builder.graph.reductions)
+    starts = inputs[num_cond + num_body :]
+    carries = [
+        builder.derive(x, name="while", is_per_device=x.is_per_device or builder.is_per_device)
+        for x in starts
+    ]
+    cond, body = builder.enter(ops=[], in_while=True), builder.enter(ops=[], in_while=True)
+    (predicate,) = cond.add_jaxpr(
+        eqn.params["cond_jaxpr"], twin.params["cond_jaxpr"], inputs[:num_cond] + carries
+    )
+    results = body.add_jaxpr(
+        eqn.params["body_jaxpr"], twin.params["body_jaxpr"], inputs[num_cond:][:num_body] + carries
+    )
+    if predicate.aval.shape:  # under vmap each row has its own, and the loop goes on while any holds
+        any_row = cond.apply(eqn, lambda _, x: x.any(), predicate, axis=None, name="reduce_or")
+        results = [
+            body.apply(eqn, _keep_finished, y, inputs=[predicate, y, x], name="while")
+            for x, y in zip(carries, results, strict=True)
+        ]
+        predicate = any_row
+    for carry, result in zip(carries, results, strict=True):
+        carry.inputs += [result, predicate]
+        carry.forms = {2: Form.GLOBAL}
+    _guard_effects(builder.graph, first_inner, predicate)
+    builder.append(While, eqn, carries, [cond.ops, body.ops], builder.graph.values[first_inner:], predicate)
+    if len(builder.graph.reductions) == num_reductions:
+        return carries
+    # What follows from the reductions inside is equal on all workers, and can be collected as their maximum.
+    return [
+        x if x.has_rows else builder.reduce(eqn, builder.apply(eqn, lambda _, x: x, x), "max")
+        for x in carries
+    ]
+
+
+def _guard_effects(graph: Graph, first_inner: int, predicate: Value) -> None:
+    """Makes the effects in a body, such as a debug print, need the predicate that decides whether it runs."""
+    inner = set(graph.values[first_inner:])
+    for effect in (x for x in graph.effects if x in inner):
+        effect.inputs.append(predicate)
+        effect.is_per_device |= predicate.has_rows
+
+
+def _keep_finished(_: Any, goes_on: Any, new: Any, old: Any) -> Any:
+    return lax.select(lax.broadcast_in_dim(goes_on, new.shape, range(goes_on.ndim)), new, old)
+
+
+def _cond(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+    index, first_inner = inputs[0], len(builder.graph.values)
+    bodies = [builder.enter(ops=[], predicates=(*builder.predicates, index)) for _ in eqn.params["branches"]]
+    branches = zip(bodies, eqn.params["branches"], twin.params["branches"], strict=True)
+    results = [body.add_jaxpr(branch, other, inputs[1:]) for body, branch, other in branches]
+    outputs = [
+        builder.derive(
+            max(choices, key=lambda x: (x.has_rows, x.degree)),
+            name="cond",
+            inputs=[*choices, index],
+            forms={len(choices): Form.GLOBAL},
+            layout=row_rules.join_layouts(choices),
+            is_per_device=any(x.is_per_device for x in (*choices, index)),
+        )
+        for choices in zip(*results, strict=True)
+    ]
+    _guard_effects(builder.graph, first_inner, index)
+    builder.append(Cond, eqn, outputs, [x.ops for x in bodies], builder.graph.values[first_inner:], index)
+    return outputs

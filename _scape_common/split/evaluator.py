@@ -1,0 +1,272 @@
+"""Evaluates the live values of a `Graph` on one part of the batch, inside a worker."""
+
+import dataclasses
+from collections import ChainMap
+from collections.abc import Callable, Iterable, MutableMapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.extend import source_info_util
+from jax.sharding import PartitionSpec
+
+from _scape_common.adapters.model_state import per_worker_keys
+from _scape_common.jaxpr_interpreter import bind_equation
+from _scape_common.mesh.axis import varying_marker
+from _scape_common.mesh.user_mesh import localize_param, on_context_mesh, on_mesh, worker_mesh
+from _scape_common.split.graph import (
+    OWN_ROW,
+    Apply,
+    Barrier,
+    Bind,
+    Cond,
+    Form,
+    Nested,
+    Op,
+    Reduction,
+    Scan,
+    ShardMap,
+    Value,
+    While,
+)
+from _scape_common.split.liveness import Key, Liveness, Pass
+
+ById = dict[
+    int, Any
+]  # an array for each reduction, with a leading axis for each scan and shard_map around it
+
+
+@dataclasses.dataclass(frozen=True)
+class Evaluator:
+    """Runs the operations of a pass.
+
+    Attributes:
+      part: the index of this worker's micro-batch among all, of which a worker has `accumulate`.
+      estimate: (a reduction, the part's result of it) -> what stands for its total.
+      totals: of the reductions that are already complete.
+      fold_all: whether each part draws all random numbers anew, and not only those for its rows.
+    """
+
+    task: Pass
+    part: Any
+    accumulate: int = 1
+    estimate: Callable[[Reduction, Any], Any] = lambda _, x: x
+    totals: ById = dataclasses.field(default_factory=dict)
+    fold_all: bool = False
+    arrays: MutableMapping[Key, Any] = dataclasses.field(default_factory=dict)
+    mark: Callable[[Any], Any] = lambda x: x
+
+    def __call__(self, inputs: Sequence[Any]) -> tuple[dict[Value, Any], ById]:
+        """Returns the pass's outputs and what it collects, for the arrays of the graph's inputs."""
+        graph = self.liveness.graph
+        run = dataclasses.replace(self, arrays={}, mark=varying_marker(graph.axes))
+        run._write([(x, Form.GLOBAL) for x in graph.inputs], inputs)
+        collected = jax.tree.map(on_context_mesh, run._run(graph.ops))
+        return {
+            x: jnp.asarray(run._read((x, Form.GLOBAL))) for x in self.task.outputs if x.aval is not None
+        }, collected
+
+    @property
+    def liveness(self) -> Liveness:
+        return self.task.liveness
+
+    def _read(self, key: Key) -> Any:
+        value, form = key
+        if value.constant is None:
+            return self.arrays[key]
+        sizes = self.liveness.graph.sizes
+        x = sizes.of_whole(*value.constant)
+        if value.axis is not None:
+            length = x.shape[value.axis] * sizes.part // sizes.whole
+            x = lax.dynamic_slice_in_dim(
+                x, 0 if form == Form.LOCAL else on_context_mesh(self.part) * length, length, value.axis
+            )
+        elif form == Form.LOCAL:
+            x = sizes.of_part(*(c.astype(float) for c in value.constant)).astype(x.dtype)
+        return self.mark(x)
+
+    def _read_all(self, keys: Iterable[Key]) -> list[Any]:
+        return [self._read(key) for key in keys]
+
+    def _write(self, keys: Iterable[Key], arrays: Iterable[Any]) -> None:
+        self.arrays.update(
+            (key, self.mark(x)) for key, x in zip(keys, arrays, strict=True) if key in self.task.live
+        )
+
+    def _live_keys(self, values: Iterable[Value]) -> list[Key]:
+        return [(x, form) for x in values for form in Form if (x, form) in self.task.live]
+
+    def _inputs(self, keys: Iterable[Key], position: int) -> list[Any]:
+        """Returns the input at `position` of each of these values."""
+        return [self._read(self.liveness.input_keys(key)[position]) for key in keys]
+
+    def _run(self, ops: Sequence[Op]) -> ById:
+        collected: ById = {}
+        for op in ops:
+            is_collected = op.outputs and op.outputs[0] in self.task.collected
+            if is_collected or self._live_keys(op.inner if isinstance(op, Nested) else op.outputs):
+                names = source_info_util.current_name_stack() + op.names
+                mesh = worker_mesh(op.eqn.ctx.cur_abstract_mesh, self.liveness.graph.axes)
+                with (
+                    source_info_util.user_context(op.eqn.source_info.traceback, name_stack=names),
+                    op.eqn.ctx.manager,
+                    on_mesh(mesh),
+                ):
+                    collected |= _RULES[type(op)](self, op) or {}
+        return collected
+
+    def _enter(
+        self, totals: ById, keys: Iterable[Key] = (), arrays: Iterable[Any] = (), **changes: Any
+    ) -> "Evaluator":
+        """Returns an evaluator for a body, which reads this one's arrays and keeps its own to itself."""
+        inner = dataclasses.replace(self, arrays=ChainMap({}, self.arrays), totals=totals, **changes)
+        inner._write(keys, arrays)
+        return inner
+
+    def _inner_totals(self, op: Nested) -> ById:
+        return {x.id: self.totals[x.id] for x in op.inner if x.id in self.totals}
+
+    def _bind(self, op: Bind) -> None:
+        params = {key: localize_param(x, self.liveness.graph.axes) for key, x in op.params().items()}
+        for form, key in {form: (x, form) for x, form in self._live_keys(op.outputs)}.items():
+            operands = self._read_all(self.liveness.input_keys(key))
+            if op.draws or (self.fold_all and op.eqn.primitive.name == "random_bits"):
+                part = on_context_mesh(self.part)
+                operands[0] = per_worker_keys(
+                    operands[0], part % self.accumulate if op.draws == "micro-batch" else part
+                )
+            results = bind_equation(op.eqn, operands, params)
+            first = op.outputs[0]
+            if first.name == "iota" and first.layout.points_to == OWN_ROW and form == Form.GLOBAL:
+                results = [
+                    results[0]
+                    + jnp.asarray(on_context_mesh(self.part) * results[0].shape[first.axis], results[0].dtype)
+                ]
+            self._write([(x, form) for x in op.outputs[: len(results)]], results)
+
+    def _apply(self, op: Apply) -> None:
+        for key in self._live_keys(op.outputs):
+            self._write(
+                [key],
+                [
+                    op.fn(
+                        on_context_mesh(self.part) // self.accumulate,
+                        *self._read_all(self.liveness.input_keys(key)),
+                    )
+                ],
+            )
+
+    def _barrier(self, op: Barrier) -> None:
+        keys = self._live_keys(op.outputs)
+        self._write(keys, lax.optimization_barrier(self._inputs(keys, 0)))
+
+    def _reduction(self, op: Reduction) -> ById:
+        (total,) = op.outputs
+        for key in self._live_keys(op.outputs):
+            if key[1] == Form.GLOBAL and total.id in self.totals:
+                self._write([key], [on_context_mesh(self.totals[total.id])])
+            else:
+                (local,) = self._inputs([key], 0)
+                self._write([key], [local if key[1] == Form.LOCAL else self.estimate(op, local)])
+        return {total.id: self._read((total.inputs[0], Form.GLOBAL))} if total in self.task.collected else {}
+
+    def _scan(self, op: Scan) -> ById:
+        carries, slices = self._live_keys(op.carries), self._live_keys(op.slices)
+        stacked = self._live_keys(op.outputs[len(op.carries) :])
+
+        def step(carry: list[Any], xs: tuple[list[Any], ById]) -> Any:
+            inner = self._enter(xs[1], carries + slices, carry + xs[0])
+            collected = inner._run(op.bodies[0])
+            return inner._inputs(carries, 1), (inner._inputs(stacked, 0), collected)
+
+        xs = self._inputs(slices, 0), self._inner_totals(op)
+        options = {key: op.eqn.params[key] for key in ("reverse", "unroll")}
+        last, (ys, collected) = lax.scan(step, self._inputs(carries, 0), xs, op.length, **options)
+        finals = self._live_keys(op.outputs[: len(op.carries)])
+        self._write(finals + stacked, self._enter({}, carries, last)._inputs(finals, 0) + ys)
+        return collected
+
+    def _while(self, op: While) -> None:
+        carries = self._live_keys(op.outputs)
+
+        def run(carry: list[Any], bodies: list[list[Op]]) -> Evaluator:
+            inner = self._enter({}, carries, carry)
+            for body in bodies:
+                inner._run(body)
+            return inner
+
+        goes_on = lambda carry: run(carry, op.bodies[:1])._read((op.predicate, Form.GLOBAL))  # noqa: E731
+        step = lambda carry: run(carry, op.bodies)._inputs(carries, 1)  # noqa: E731
+        self._write(carries, lax.while_loop(goes_on, step, self._inputs(carries, 0)))
+
+    def _cond(self, op: Cond) -> ById:
+        keys = self._live_keys(op.outputs)
+
+        def run(i: int) -> tuple[list[Any], ById]:
+            inner = self._enter(self.totals)
+            collected = inner._run(op.bodies[i])
+            return inner._inputs(keys, i), collected
+
+        # All branches must return the same, so each has zeros for the others' reductions.
+        zeros: ById = {}
+        for i in range(len(op.bodies)) if set(op.inner) & set(self.task.collected) else ():
+            zeros |= jax.tree.map(
+                lambda x: self.mark(jnp.zeros_like(x)), jax.eval_shape(lambda i=i: run(i)[1])
+            )
+
+        def branch(i: int) -> tuple[list[Any], ById]:
+            results, collected = run(i)
+            return results, zeros | collected
+
+        branches = [lambda i=i: branch(i) for i in range(len(op.bodies))]
+        if platforms := op.eqn.params.get("branches_platforms"):
+            by_platform = {
+                name: fn
+                for names, fn in zip(platforms, branches, strict=True)
+                for name in names or ["default"]
+            }
+            results, collected = lax.platform_dependent(**by_platform)
+        else:
+            results, collected = lax.switch(self._read((op.index, Form.GLOBAL)), branches)
+        self._write(keys, results)
+        return collected
+
+    def _shard_map(self, op: ShardMap) -> ById:
+        arguments, outputs = self._live_keys(op.arguments), self._live_keys(op.outputs)
+
+        def body(part: Any, totals: ById, arrays: list[Any]) -> Any:
+            inner = self._enter({i: x[0] for i, x in totals.items()}, arguments, arrays, part=part)
+            collected = inner._run(op.bodies[0])
+            return [jnp.asarray(x) for x in inner._inputs(outputs, 0)], {
+                i: x[None] for i, x in collected.items()
+            }
+
+        if op.axes:
+            # Each device of a worker has its own result of a reduction, so those are stacked.
+            in_specs = (
+                PartitionSpec(),
+                PartitionSpec(op.axes),
+                [op.in_specs[op.arguments.index(x)] for x, _ in arguments],
+            )
+            out_specs = [op.out_specs[op.outputs.index(x)] for x, _ in outputs], PartitionSpec(op.axes)
+            body = jax.shard_map(
+                body, in_specs=in_specs, out_specs=out_specs, axis_names=set(op.axes), check_vma=False
+            )
+        results, collected = body(
+            on_context_mesh(self.part), self._inner_totals(op), self._inputs(arguments, 0)
+        )
+        self._write(outputs, results)
+        return collected
+
+
+_RULES: dict[type, Callable[..., ById | None]] = {
+    Bind: Evaluator._bind,
+    Apply: Evaluator._apply,
+    Barrier: Evaluator._barrier,
+    Reduction: Evaluator._reduction,
+    Scan: Evaluator._scan,
+    While: Evaluator._while,
+    Cond: Evaluator._cond,
+    ShardMap: Evaluator._shard_map,
+}

@@ -1,0 +1,101 @@
+"""Finds the values of a `Graph`, and the forms of them, that a pass over it must compute."""
+
+import collections
+import copy
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+
+import numpy as np
+from jax.extend import source_info_util
+
+from _scape_common.split.graph import OWN_ROW, Form, Graph, SplitError, Value, reachable
+from _scape_common.split.row_rules import PRODUCTS, is_float
+
+Key = tuple[Value, Form]
+
+
+class Pass(NamedTuple):
+    """Holds all that is computed for `outputs`, and for the part's own results of the reductions `collected`."""
+
+    liveness: "Liveness"
+    live: set[Key]
+    outputs: list[Value]
+    collected: set[Value]
+
+
+class Liveness:
+    """Knows which forms each value has, and which forms of its inputs each of them needs."""
+
+    def __init__(self, graph: Graph):
+        self.graph = graph
+        self.readers: dict[Value, list[Value]] = collections.defaultdict(list)
+        for value in graph.values:
+            for x in value.inputs:
+                self.readers[x].append(value)
+        sized = [x for x in graph.values if _depends_on_size(x)]
+        self._with_form = {Form.LOCAL: reachable([*sized, *graph.reductions], self._readers_of_local_form)}
+        self.estimates: set[Value] = set()
+
+    def with_estimates(self, statistics: Iterable[Value], counts: Iterable[Value]) -> "Liveness":
+        """Returns the liveness for passes in which `statistics` are those of a part, but `counts` those of the batch."""
+        other = copy.copy(self)
+        other.estimates = self.followers(statistics)
+        other._with_form = self._with_form | {Form.ESTIMATED: self.followers(counts)}
+        return other
+
+    def input_keys(self, key: Key) -> list[Key]:
+        """Returns the inputs of a value, each in the form in which it is needed."""
+        value, form = key
+        forms = [value.forms.get(i, form) for i in range(len(value.inputs))]
+        # A masked mean of the part's rows must not divide by the count of all rows.
+        if form == Form.GLOBAL and value in self.estimates and value.name in (*PRODUCTS, "div"):
+            forms = [form if x in self.estimates else Form.ESTIMATED for x in value.inputs]
+        pairs = zip(value.inputs, forms, strict=True)
+        return [(x, form if x in self._with_form.get(form, ()) else Form.GLOBAL) for x, form in pairs]
+
+    def make_pass(
+        self, outputs: Iterable[Value], given: Collection[Value] = (), collected: Iterable[Value] = ()
+    ) -> Pass:
+        """Returns the pass that computes `outputs` and `collected`, if the totals of the reductions `given` are known.
+
+        Raises:
+          SplitError: a part cannot compute one of its values.
+        """
+
+        def inputs(key: Key) -> list[Key]:
+            is_given = key[0] in given and key[1] == Form.GLOBAL
+            return self.input_keys(key)[1:] if is_given else self.input_keys(key)
+
+        outputs, collected = list(outputs), set(collected)
+        roots = [*outputs, *(x for total in collected for x in total.inputs)]
+        live = reachable([(x, Form.GLOBAL) for x in roots], inputs)
+        refused = [x for x, form in live if x.refusal or (x.global_refusal and form == Form.GLOBAL)]
+        if refused:
+            first = min(refused, key=lambda x: x.id)
+            raise refusal(first, first.refusal or first.global_refusal)
+        return Pass(self, live, outputs, collected)
+
+    def followers(self, start: Iterable[Value], through_rows: bool = False) -> set[Value]:
+        """Returns `start` and what is computed from it, by default only as long as that has no rows."""
+        return reachable(start, lambda x: [y for y in self.readers[x] if through_rows or not y.has_rows])
+
+    def _readers_of_local_form(self, x: Value) -> Iterator[Value]:
+        for y in self.readers[x]:
+            takes_own_form = any(z is x and i not in y.forms for i, z in enumerate(y.inputs))
+            if takes_own_form and not (y.has_rows and is_float(y)):
+                yield y
+
+
+def refusal(value: Value, reason: str | None) -> SplitError:
+    """Returns the error for a value, with the line of the user's code that computes it."""
+    line = next(
+        filter(None, (source_info_util.summarize(x.source_info) for x in reversed(value.source))), None
+    )
+    return SplitError(f"{reason}, at {line}" if line else reason)
+
+
+def _depends_on_size(x: Value) -> bool:
+    """Returns whether a value is a literal or an `arange` whose global and local forms differ."""
+    if x.constant is not None:
+        return not np.array_equal(*x.constant, equal_nan=is_float(x))
+    return x.name == "iota" and x.layout.points_to == OWN_ROW

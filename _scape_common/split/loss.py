@@ -1,0 +1,292 @@
+"""Chooses how a loss is split: by the rule that keeps its results, or as the mean of the parts' own losses."""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import AbstractMesh
+
+from _scape_common.adapters.micro_batches import relative_weight, scale_by_share
+from _scape_common.collectives import low_latency
+from _scape_common.mesh.axis import assume_replicated
+from _scape_common.split.evaluator import ById, Evaluator
+from _scape_common.split.graph import Reduction, SplitError, Value
+from _scape_common.split.liveness import Liveness, Pass
+from _scape_common.split.plan import Plan
+from _scape_common.split.row_rules import is_float, is_integer
+from _scape_common.split.stages import Combination, Split, SplitLoss
+from _scape_common.split.tracing import Program, Tracing
+from _scape_common.typing import Batch, PyTree
+
+_LOSS = -1  # its key among the values that `finish` combines
+Weight = Callable[[Batch], Any] | None
+
+
+def split_loss(
+    fn: Callable[[Any, Any], Any],
+    model: PyTree,
+    batch: Batch,
+    split: Split,
+    mesh: AbstractMesh | None,
+    *,
+    weight: Weight = None,
+    has_results: bool = True,
+    local_statistics: bool = False,
+    is_outside: bool = False,
+    is_per_worker: bool = False,
+) -> SplitLoss:
+    """Traces a loss for the workers and micro-batches of `split`.
+
+    Args:
+      fn: ((trained, rest), batch) -> (loss, gradients of trained, (auxiliary values, new state)).
+      model, batch: its arguments on one worker, or on all if the caller `is_outside` of `shard_map`.
+      mesh: the global mesh, or None to trace in the caller's `shard_map`.
+      weight: the loss function's `batch_weight`, which declares it a weighted mean of its rows.
+      has_results: whether it may have auxiliary values or state.
+      local_statistics: whether each worker uses its own statistics of the batch.
+      is_per_worker: whether the user has written the loss for one worker, as under `pmap`.
+
+    Raises:
+      ValueError: no part can compute its share of the results without the other parts' rows.
+    """
+    is_declared = split.parts == 1 or (weight is not None and not has_results)
+    if is_declared and not is_outside:
+        return _MeanOfParts(split, model, None, weight, fn=fn)
+    leaves = [jax.tree.leaves(x) for x in (model, batch)]
+    tracing = Tracing(fn, (model, batch), [None] * len(leaves[0]) + [0] * len(leaves[1]), split.workers, mesh)
+    whole = tracing.rows * (1 if is_outside else split.num_workers)
+    is_local = local_statistics or is_per_worker
+    mean_of_parts = functools.partial(_mean_of_parts, tracing, whole // split.parts, split, model, weight)
+    if is_declared and (loss := mean_of_parts(None)):
+        return loss
+    try:
+        tracing.trace(whole)
+    except Exception:  # it may be written for the rows of a part
+        if loss := mean_of_parts(None):
+            return loss
+        raise
+    program = None
+    try:
+        program = tracing.global_program(whole, split.accumulate)
+        # With collectives of its own, or with a fixed divisor under pmap, the loss says itself how the workers share it.
+        is_shared_by_hand = program.graph.communicates or (
+            is_per_worker and program.graph.outputs[0].degree > 0
+        )
+        if is_shared_by_hand and (loss := mean_of_parts(program)):
+            return loss
+        return _GlobalLoss(split, model, program, is_local)
+    except SplitError as error:
+        if (is_local or weight is not None) and (loss := mean_of_parts(program)):
+            return loss
+        raise ValueError(
+            f"the loss function {error}. Each worker and micro-batch has only {whole // split.parts} of the {whole} rows, "
+            "so the results would differ from those of the whole batch. If the rows lie along another axis than the first, "
+            "move it there, or name it by batch_axis= of value_and_grad. To let each compute the loss of its own rows, and "
+            "average these, pass local_statistics=True."
+        ) from error
+
+
+class _GlobalLoss(SplitLoss):
+    """Gives the results of the global batch, by a `Plan`."""
+
+    program: Program
+
+    def __init__(self, split: Split, model: PyTree, program: Program, is_local: bool):
+        super().__init__(split, model, program)
+        graph, self._is_local = program.graph, is_local
+        self._linear = jax.tree.structure(program.trace.like[:2])
+        first_trained = len(graph.consts)
+        trained = graph.inputs[first_trained:][: len(jax.tree.leaves(model[0]))]
+        # Frozen weights cost as much as trained ones, so nothing that needs them is computed twice.
+        matrices = [x for x in graph.inputs if not x.has_rows and is_float(x) and x.aval.ndim > 1]
+        self._plan = Plan(graph, self._linear.num_leaves, trained + matrices, is_local)
+        self._others = graph.outputs[self._linear.num_leaves :]
+        self.row_axes = [x.axis for x in self._others]
+        self._from_passes = [x for x in self._others if x in self._plan.main.outputs]
+        self._how: dict[int, Combination] = {x.id: op.kind for x, op in graph.reductions.items()}
+
+    def sum_counts(self, inputs: list[Any], batch: Batch, share: Any = None) -> ById:
+        def count(task: Pass, counts: ById, batch: Batch, part: jax.Array) -> ById:
+            return Evaluator(task, part, self.split.accumulate, totals=counts)(
+                [*inputs, *jax.tree.leaves(batch)]
+            )[1]
+
+        counts: ById = {}
+        for task in self._plan.counting:
+            of_parts = self.split.map_micro_batches(functools.partial(count, task, counts), batch)
+            counts = counts | self.split.combine(of_parts, self._how)
+        return counts
+
+    def _run_part(
+        self, inputs: list[Any], counts: ById, batch: Batch, part: jax.Array
+    ) -> tuple[Any, ById, Any]:
+        evaluate = Evaluator(self._plan.main, part, self.split.accumulate, self._estimate, counts)
+        outputs, collected = evaluate([*inputs, *jax.tree.leaves(batch)])
+        terms = self._linear.unflatten(
+            [outputs[x] for x in self.program.graph.outputs[: self._linear.num_leaves]]
+        )
+        return terms, collected | {_result_key(x): outputs[x] for x in self._from_passes}, None
+
+    def _estimate(self, op: Reduction, x: jax.Array) -> jax.Array:
+        """Returns what stands for a reduction's total in the passes, all-reducing it if they need it exact."""
+        parts = self.split.parts
+        if op.outputs[0] in self._plan.exact and not self._is_local:
+            x = Split(self.split.workers, 1).combine({0: x[None]}, {0: op.kind})[0]
+            parts = self.split.accumulate
+        return x * parts if op.kind == "sum" and parts > 1 else x
+
+    def finish(
+        self, inputs: list[Any], counts: ById, pending: ById, loss: Any = None
+    ) -> tuple[Any, list[Any]]:
+        how = self._how | {_result_key(x): "mean" if x.axis is None else x.axis for x in self._from_passes}
+        loss, totals = _combine_with_loss(self.split, pending, how, loss)
+        batch = [None] * (len(self.program.graph.inputs) - len(inputs))
+        outputs, _ = Evaluator(self._plan.final, jnp.int32(0), totals=counts | totals)([*inputs, *batch])
+        replicated = {x: assume_replicated(y, self.split.axes) for x, y in outputs.items()}
+        return loss, [replicated[x] if x in replicated else totals[_result_key(x)] for x in self._others]
+
+
+def _result_key(x: Value) -> int:
+    """Returns a result's key among the pending values. It may be a reduction too, whose key is its id."""
+    return _LOSS - 1 - x.id
+
+
+class _MeanOfParts(SplitLoss):
+    """Lets each part compute the loss of its own rows, by `program` or by calling `fn`, and averages these by their weights.
+
+    Args:
+      how: the combination of each of the other results. By default a single part has them all.
+    """
+
+    def __init__(
+        self,
+        split: Split,
+        model: PyTree,
+        program: Program | None,
+        weight: Weight,
+        how: Sequence[Combination] = (),
+        fn: Any = None,
+    ):
+        super().__init__(split, model, program)
+        self._weight, self._how, self._fn = weight, dict(enumerate(how)), fn
+        self.row_axes = [x if isinstance(x, int) else None for x in how]
+
+    def sum_counts(self, inputs: list[Any], batch: Batch, share: Any = None) -> Any:
+        """Returns the mean weight of a worker's batch, or None if batches are unweighted."""
+        if self._weight is None or (weight := self._weight(batch)) is None:
+            return None
+        weight = jnp.asarray(weight, jnp.float32)
+        if share is not None:
+            return relative_weight(weight, share)
+        return (
+            low_latency.psum(weight, self.split.axes) / self.split.num_workers if self.split.axes else weight
+        )
+
+    def _run_part(
+        self, inputs: list[Any], counts: Any, batch: Batch, part: jax.Array
+    ) -> tuple[Any, ById, Any]:
+        if self.program is None:
+            loss, grads, results = self._fn(self._unflatten_model(inputs), batch)
+            others, self._results = jax.tree.flatten(results)
+        else:
+            outputs = self.program.run_alone([*inputs, *jax.tree.leaves(batch)], part, fold_keys=True)
+            linear = jax.tree.structure(self.program.trace.like[:2])
+            (loss, grads), others = (
+                linear.unflatten(outputs[: linear.num_leaves]),
+                outputs[linear.num_leaves :],
+            )
+        share = (
+            None if counts is None or self._weight is None else relative_weight(self._weight(batch), counts)
+        )
+        pending = dict(enumerate(others))
+        if share is not None:
+            means = {i: x for i, x in pending.items() if self._how.get(i) == "mean"}
+            pending |= scale_by_share(means, share * self.split.accumulate)
+        return (loss, grads), pending, share
+
+    def finish(
+        self, inputs: list[Any], counts: Any, pending: ById, loss: Any = None
+    ) -> tuple[Any, list[Any]]:
+        how = {i: self._how.get(i, "first") for i in pending}
+        loss, results = _combine_with_loss(self.split, pending, how, loss)
+        return loss, [results[i] for i in range(len(results))]
+
+
+def _combine_with_loss(
+    split: Split, pending: ById, how: dict[int, Combination], loss: Any
+) -> tuple[Any, ById]:
+    """Combines the pending values, and averages the workers' losses in the same all-reduce."""
+    if loss is not None:
+        pending = pending | {
+            _LOSS: jnp.asarray(loss, jnp.promote_types(loss.dtype, jnp.float32))[None] * split.accumulate
+        }
+    totals = split.combine(pending, how | {_LOSS: "mean"})
+    return None if loss is None else totals.pop(_LOSS).astype(loss.dtype), totals
+
+
+def _mean_of_parts(
+    tracing: Tracing, rows: int, split: Split, model: PyTree, weight: Weight, whole: Program | None
+) -> SplitLoss | None:
+    """Returns the mean of the losses of `rows` rows each, or None if the function does not run on so few.
+
+    Args:
+      whole: the function of the global batch, which shows what its other results are. Without it their types must do.
+    """
+    try:
+        program = tracing.part_program(rows)
+    except Exception:
+        return None
+    first = len(jax.tree.leaves(program.trace.like[:2]))
+    num_aux = len(jax.tree.leaves(program.trace.like[2][0]))
+    if split.parts == 1 or first == len(program.graph.outputs):
+        how: list[Combination] = ["first"] * (len(program.graph.outputs) - first)
+    else:
+        how = classify_results(whole) if whole else _guess_combinations(tracing, program, rows)
+        # Adding the parts' states would add their old values too.
+        keep = lambda x: "mean" if is_float(x) else "first"  # noqa: E731
+        pairs = list(zip(how, program.graph.outputs, strict=True))[first:]
+        how = [keep(x) if kind == "sum" and i >= num_aux else kind for i, (kind, x) in enumerate(pairs)]
+    return _MeanOfParts(split, model, program, weight, how)
+
+
+def classify_results(program: Program) -> list[Combination]:
+    """Returns how each output is best combined, if each part computes it as though its rows were the whole batch."""
+    graph = program.graph
+    liveness = Liveness(graph)
+    follows = {
+        kind: liveness.followers(x for x, op in graph.reductions.items() if op.kind == kind)
+        for kind in ("sum", "max", "min")
+    }
+
+    def classify(x: Value) -> Combination:
+        if x.axis is not None:
+            return x.axis
+        kinds = [kind for kind, values in follows.items() if x in values]
+        if kinds in (["max"], ["min"]):
+            return kinds[0]
+        # If the loss is a sum too, as with a fixed divisor for each device, floats are averaged like the loss.
+        if x.degree == 1 and not (is_float(x) and graph.outputs[0].degree > 0):
+            return "sum"
+        return "mean" if is_float(x) else "first"
+
+    return [classify(x) for x in graph.outputs]
+
+
+def _guess_combinations(tracing: Tracing, program: Program, rows: int) -> list[Combination]:
+    """Concatenates the outputs that grow with the batch, adds the integers that follow from it, and averages the floats."""
+    graph = program.graph
+    try:
+        twins = jax.tree.leaves(next(tracing.part_traces(2 * rows)).like)
+    except Exception:  # it is written for this number of rows
+        twins = []
+    from_batch = Liveness(graph).followers(graph.inputs[-tracing.num_row_leaves :], through_rows=True)
+
+    def guess(i: int, x: Value) -> Combination:
+        shape = twins[i].shape if i < len(twins) else x.aval.shape
+        if shape != x.aval.shape:
+            return next(d for d, (n, m) in enumerate(zip(x.aval.shape, shape, strict=True)) if n != m)
+        return "mean" if is_float(x) else "sum" if is_integer(x) and x in from_batch else "first"
+
+    return [guess(i, x) for i, x in enumerate(graph.outputs)]

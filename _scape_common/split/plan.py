@@ -1,0 +1,147 @@
+"""Decides when each reduction over rows is completed, so that a step has as few collectives as its results allow.
+
+- A gradient or a mean loss is linear in its sum over rows. Each part estimates that sum from its own rows, and the mean of
+  the estimates is exact. That mean is left to the optimizer.
+- A count needs no model. It is summed over all parts before the passes.
+- Any other statistic that the passes need is all-reduced where it arises.
+- What only auxiliary values or a model's state need is collected, and all-reduced at once after the passes.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+
+from _scape_common.split.graph import ORIGINAL, Form, Graph, Value, reachable
+from _scape_common.split.liveness import Key, Liveness, Pass, refusal
+from _scape_common.split.row_rules import PRODUCTS, is_float
+
+_LINEAR = {
+    *("add", "add_any", "sub", "neg", "reduce_sum", "cumsum", "fft", "real", "imag", "conj", "complex"),
+    *("copy", "copy_p", "name", "stop_gradient", "convert_element_type", "reduce_precision", "device_put"),
+    *("reshape", "transpose", "broadcast_in_dim", "squeeze", "rev", "tile"),
+    *("slice", "split", "unstack", "pad", "concatenate", "stack"),
+    *(
+        "reshard",
+        "sharding_constraint",
+        "layout_constraint",
+        "pvary",
+        "psum",
+        "psum_invariant",
+        "unreduced_psum",
+    ),
+    *("all_gather", "all_gather_invariant", "reduce_scatter", "all_to_all", "ppermute"),
+    # Their other inputs are integers.
+    *("select_n", "cond", "gather", "dynamic_slice", "dynamic_update_slice", "scatter", "scatter-add"),
+}
+_LINEAR_IN_ONE = {"div": 0, "triangular_solve": 1}
+
+
+class Plan:
+    """Sorts the reductions of a graph whose outputs are the loss, the gradients and other results.
+
+    Args:
+      num_linear: the number of outputs up to the last gradient.
+      model: the inputs that are parameters.
+      is_local: whether workers keep their statistics to themselves.
+
+    Attributes:
+      counting: passes that collect the counts, each of which needs the totals of those before it.
+      main: the forward and backward pass. Its outputs are the loss, the gradients, and the results that have rows or are
+        averages of local statistics. It collects the reductions that the other results need.
+      final: the pass that computes these other results from the totals.
+      exact: the reductions for which the main pass cannot use a worker's estimate.
+    """
+
+    def __init__(self, graph: Graph, num_linear: int, model: Iterable[Value], is_local: bool):
+        self._graph, self._liveness = graph, Liveness(graph)
+        self._from_model = self._liveness.followers(model, through_rows=True)
+        self._from_reductions = self._liveness.followers(graph.reductions)
+        linear, results = graph.outputs[:num_linear], [*graph.outputs[num_linear:], *graph.effects]
+        accumulates = graph.sizes.part * graph.num_workers < graph.sizes.whole
+        with_rows, without_rows = [x for x in results if x.has_rows], [x for x in results if not x.has_rows]
+
+        late = self._reductions_in(self._liveness.make_pass(without_rows, given=graph.reductions).live)
+        self.exact = self._exact_reductions(linear, [*with_rows, *(y for x in late for y in x.inputs)])
+        of_loss = self._reductions_in(self._liveness.make_pass(linear[:1]).live)
+        for x in [*of_loss, *self.exact, *late]:
+            if graph.reductions[x].is_assumed:
+                raise refusal(x, f"reduces the rows by {x.inputs[0].name}")
+        self.counting = self._plan_counts([x for x in self.exact if not (is_local and self._centers_rows(x))])
+        counts = {x for counting in self.counting for x in counting.collected}
+        statistics = set(self.exact) - counts
+
+        averaged = self._local_averages(without_rows, statistics) if is_local else []
+        self.final = self._liveness.make_pass(
+            [x for x in without_rows if x not in averaged], given=graph.reductions
+        )
+        collected = [x for x in self._reductions_in(self.final.live) if x not in counts]
+        liveness = (
+            self._liveness.with_estimates(statistics, counts) if is_local or accumulates else self._liveness
+        )
+        for x in collected:
+            if liveness.estimates & set(x.inputs[1:]):
+                raise refusal(
+                    x, "chooses a branch by a statistic that differs between the parts of the batch"
+                )
+        self.main = liveness.make_pass([*linear, *with_rows, *averaged], counts, collected)
+        for i, x in enumerate(graph.outputs):
+            _check_result(x, may_have_rows=i >= num_linear, accumulates=accumulates)
+
+    def _reductions_in(self, keys: Iterable[Key]) -> list[Value]:
+        found = {x for x, form in keys if x in self._graph.reductions and form == Form.GLOBAL}
+        return sorted(found, key=lambda x: x.id)
+
+    def _exact_reductions(self, linear: Sequence[Value], exact: Sequence[Value]) -> list[Value]:
+        """Returns the reductions for which an estimate does not do, given the values that need only be right on average."""
+
+        def inputs(node: tuple[Key, bool]) -> list[tuple[Key, bool]]:
+            key, is_exact = node
+            positions = () if is_exact or key[0].has_rows else self._linear_positions(key[0])
+            return [(x, i not in positions) for i, x in enumerate(self._liveness.input_keys(key))]
+
+        roots = [
+            ((x, Form.GLOBAL), is_exact) for xs, is_exact in ((linear, False), (exact, True)) for x in xs
+        ]
+        nodes = reachable(roots, inputs)
+        is_sum = lambda x: x not in self._graph.reductions or self._graph.reductions[x].kind == "sum"  # noqa: E731
+        return self._reductions_in(key for key, is_exact in nodes if is_exact or not is_sum(key[0]))
+
+    def _linear_positions(self, value: Value) -> Collection[int]:
+        """Returns the positions of the inputs in which a value is linear, if the others are exact."""
+        if value.name in PRODUCTS:
+            # The factor that costs most to all-reduce: a gradient rather than a statistic, and that rather than a count.
+            cost = lambda x: (x in self._from_reductions, x in self._from_model, x.aval.size)  # noqa: E731
+            return [max(range(2), key=lambda i: cost(value.inputs[i]))]
+        if value.name in _LINEAR and is_float(value):
+            is_cast = value.name == "convert_element_type"
+            return [i for i, x in enumerate(value.inputs) if is_cast or is_float(x)]
+        return [_LINEAR_IN_ONE[value.name]] if value.name in _LINEAR_IN_ONE and is_float(value) else []
+
+    def _centers_rows(self, reduction: Value) -> bool:
+        """Returns whether a reduction is subtracted from rows, as the mean of a normalization is."""
+        readers = (y for x in self._liveness.followers([reduction]) for y in self._liveness.readers[x])
+        return any(y.has_rows and y.name in ("add", "sub") for y in readers)
+
+    def _plan_counts(self, candidates: Sequence[Value]) -> list[Pass]:
+        """Returns passes for the reductions that need no model. A second one takes those that need the first one's."""
+        candidates = [
+            x for x in candidates if x not in self._from_model and not self._graph.reductions[x].in_while
+        ]
+        needs = {x: set(self._reductions_in(self._liveness.make_pass(x.inputs).live)) for x in candidates}
+        passes: list[Pass] = []
+        done: set[Value] = set()
+        while ready := [x for x in candidates if x not in done and needs[x] <= done]:
+            passes.append(self._liveness.make_pass([], given=done, collected=ready))
+            done.update(ready)
+        return passes
+
+    def _local_averages(self, results: Sequence[Value], statistics: set[Value]) -> list[Value]:
+        """Returns the results that follow from local statistics, as running means do. They are averaged over the parts."""
+        extrema = [x for x, op in self._graph.reductions.items() if op.kind != "sum"]
+        local = self._liveness.followers(statistics) - self._liveness.followers(extrema)
+        return [x for x in results if x in local and is_float(x)]
+
+
+def _check_result(x: Value, may_have_rows: bool, accumulates: bool) -> None:
+    """Raises SplitError unless the parts' values of a result can be concatenated."""
+    is_in_order = x.layout.cycles in (None, 1) and x.layout.order in (None, ORIGINAL)
+    if x.has_rows and (not may_have_rows or not is_in_order or (x.is_per_device and accumulates)):
+        raise refusal(x, "returns rows in another order than the batch has them")
