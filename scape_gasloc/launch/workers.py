@@ -1,6 +1,6 @@
 """Sends commands to the processes of a Cluster as lines of JSON, and reads their answers.
 
-    with Workers(Cluster(4, bandwidth="100mbit"), [sys.executable, "-m", "scripts.bench._links.comm_worker"]) as workers:
+    with Workers(Cluster(4, bandwidth="100mbit"), [sys.executable, "-m", "my_worker"]) as workers:
         answers = workers.ask(prepare="adams")     # a dict from each worker
 
 A worker reads `commands` from its standard input and calls `answer` for each. Its other output is kept for the error message

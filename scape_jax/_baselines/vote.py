@@ -18,6 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common.arrays.digest import mix_bits
 from pallas_kernels import touched
 from pallas_kernels.bits.reference import WORD_BITS, num_words, pack, unpack
 from scape_jax._core import collectives
@@ -75,10 +76,6 @@ def _words_per_worker(shapes: Sequence[tuple[int, ...]], num_workers: int) -> in
 
 def _tie_break_bits(indices: jax.Array, flips: jax.Array) -> jax.Array:
     """Returns 32 pseudo-random bits for each word index, inverted `flips` times."""
-    # A hash (the last rounds of MurmurHash3): with a regular pattern, the ties of a matrix would add up to one large step
-    # of low rank.
-    x = indices + 1
-    x = (x ^ (x >> 16)) * jnp.uint32(0x85EBCA6B)
-    x = (x ^ (x >> 13)) * jnp.uint32(0xC2B2AE35)
-    x ^= x >> 16
+    # With a regular pattern in place of a hash, the ties of a matrix would add up to one large step of low rank.
+    x = mix_bits(indices + 1)
     return jnp.where(flips % 2 == 0, x, ~x)

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.arrays.digest import mix_bits
 from pallas_kernels._compress import inverse_cholesky
 from pallas_kernels._compress.blocks import Blocks, dot
 from pallas_kernels._compress.codes import pad_axis
@@ -35,9 +36,7 @@ class Basis(NamedTuple):
 
 def hash_to_signs(numbers: jax.Array) -> jax.Array:
     """Hashes each uint32 to +1 or -1 by MurmurHash3's finalizer, which any framework can reproduce."""
-    x = (numbers ^ numbers >> 16) * np.uint32(0x85EBCA6B)
-    x = (x ^ x >> 13) * np.uint32(0xC2B2AE35)
-    return jnp.where(x >> 31 == 0, np.float32(1), np.float32(-1))
+    return jnp.where(mix_bits(numbers) >> 31 == 0, np.float32(1), np.float32(-1))
 
 
 def unpack_sketches(memory: jax.Array, stack: Stack) -> list[jax.Array]:

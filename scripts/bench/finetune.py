@@ -102,24 +102,19 @@ def table(study: Study[Run], names: Collection[str] = METHODS) -> Iterator[Row]:
     def best_run(name: str) -> Run:
         return min((Run(name, rate) for rate in METHODS[name][1]), key=study.loss)
 
-    columns = ("method", "learning rate", "loss", "share of AdamW's gain", "loss on other text", "bytes")
     dense, untrained = study.result(best_run(DENSE)), study.result(Run())
-    cells = "before training", "", f"{dense['before']:.3f}", "", f"{untrained['other']:.3f}", ""
-    yield dict(zip(columns, cells, strict=True))
+
+    def row(name: str, loss: float, other: float, rate: str = "", gain: str = "", sent: str = "") -> Row:
+        learned = {"loss": f"{loss:.3f}", "share of AdamW's gain": gain, "loss on other text": f"{other:.3f}"}
+        return {"method": name, "learning rate": rate, **learned, "bytes": sent}
+
+    yield row("before training", dense["before"], untrained["other"])
     for name in names:
         with contextlib.suppress(Missing):
-            x = study.result(run := best_run(name))
-            gain = (x["before"] - x["loss"]) / (dense["before"] - dense["loss"])
-            share = byte_share(x["bytes"], dense["bytes"])
-            cells = (
-                name,
-                f"{run.rate:g}",
-                f"{x['loss']:.3f}",
-                f"{100 * gain:.0f} %",
-                f"{x['other']:.3f}",
-                share,
-            )
-            yield dict(zip(columns, cells, strict=True))
+            result = study.result(run := best_run(name))
+            gain = (result["before"] - result["loss"]) / (dense["before"] - dense["loss"])
+            share = byte_share(result["bytes"], dense["bytes"])
+            yield row(name, result["loss"], result["other"], f"{run.rate:g}", f"{100 * gain:.0f} %", share)
 
 
 @dataclasses.dataclass(frozen=True)

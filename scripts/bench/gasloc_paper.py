@@ -14,11 +14,11 @@ import functools
 import pathlib
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Literal
 
 import numpy as np
 
 from scape_gasloc.commands import _cli
+from scripts.bench._lib.common import require_among
 from scripts.bench._lib.english import shrink_flags
 from scripts.bench._lib.study import Study, Table
 from scripts.bench._lib.tables import Row
@@ -157,18 +157,14 @@ class Settings:
 
     out: pathlib.Path
     """Folder for the runs and their tables."""
-    tables: tuple[Literal["rounds", "every_step", "pull", "spice"], ...] = (
-        "rounds",
-        "every_step",
-        "pull",
-        "spice",
-    )
+    tables: tuple[str, ...] = tuple(TABLES)
     """The tables whose runs to train."""
     text: pathlib.Path | None = None
     """A prepared text with 1,024 token ids. With it, the runs with a straggler replace the other tables."""
 
 
 def main(settings: Settings) -> None:
+    require_among("tables", settings.tables, TABLES)
     if settings.text:
         study = open_study(settings.out / "uneven.jsonl", settings.text)
         study.fill([uneven])

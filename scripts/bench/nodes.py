@@ -68,24 +68,10 @@ def count_bytes(text: pathlib.Path, run: Command) -> Row:
     environment = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "4", "PYTHONPATH": str(ROOT)}
     with tempfile.TemporaryDirectory() as name, make_links(2) as cluster:
         folder = pathlib.Path(name) / "run"
-        command = [
-            "unshare",
-            "--mount",
-            "sh",
-            "-ec",
-            _AS_HOST,
-            name,
-            sys.executable,
-            "-m",
-            "scape_gasloc",
-            "train",
-        ]
-        command += [
-            *f"{run.arguments()} {_LOGGING}".split(),
-            f"--data.source={text}",
-            f"--run.folder={folder}",
-        ]
-        cluster.start(command, environment=environment)
+        as_host = ["unshare", "--mount", "sh", "-ec", _AS_HOST, name]
+        train = [sys.executable, "-m", "scape_gasloc", "train", *run.arguments().split(), *_LOGGING.split()]
+        paths = [f"--data.source={text}", f"--run.folder={folder}"]
+        cluster.start([*as_host, *train, *paths], environment=environment)
         if cluster.wait():
             raise ChildProcessError(cluster.failure)
         # SCAPE's first steps are dense, and the last line is written when no further step is under way.

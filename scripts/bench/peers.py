@@ -4,14 +4,9 @@
     python scripts/bench/peers.py --parts step --cases "3 M"
 
 step: the same GPT from the same parameters, with clipping and AdamW. Both sides must reach the same loss.
-exchange: exchange and update of 11 M parameters by four processes over loopback, beside DDP over gloo.
-whitening: a step with and without it.
+hook, on request: examples/torch_hook.py's memory, time and fine-tuning loss. It needs iproute2.
 
-On request:
-pretrained: step with a model from the hub, beside transformers.
-hook: examples/torch_hook.py's memory, time and fine-tuning loss. Its contestants share processes, and it needs iproute2.
-
-Every contestant has processes of its own, and they take turns. A figure is the median and the range of the ratios within a
+Contestants take turns, in `step` each in a process of its own. A figure is the median and the range of the ratios within a
 turn, so it does not change when the speed of the machine drifts.
 """
 
@@ -33,7 +28,6 @@ from scape_gasloc import _json, models
 from scape_gasloc.commands import _cli
 from scape_gasloc.launch import Cluster
 from scape_gasloc.launch.workers import Workers
-from scape_jax._whiten.transformation import EVERY
 from scripts.bench._lib import revisions
 from scripts.bench._lib.common import make_links, provenance, save
 from scripts.bench._lib.interface import LINK
@@ -42,14 +36,12 @@ from scripts.bench._lib.tables import Row, markdown
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import Task
 
-Part = Literal["step", "exchange", "whitening", "pretrained", "hook"]
-
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
     """Timing beside PyTorch."""
 
-    parts: tuple[Part, ...] = ("step", "exchange", "whitening")
+    parts: tuple[Literal["step", "hook"], ...] = ("step",)
     """What to time."""
     cases: tuple[str, ...] = ()
     """Only the cases whose names contain one of these."""
@@ -67,38 +59,18 @@ class Contestant(NamedTuple):
 
 
 CONTESTANTS = {
-    "step": {
-        "PyTorch, eager": Contestant("torch", "eager", is_base=True),
-        "PyTorch, compiled": Contestant("torch", "compiled", is_base=True),
-        "PyTorch, compiled, heap kept": Contestant("torch", "compiled", HEAP_KEPT),
-        "ours": Contestant("ours", "adamw"),
-        "ours, heap returned": Contestant("ours", "heap returned"),
-        "ours, no C compiler": Contestant("ours", "adamw", {"SCAPE_NATIVE": "0"}),
-    },
-    "exchange": {
-        "PyTorch DDP": Contestant("torch", "eager", is_base=True),
-        "adamw": Contestant("ours", "adamw"),
-    },
-    "whitening": {
-        "onebit": Contestant("ours", "onebit", is_base=True),
-        "whitened onebit": Contestant("ours", "whitened onebit"),
-    },
-    "pretrained": {
-        "transformers": Contestant("torch", "eager", is_base=True),
-        "transformers, heap kept": Contestant("torch", "eager", HEAP_KEPT),
-        "ours": Contestant("ours", "adamw"),
-    },
+    "PyTorch, eager": Contestant("torch", "eager", is_base=True),
+    "PyTorch, compiled": Contestant("torch", "compiled", is_base=True),
+    "PyTorch, compiled, heap kept": Contestant("torch", "compiled", HEAP_KEPT),
+    "ours": Contestant("ours", "heap kept"),
+    "ours, heap returned": Contestant("ours", "heap returned"),
+    "ours, no C compiler": Contestant("ours", "heap kept", {"SCAPE_NATIVE": "0"}),
 }
 CASES: dict[str, dict[str, Any]] = {
     "step": {
         "3 M, 16 x 128 bytes": Task(4, 256, 257, length=128, batch=16),
         "5 M, 16 x 128 of 8192 tokens": Task(4, 256, 8192, length=128, batch=16),
         "11 M, 4 x 512 bytes": Task(6, 384, 257, length=512, batch=4),
-    },
-    "exchange": {"4 processes": Task(6, 384, 257, length=8, batch=1, processes=4, is_linear=True)},
-    "whitening": {"11 M, 16 x 128 bytes": Task(6, 384, 257, length=128, batch=16, period=EVERY)},
-    "pretrained": {
-        "SmolLM2-135M, 2 x 256 tokens": Task(length=256, batch=2, pretrained="HuggingFaceTB/SmolLM2-135M")
     },
     "hook": {
         "memory": Task(form="memory"),  # with shapes of its own
@@ -109,13 +81,7 @@ CASES: dict[str, dict[str, Any]] = {
         ),
     },
 }
-_METHODS = {"hook": ("compress",), "whitening": ("whiten",)}
-_PACKAGES = {
-    "step": ("torch",),
-    "pretrained": ("torch", "transformers"),
-    "exchange": ("torch",),
-    "hook": ("torch", "transformers", "accelerate"),
-}
+_PACKAGES = {"step": ("torch",), "hook": ("torch", "transformers", "accelerate")}
 
 
 @contextlib.contextmanager
@@ -144,14 +110,14 @@ def measure_hook(task: Task, turns: int) -> dict[str, Any]:
 
 
 def time_steps(task: Task, contestants: dict[str, Contestant], turns: int) -> dict[str, Any]:
+    """Returns for each contestant the least, median and most seconds of a step, the same of its ratio, and its loss."""
     with contextlib.ExitStack() as stack:
         groups = {}
         for name, (side, form, variables, _) in contestants.items():
-            own, cluster = dataclasses.replace(task, form=form), Cluster(task.processes, loopback=True)
+            own, cluster = dataclasses.replace(task, form=form), Cluster(1, loopback=True)
             groups[name] = stack.enter_context(_start(side, own, cluster, variables or {}))
         losses = {name: group.ask()[0]["loss"] for name, group in groups.items()}
-        has_torch = any(x.side == "torch" for x in contestants.values())
-        if has_torch and task.processes == 1 and not np.ptp(list(losses.values())) < 1e-2:
+        if not np.ptp(list(losses.values())) < 1e-2:
             raise SystemExit(
                 f"The contestants do not train the same model: after three steps they have the losses {losses}."
             )
@@ -184,7 +150,7 @@ def main(settings: Settings) -> dict[str, Any]:
         )
     if settings.turns < 1:
         raise SystemExit(f"turns must be at least 1, got {settings.turns}.")
-    packages = ["jax", *{name for part, _ in chosen for name in _PACKAGES.get(part, ())}]
+    packages = ["jax", *{name for part, _ in chosen for name in _PACKAGES[part]}]
     if not all(map(importlib.util.find_spec, packages)):
         raise SystemExit("This comparison needs PyTorch. Run make ecosystem.")
     result = _json.loads(settings.out.read_text()) if settings.out and settings.out.exists() else {}
@@ -192,9 +158,11 @@ def main(settings: Settings) -> dict[str, Any]:
     for part, name in chosen:
         print(f"{part}: {name} ...", flush=True)
         case, turns = CASES[part][name], settings.turns
-        figures = measure_hook(case, turns) if part == "hook" else time_steps(case, CONTESTANTS[part], turns)
+        figures = measure_hook(case, turns) if part == "hook" else time_steps(case, CONTESTANTS, turns)
         result.setdefault(part, {})[name] = figures
-        result.setdefault("code", {})[f"{part}: {name}"] = revisions.stamp(_METHODS.get(part, ()))
+        result.setdefault("code", {})[f"{part}: {name}"] = revisions.stamp(
+            ["compress"] if part == "hook" else []
+        )
         print(figures if part == "hook" else markdown([_row(*x) for x in figures.items()]), flush=True)
         if settings.out:
             save(settings.out, result, indent=1)

@@ -108,12 +108,11 @@ def _race(settings: Settings, track: Track, study: Study[Run], timings: Timings,
             study.result(dataclasses.replace(entry.tuned, seed=seed))
 
 
-def _at_speed(settings: Settings, timings: Timings) -> None:
+def _at_speed(settings: Settings, timings: Timings, track: Track | None) -> None:
+    """Races four workers at one speed if there is a track, and writes the table and the picture."""
     study = Study[Run](settings.out / "runs.jsonl")
     bases = {x: Run(BASELINE, x, settings.size, settings.rows, settings.steps) for x in plan.OPTIMIZERS}
-    if settings.text:
-        bind_to_text(settings.out, settings.text)
-        track = Track(settings.text.absolute(), settings.peer_python, settings.compiled)
+    if track:
         for optimizer in settings.optimizers:
             _race(settings, track, Study(study.journal, track.train), timings, bases[optimizer])
     found = {optimizer: _field(study, base, tuple(CONTESTANTS)) for optimizer, base in bases.items()}
@@ -126,19 +125,13 @@ def _at_speed(settings: Settings, timings: Timings) -> None:
                 f"With {optimizer}, these lack runs and are left out: {lacking}. Give --text to train them."
             )
     write_table(settings.out, "race", list(report.table(fields, study, timings)))
-    write_table(settings.out, "on_h100s", list(report.on_h100s(fields, timings)))
     if timings.path.exists():
         report.picture(fields, study, timings).savefig(settings.out / "race.png", dpi=110)
 
 
-def _over_speeds(settings: Settings) -> None:
-    study, track = Study[Run](settings.out / "runs.jsonl"), None
-    if settings.text:
-        bind_to_text(settings.out, settings.text)
-        track = Track(
-            settings.text.absolute(), settings.peer_python, settings.compiled, curves.ROUND_TRIP_SECS
-        )
-        study = Study(study.journal, track.train)
+def _over_speeds(settings: Settings, track: Track | None) -> None:
+    """Races two workers at all speeds if there is a track, and writes the table and the picture."""
+    study = Study(settings.out / "runs.jsonl", track.train if track else None)
     base = Run(BASELINE, "adamw", settings.size, settings.rows, settings.steps)
     try:
         field = curves.field_of(study, base, settings.contestants)
@@ -155,11 +148,16 @@ def _over_speeds(settings: Settings) -> None:
 def main(settings: Settings) -> None:
     """Trains and times what the folder lacks, and writes the tables and the picture."""
     _check(settings)
+    track = None
+    if settings.text:
+        bind_to_text(settings.out, settings.text)
+        round_trip_secs = curves.ROUND_TRIP_SECS if settings.curves else Track.round_trip_secs
+        track = Track(settings.text.absolute(), settings.peer_python, settings.compiled, round_trip_secs)
     if settings.curves:
-        _over_speeds(settings)
+        _over_speeds(settings, track)
         return
     for mbit in settings.speeds:
-        _at_speed(settings, Timings(settings.out / "timings.jsonl", mbit))
+        _at_speed(settings, Timings(settings.out / "timings.jsonl", mbit), track)
 
 
 if __name__ == "__main__":

@@ -131,7 +131,6 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "compress_overlap": _stored_table("compress", "overlap"),
     "whitening": _stored_table("whitening", "methods"),
     "rounds": _stored_table("whitening", "rounds"),
-    "whitening_cost": _stored_table("whitening", "cost", "cost.json"),
     "finetune": _stored_table("finetune", "methods"),
     "nodes_bytes": _stored_table("nodes", "bytes"),
     "curves": _stored_table("curves", "curves"),

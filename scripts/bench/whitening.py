@@ -12,12 +12,10 @@ import pathlib
 from typing import Literal
 
 from scape_gasloc.commands import _cli
-from scripts.bench._lib import revisions
-from scripts.bench._lib.common import require_among, save
+from scripts.bench._lib.common import require_among
 from scripts.bench._lib.study import Table
-from scripts.bench._lib.tables import markdown
 from scripts.bench._lib.trainer import open_study
-from scripts.bench._whitening import cost, plan, tables
+from scripts.bench._whitening import plan, tables
 
 Part = Literal["tuning", "table", "limits", "outer", "payload"]
 
@@ -38,18 +36,11 @@ class Settings:
     """Methods of the parts tuning and table."""
     sizes: tuple[float, ...] = tuple(plan.SEEDS)
     """Millions of parameters in the part table."""
-    cost: bool = False
-    """Only write cost.json: the operations and state of llama500m on an H100. It needs `make gpu-compile`, but no GPU."""
 
 
 def main(settings: Settings) -> None:
     require_among("methods", settings.methods, plan.NAMES)
     require_among("sizes", settings.sizes, plan.SEEDS)
-    if settings.cost:
-        stamp = revisions.stamp(("adamw", "compress", "onebit", "scape", "whiten"))
-        save(settings.out / "cost.json", {"cost": (rows := list(cost.rows()))} | stamp, indent=1)
-        print(markdown(rows))
-        return
     parts: dict[Part, list[Table]] = {
         "tuning": [functools.partial(tables.tuning, names=settings.methods)],
         "table": [

@@ -148,9 +148,7 @@ def bandwidth(name: str, limits: Limits) -> Iterator[Row]:
 
 def _time_against_copy(run: Repeated, copy: Copy, limits: Limits) -> Row:
     secs, copies = [], []
-    for i in range(limits.repeats):
-        if i >= 3 and limits.over:
-            break
+    for _ in limits.turns():
         copies.append(copy.bytes_per_sec())
         secs.append(run.secs())
     reached = run.bytes / np.array(secs)

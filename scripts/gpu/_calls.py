@@ -97,9 +97,6 @@ def _follows_apply(call: Call) -> dict[int, int]:
     return theta | {1: 1, 3: 2} | ({7: 3} if len(call.arrays) > 7 else {})
 
 
-# Inputs ------------------------------------------------------------------------------------------------------------
-
-
 def rows_of(call: Call, size: int) -> Rows:
     block, k = call.static.get("block", BLOCK), call.static.get("k", 0)
     return Rows(size, block, k, call.static.get("k_last"))
@@ -185,9 +182,6 @@ def _of_apply(call: Call, key: jax.Array) -> tuple[Any, ...]:
     buffers = [values(next(keys), a) for a in (theta, h, g)]
     masks = [mask_of(next(keys), rows) for _ in range(2)]
     return *buffers, *masks, values(next(keys), total), jnp.asarray(NUMBERS, jnp.float32), *ages
-
-
-# Bytes -------------------------------------------------------------------------------------------------------------
 
 
 def _size(*arrays: Any) -> int:

@@ -7,16 +7,11 @@ import jax
 import jax.numpy as jnp
 from jax.extend.random import define_prng_impl
 
-
-def _mix(x: jax.Array) -> jax.Array:
-    """Applies MurmurHash3's finalizer."""
-    x = (x ^ x >> 16) * jnp.uint32(0x85EBCA6B)
-    x = (x ^ x >> 13) * jnp.uint32(0xC2B2AE35)
-    return x ^ x >> 16
+from _scape_common.arrays.digest import mix_bits
 
 
 def _hash(key: jax.Array, counter: jax.Array) -> jax.Array:
-    return _mix(key[0] ^ _mix(counter + 1))
+    return mix_bits(key[0] ^ mix_bits(counter + 1))
 
 
 def _words(key: jax.Array, shape: Sequence[int]) -> jax.Array:

@@ -147,3 +147,24 @@ def goals_text(rows: Sequence[Row]) -> str:
         (row["goal"], figure(row["reached"]), words[row["met"]], figure(row.get("triton"))) for row in rows
     ]
     return table("Goals", ("goal", "reached", "", "Triton reaches"), lines)
+
+
+def summary_text(result: Row) -> str:
+    """Shows all tables, and what failed."""
+    card = (result["device"] or {}).get("device")
+    parts = [f"{card}, driver {result['driver']}, JAX {result['versions']['jax']}, commit {result['commit']}"]
+    parts += [
+        checks_text(result["checks"]),
+        update_text(result["update"]),
+        bandwidth_text(result["bandwidth"]),
+    ]
+    parts += [f"{error['task']}: {error['detail']}" for error in result["errors"]]
+    parts.append(goals_text(result["goals"]))
+    if result["settings"]["quick"]:
+        parts.append("Quick: kernels were interpreted on a CPU. None of these times and goals mean anything.")
+    if not anything_checked(result):
+        parts.append("No kernel was checked.")
+    if names := " ".join(result["unchecked"]):
+        advice = f"Fix what is named above or give more --seconds, with --ops {names}"
+        parts.append(f"FAILED to check every operation. {advice}")
+    return "\n".join(parts)

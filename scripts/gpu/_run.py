@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import itertools
 import math
 import time
 from collections.abc import Callable, Iterator
@@ -13,7 +14,6 @@ from pallas_kernels import _pallas
 from pallas_kernels._arg_specs import Call
 from pallas_kernels._dispatch import unavailable_reason
 from scripts.gpu._calls import Op
-from scripts.gpu._prng import make_key
 
 KERNELS = ("pallas", "triton")
 REFERENCE = "xla"
@@ -41,6 +41,10 @@ class Limits:
     @property
     def over(self) -> bool:
         return time.time() > self.until
+
+    def turns(self) -> Iterator[int]:
+        """Counts the repeats of a timing. Once the time is over, it stops after the third."""
+        return itertools.takewhile(lambda turn: turn < 3 or not self.over, range(self.repeats))
 
 
 def quick_shape(op: Op) -> str:
@@ -78,7 +82,3 @@ def absent(row: Row, error: NotImplementedError) -> Iterator[Row]:
     is_missing = kernel == "triton" and unavailable_reason(kernel)
     is_refused = f"no {kernel!r} kernel for this call" in str(error)
     yield row | {"status": "not here" if is_missing or is_refused else "error", "detail": str(error)}
-
-
-def key_like() -> Any:
-    return jax.eval_shape(lambda: make_key(0))

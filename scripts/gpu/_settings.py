@@ -34,7 +34,7 @@ class Settings:
 
 def whole(text: str) -> int:
     """Reads a whole number, which may be written as 100e6."""
-    value = _number(text)
+    value = float(text)
     if not (math.isfinite(value) and value >= 1 and value == int(value)):
         raise argparse.ArgumentTypeError(f"must be a whole number of at least 1, as 15 or 100e6; got {text}")
     return int(value)
@@ -42,17 +42,10 @@ def whole(text: str) -> int:
 
 def seconds(text: str) -> float:
     """Reads a finite positive number."""
-    value = _number(text)
+    value = float(text)
     if not (math.isfinite(value) and value > 0):
         raise argparse.ArgumentTypeError(f"must be a finite number above 0, as 330; got {text}")
     return value
-
-
-def _number(text: str) -> float:
-    try:
-        return float(text)
-    except ValueError:
-        return math.nan
 
 
 def check_writable(out: Path) -> None:

@@ -23,7 +23,6 @@ from scripts.gpu._run import (
     brief,
     compile_function,
     form,
-    key_like,
     quick_shape,
 )
 from scripts.gpu._update import time_updates
@@ -47,9 +46,6 @@ def describe_device() -> Row:
         "jax_memory_limit_gib": round(stats.get("bytes_limit", 0) / 2**30, 1),
         "devices": jax.device_count(),
     }
-
-
-# Correctness -------------------------------------------------------------------------------------------------------
 
 
 def bits(x: jax.Array) -> jax.Array:
@@ -95,9 +91,8 @@ def check(name: str, limits: Limits, rest: bool = False) -> Iterator[Row]:
     with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
         programs: dict[tuple[str, str], Future[Any]] = {}
         for spec, call in chosen.items():
-            programs[spec, "inputs"] = pool.submit(
-                compile_function, functools.partial(op.inputs, call), key_like()
-            )
+            draw = functools.partial(op.inputs, call)
+            programs[spec, "inputs"] = pool.submit(compile_function, draw, make_key(0))
             for implementation in (REFERENCE, *KERNELS):
                 run = form(op, call, implementation, limits.quick)
                 programs[spec, implementation] = pool.submit(compile_function, run, *call.arrays)
@@ -128,9 +123,6 @@ def _check_shape(name: str, spec: str, programs: Mapping[tuple[str, str], Future
             yield row | {"status": "error", "detail": brief(error)}
 
 
-# The process -------------------------------------------------------------------------------------------------------
-
-
 def rows_of_task(task: str, limits: Limits) -> Iterator[Row]:
     """Runs a task, which is "device", "check OP", "check OP rest", "bandwidth OP" or "update IMPLEMENTATION"."""
     kind, _, name = task.partition(" ")
@@ -140,7 +132,7 @@ def rows_of_task(task: str, limits: Limits) -> Iterator[Row]:
     elif limits.over:
         yield not_run(task)
     elif kind == "update":
-        yield from time_updates(name, limits.parameters, limits.repeats, lambda: limits.over, limits.quick)
+        yield from time_updates(name, limits)
     elif kind == "check":
         yield from check(name, limits, bool(rest))
     else:

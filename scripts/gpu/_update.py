@@ -14,7 +14,7 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from scripts.gpu._prng import make_key
-from scripts.gpu._run import OUT_OF_TIME, Row, brief, memory_limit
+from scripts.gpu._run import OUT_OF_TIME, Limits, Row, brief, memory_limit
 
 BASE = "optax.adamw"
 DENSITIES = (0.1, 0.01)
@@ -136,47 +136,34 @@ def methods(implementation: str, few: bool = False) -> dict[str, Callable[[], An
     return optimizers | {f"onebit, {implementation}" if kind else "onebit": onebit}
 
 
-def time_updates(
-    implementation: str, parameters: int, repeats: int, over: Callable[[], bool], few: bool = False
-) -> Iterator[Row]:
-    """Times one optimizer at a time in turns with the baseline; each ratio compares neighbouring runs.
+def time_updates(implementation: str, limits: Limits) -> Iterator[Row]:
+    """Times one optimizer at a time in turns with the baseline, on a model that fits the device.
 
-    Args:
-      implementation: that of SCAPE and onebit, or "default".
-      parameters: maximum size of the model, which also shrinks to fit the device.
-      repeats: timed turns of each method, each with IN_A_ROW updates.
-      over: returns whether the time is over, after which no further method starts, and no turn beyond the third.
-      few: use few leaves and methods.
+    `implementation` is that of SCAPE and onebit, or "default". Each ratio compares neighbouring runs.
     """
-    shapes = llama500m(int(min(parameters, memory_limit() / _BYTES_PER_PARAMETER)), few)
+    shapes = llama500m(int(min(limits.parameters, memory_limit() / _BYTES_PER_PARAMETER)), limits.quick)
     size = sum(int(np.prod(shape)) for shape in shapes.values())
     params, grads = normal(shapes, 0, 0.02), [normal(shapes, seed, 1e-3) for seed in (1, 2)]
     updaters: dict[str, Updater] = {}
-    for name, make in methods(implementation, few).items():
+    for name, make in methods(implementation, limits.quick).items():
         row, start = {"method": name, "params": size}, time.perf_counter()
-        if over():
+        if limits.over:
             yield row | OUT_OF_TIME
             continue
         try:
             updaters[name] = Updater(make(), params, grads)
             yield row | {"status": "compiled", "secs": round(time.perf_counter() - start, 1)}
-            yield row | _summarize(name, size, _take_turns(updaters, repeats, over))
+            yield row | _summarize(name, size, _take_turns(updaters, limits))
         except Exception as error:  # the others are timed anyway
             yield row | {"status": "error", "detail": brief(error)}
         if name != BASE:
             updaters.pop(name, None)
 
 
-def _take_turns(
-    updaters: dict[str, Updater], repeats: int, over: Callable[[], bool]
-) -> dict[str, list[float]]:
-    secs: dict[str, list[float]] = {name: [] for name in updaters}
-    for i in range(repeats):
-        if i >= 3 and over():
-            break
-        for name, updater in updaters.items():
-            secs[name].append(updater.take(IN_A_ROW))
-    return secs
+def _take_turns(updaters: dict[str, Updater], limits: Limits) -> dict[str, list[float]]:
+    """Returns the seconds of each optimizer's update in each turn."""
+    turns = [{name: x.take(IN_A_ROW) for name, x in updaters.items()} for _ in limits.turns()]
+    return {name: [turn[name] for turn in turns] for name in updaters}
 
 
 def _summarize(name: str, size: int, secs: dict[str, list[float]]) -> Row:

@@ -170,14 +170,9 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         **surroundings(),
         "settings": {**dataclasses.asdict(settings), "out": str(settings.out)},
         "device": None,
-        "checks": [],
-        "update": [],
-        "bandwidth": [],
-        "goals": [],
-        "errors": [],
+        **{name: [] for name in ("checks", "update", "bandwidth", "goals", "errors")},
         "interrupted": False,
     }
-    texts = {"check": _report.checks_text, "update": _report.update_text, "bandwidth": _report.bandwidth_text}
 
     def write() -> OSError | None:
         result["secs"] = round(time.time() - began, 1)
@@ -191,6 +186,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         return None
 
     def took(task: str, row: Row | None) -> bool:
+        """Records a row, or the end of a task. Returns whether the other tasks are to run."""
         kind = task.split()[0]
         if row is None:
             print(f"{time.time() - began:6.1f} s  {task}", flush=True)
@@ -205,7 +201,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         elif row["status"] == "error" and not {"spec", "method"} & row.keys():  # the whole task failed
             result["errors"].append({"task": task, **row})
         else:
-            result[{"check": "checks"}.get(kind, kind)].append(row)
+            result["checks" if kind == "check" else kind].append(row)
         return True
 
     until = math.inf if settings.quick else began + settings.seconds
@@ -226,22 +222,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         )
         return 2, result
     unwritten = write()
-    print(
-        f"{device.get('device')}, driver {result['driver']}, JAX {result['versions']['jax']}, commit {result['commit']}"
-    )
-    for kind, text in texts.items():
-        print(text(result[{"check": "checks"}.get(kind, kind)]))
-    for error in result["errors"]:
-        print(f"{error['task']}: {error['detail']}")
-    print(_report.goals_text(result["goals"]))
-    if settings.quick:
-        print("Quick: kernels were interpreted on a CPU. None of these times and goals mean anything.")
-    if not _report.anything_checked(result):
-        print("No kernel was checked.")
-    if names := " ".join(result["unchecked"]):
-        print(
-            f"FAILED to check every operation. Fix what is named above or give more --seconds, with --ops {names}"
-        )
+    print(_report.summary_text(result))
     if unwritten is None:
         print(f"{settings.out} written after {result['secs']:.0f} s")
     else:

@@ -41,7 +41,7 @@ from scape_gasloc.report import read_run
 from scape_gasloc.report.progress import duration
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train.mesh import are_gpus_hidden, idle_gpus
-from scripts.bench._lib.common import save
+from scripts.bench._lib.common import require_among, save
 from scripts.gpu import _hour_plan
 from scripts.gpu import _hour_report as report
 from scripts.gpu._hour_plan import METHODS, SIZES, WORKERS, Size, Trial, trials
@@ -244,10 +244,7 @@ def main(settings: Settings) -> int:
     """Prints the tables; returns the exit code."""
     if not 0 < settings.minutes < math.inf:
         raise ValueError(f"--minutes must be above 0, got {settings.minutes}. Try 25.")
-    if not settings.methods or not set(settings.methods) <= set(METHODS):
-        raise ValueError(
-            f"--methods must be among {', '.join(METHODS)}, got {' '.join(settings.methods) or 'none'}."
-        )
+    require_among("--methods", settings.methods or ["none"], METHODS)
     parse_bandwidth(settings.bandwidth)
     until, out = time.monotonic() + 60 * settings.minutes, settings.out
     (out / "work").mkdir(parents=True, exist_ok=True)

@@ -77,9 +77,6 @@ def test_growth_of_the_explicit_forms_matches_reference(momentum, gamma):
     assert (outer.growth(8) > 1) is (gamma == 0.9)
 
 
-# Graphs in turn, of which one alone is the simplest case -------------------------------------------------------
-
-
 def nesterov_step(anchors, trace, momentum, matrix, rate=0.7):
     """One round of Algorithm 1 without drift, as `step`."""
     rule = Optax(lambda: Sgd(rate, momentum, nesterov=True), len(anchors))

@@ -48,9 +48,6 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
     round(state, change(make_batches(WORKERS, HELD)), steps)
 
 
-# Settings -----------------------------------------------------------------------------------------------------
-
-
 @rows({
     "learning_rate must be a finite number >= 0, got -0.1. Typical: 0.7.": lambda: gj.diloco(-0.1),
     "learning_rate must be a finite number >= 0, got nan": lambda: gj.nesterov_gossip(NAN),
@@ -136,9 +133,6 @@ def test_mixing_matrix_of_another_size_is_refused():
         wrapped.init(make_params())
 
 
-# Parameters ---------------------------------------------------------------------------------------------------
-
-
 def other_model() -> dict[str, np.ndarray]:
     return make_params() | {"embedding": np.ones((9, 3), np.float32)}
 
@@ -183,9 +177,6 @@ def test_workers_that_start_from_different_weights_are_refused():
         ValueError, "start from the same parameters .. 'embedding' of worker(s) [2] .. from one seed"
     ):
         round.init(params)
-
-
-# A state ------------------------------------------------------------------------------------------------------
 
 
 @rows({
@@ -243,9 +234,6 @@ def test_halves_out_of_turn_are_refused(delay, first, second):
         with raises(ValueError, turn + " after the first"):
             call(state)
     halves[second](state)
-
-
-# Steps and batches --------------------------------------------------------------------------------------------
 
 
 @rows({

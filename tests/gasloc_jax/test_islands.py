@@ -133,9 +133,6 @@ def test_island_residuals_have_a_fragment_axis():
         assert a.shape == b.shape and a.sharding.is_equivalent_to(b.sharding, b.ndim)
 
 
-# Bad input ----------------------------------------------------------------------------------------------------
-
-
 def test_an_island_whose_devices_go_apart_is_refused():
     """AdamW on each device's own rows would leave four different models on one worker, silently."""
     round = make_round(gj.gasloc(axis_name="worker"), 2, optax.adamw(0.02), island_size=2)

@@ -35,8 +35,6 @@ def one_update(tx, params):
     return tx.update(params, tx.init(params), params)[0]
 
 
-# In a chain ---------------------------------------------------------------------------------------------------
-
 WRONG = {
     "adamw": lambda outer: optax.chain(optax.adamw(3e-3), outer),
     "sgd": lambda outer: optax.chain(optax.clip(1.0), optax.sgd(0.1), outer),
@@ -125,8 +123,6 @@ def test_advice_of_the_chain_warning_trains():
     assert plain_loss(step.mean(params), batch_of(99)) < 0.5 * plain_loss(plain_params(), batch_of(99))
 
 
-# inject_hyperparams -------------------------------------------------------------------------------------------
-
 FACTORIES = "gasloc nesterov_gossip diloco local_sgd local_gossip local_dadam dadam noloco".split()
 NARROW = {"w": np.ones(4, jnp.bfloat16)}
 
@@ -167,9 +163,6 @@ def test_a_decay_that_is_rounded_to_one_in_a_round_is_refused(name):
         state = run.init(NARROW)
     state, metrics = run(state, BATCHES, 2)
     assert not metrics["skipped"].any() and (np.asarray(state.params["w"], np.float32) < 1).all()
-
-
-# Leaves and states --------------------------------------------------------------------------------------------
 
 
 @long

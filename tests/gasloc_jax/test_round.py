@@ -59,9 +59,6 @@ def long_run() -> Run:
     return Run(round, state, metrics, traces, donated)
 
 
-# Programs and state -------------------------------------------------------------------------------------------
-
-
 def test_one_compile_for_fifty_rounds():
     """A weak type, a moved state, a number of steps or a graph known to Python would trace again."""
     r = long_run()
@@ -161,9 +158,6 @@ def test_halves_equal_the_round():
     assert_close(on_host(other), on_host(state))
 
 
-# Metrics ------------------------------------------------------------------------------------------------------
-
-
 def test_loss_is_the_mean_over_a_worker_s_own_steps():
     round, state = fresh()
     batches = make_batches(WORKERS, MOST, seed=0)
@@ -193,9 +187,6 @@ def test_a_step_s_own_metrics_are_averaged():
     _, metrics = round(round.init({"w": jnp.ones(2)}), batches, [4, 2])
     assert np.asarray(metrics["loss"]).tolist() == [1.5, 4.5]
     assert np.asarray(metrics["position"]).tolist() == [1.5, 0.5]
-
-
-# Users' trees -------------------------------------------------------------------------------------------------
 
 
 def test_round_accepts_nnx_state_none_and_empty_leaves():

@@ -54,9 +54,6 @@ def test_schedules_count_exchanges_of_a_fragment(outer):
         assert updates.tolist() == [-0.25 * rate]
 
 
-# Weights and non-finite workers -------------------------------------------------------------------------------
-
-
 def test_pseudo_gradient_can_be_weighted_by_steps():
     """Worker n drifts by H_n; uniform it proposes that, by steps H_n * H_n / 2."""
     for weight, wanted in (("uniform", (1 + 3) / 2), ("steps", (1 * 0.5 + 3 * 1.5) / 2)):

@@ -87,9 +87,6 @@ def test_exponential_reaches_all_after_log2_rounds(size):
     np.testing.assert_allclose(product, np.full((size, size), 1 / size))
 
 
-# The draw -----------------------------------------------------------------------------------------------------
-
-
 def test_graphs_never_change():
     """Pinned: a run resumed under another version, or joined by another machine, must see the same graphs."""
     pool = gj.random_pairs(seed=7).build(8)
@@ -127,9 +124,6 @@ def test_draws_are_uniform_and_depend_on_the_seed():
         repeats = sum(a == b for a, b in itertools.pairwise(drawn)) / rounds
         assert abs(repeats - 1 / 7) < 0.02, "a round must not tell the next one"
     assert sum(a == b for a, b in zip(*draws.values(), strict=True)) / rounds < 0.17
-
-
-# Spectral gap -------------------------------------------------------------------------------------------------
 
 
 def ring_gap(n: int) -> float:
@@ -203,9 +197,6 @@ def test_rounds_to_consensus_are_counted():
     rounds = {gj.complete(): 1, gj.mixing_matrix(bits): 3, gj.random_pairs(): None, gj.ring(): None}
     assert {topology: topology.build(8).rounds_to_agree() for topology in rounds} == rounds
     assert gj.random_ring().build(3).rounds_to_agree() == 1
-
-
-# Bytes and a user's matrix ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

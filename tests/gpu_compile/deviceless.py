@@ -72,9 +72,6 @@ def run(module: str, *arguments: str, with_code: bool = True) -> list[dict[str, 
         )
 
 
-# Inside that process ---------------------------------------------------------------------------------------------
-
-
 def compile_on(mesh: Any, jitted: Callable[..., Any], *arrays: Any, spills: bool = False) -> Any:
     """The compiled program of a jitted function on a mesh of `devices`; raises where a kernel spills, unless it may."""
     with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):

@@ -126,9 +126,6 @@ def test_the_kernel_reads_inside_its_buffers(kernel):
     assert np.isfinite(squares).all()
 
 
-# The next mask ----------------------------------------------------------------------------------------------------
-
-
 @long
 @every_form
 @few

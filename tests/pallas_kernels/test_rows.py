@@ -123,9 +123,6 @@ def wide(x: np.ndarray, fill) -> np.ndarray:
     return np.concatenate([x, np.full((SENTINELS,), fill, x.dtype)])
 
 
-# Packing ----------------------------------------------------------------------------------------------------------
-
-
 @long
 @few
 @given(st.data(), st.sampled_from([(0,), (1,), (31,), (33,), (B - 1,), (B,), (B + 1,), (3, 37), (2, 2, B)]))
@@ -146,9 +143,6 @@ def test_pack_takes_masks_of_any_integer_dtype(dtype):
     """Set is what is not zero: a 2 is one bit, not the bit beside it."""
     mask = (np.arange(45) % 3).astype(dtype)
     assert_bit_equal(in_every_form(bits.pack_rows, mask, block=32), numpy_pack(mask != 0))
-
-
-# Selection --------------------------------------------------------------------------------------------------------
 
 
 @long
@@ -214,9 +208,6 @@ def test_select_at_the_default_block_against_numpy(form):
     assert_bit_equal(np.asarray(got), numpy_pack(selected(x, [705, 705, 17], 4096)))
 
 
-# Kept entries -----------------------------------------------------------------------------------------------------
-
-
 def cut_of(rows):
     return {"k": rows.k, "k_last": rows.k_last, "block": rows.block}
 
@@ -266,9 +257,6 @@ def test_bfloat16_round_trips_at_the_default_block():
     assert_bit_equal(back, np.where(mask, x, np.zeros_like(x)))
     columns = in_every_form(compact.index_rows, words, size=x.size, k=705)
     assert_bit_equal(in_every_form(compact.mask_rows, columns, size=x.size), words)
-
-
-# Outside of the buffers -------------------------------------------------------------------------------------------
 
 
 def check_inside(kernel, wanted, sentinel, *arrays, **static):

@@ -93,9 +93,6 @@ def test_empty_input_gives_empty_output():
     assert jit_select(np.zeros((0, 32), np.float32), 3).shape == (0, 32)
 
 
-# The kernels' search, which the forms of test_rows.py also run -------------------------------------------------------
-
-
 def gradients(kind):
     """float32 (64, 4096), rows that occur in training, or that no guess is good for."""
     rng = np.random.default_rng(4)

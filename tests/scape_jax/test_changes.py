@@ -167,8 +167,6 @@ def test_moments_that_differ_only_by_rounding_are_kept():
     assert_close(*(on_host(train(SCAPE(), params, x, steps=1)[0]) for x in (rounded, state)), "params")
 
 
-# Which leaves are norms ------------------------------------------------------------------------------------------------
-
 PRE_NORM = {"PreNorm_0/Dense_0/kernel": (32, 32), "PreNorm_0/LayerNorm_0/scale": (4, 32)}
 
 
@@ -216,9 +214,6 @@ def test_an_optimizer_of_nnx_whose_state_would_grow_gets_advice():
     optimizer.tx = SCAPE(axis_name=None)
     with pytest.raises(ValueError, match=r"Make a new nnx\.Optimizer"):
         nnx.jit(lambda model, optimizer: optimizer.update(model, nnx.state(model)))(model, optimizer)
-
-
-# Sharded master weights ------------------------------------------------------------------------------------------------
 
 
 def test_any_number_of_ticks_adds_one_rounding_error():
@@ -290,8 +285,6 @@ def test_nothing_may_follow_sharded_weights():
     with pytest.raises(ValueError, match="must be last"):
         make_step(optax.chain(SHARDED(), optax.scale(2.0)), 2).init(make_params(shapes=SHAPES))
 
-
-# The optimizers that people write --------------------------------------------------------------------------------------
 
 EMBEDDED = {"embed": (16, 8), "kernel": (8, 16)}
 

@@ -35,8 +35,6 @@ def raises(kind: type[Exception], *parts: str) -> Any:
     return pytest.raises(kind, match="(?s)" + ".*".join(re.escape(part) for part in parts))
 
 
-# Settings -------------------------------------------------------------------------------------------------
-
 BAD_SCAPE = [
     ({"density": 1.5}, "density must be in (0, 1], got 1.5. Use 1.0 for a dense exchange."),
     ({"density": True}, "density must be in (0, 1], got True."),
@@ -163,9 +161,6 @@ def test_bad_arguments_of_wire_bytes_are_refused():
             scape_jax.wire_bytes(params, **options)
 
 
-# Axis and transformation ----------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     ("axis", "given"), [(("data", "model"), "'model'"), (None, "None")], ids=["unknown", "none"]
 )
@@ -227,9 +222,6 @@ def test_wrappers_that_look_at_local_gradients_are_refused(wrap, parts):
 def test_bad_accumulation_is_refused():
     with raises(ValueError, "accumulate must be a whole number >= 1, got 0"):
         step_of(SCAPE(axis_name="data"), accumulate=0)
-
-
-# Parameters and batches -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("make", OPTIMIZERS)
@@ -302,9 +294,6 @@ def test_leaves_of_one_batch_have_equal_rows():
     step, state = own_step()
     with raises(ValueError, "equally many rows", "'x': 8, 'y': 4", "Cut or pad"):
         step(make_params(), state, {"x": np.ones((8, 2)), "y": np.ones(4)})
-
-
-# A state --------------------------------------------------------------------------------------------------
 
 
 SHAPE = functools.partial(jax.ShapeDtypeStruct, dtype=jnp.float32)

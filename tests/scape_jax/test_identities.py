@@ -38,8 +38,6 @@ def scape_states(records: list) -> list[scape_jax.ScaleByScapeState]:
     return [state_of(state, scape_jax.ScaleByScapeState) for _, state, _ in records]
 
 
-# ---- AdamS by hand
-
 HAND_CHECKED = [
     ("none", 0.95, {1: ".447", 2: ".779", 5: "1.016"}),
     ("both", 0.95, {1: "1.0", 2: "1.280", 5: "1.180", 50: ".966"}),
@@ -75,9 +73,6 @@ def test_clipping_after_m_makes_the_step_larger(clip_order: str, value: float) -
     assert_close(state.stats.clip_factor, jnp.float32(0.1))
 
 
-# ---- Error feedback
-
-
 def test_momentum_plus_residual_is_conserved() -> None:
     """mean_n e_t + m_t = b1 m_{t-1} + (1-b1) mean_n g_t + mean_n e_{t-1}: no mass is lost."""
     b1, params, batches = 0.9, make_params(shapes=FEW), make_batches(8, 6, shapes=FEW)
@@ -92,9 +87,6 @@ def test_momentum_plus_residual_is_conserved() -> None:
             h = state.h[path].astype(np.float64)
             m[path], e[path] = np.where(mask[path], h[0], 0.0), np.where(mask[path], 0.0, h.mean(0))
             assert_close((m[path] + e[path]).astype(np.float32), before, terms=16, dtype=jnp.float32)
-
-
-# ---- Rows, owners and ties
 
 
 @pytest.mark.sampled
@@ -123,9 +115,6 @@ def test_union_is_exact_and_ties_go_to_the_lower_index(num_workers: int, selecti
         np.testing.assert_array_equal(mask, rows)
     for state in scape_states(records):
         assert not numpy_unpack(state.mask["w"], 256)[size:].any(), "pad bits must be zero"
-
-
-# ---- Dense limits
 
 
 def test_density_1_is_dense_adams() -> None:
@@ -169,9 +158,6 @@ def test_one_worker_sends_nothing_at_any_density() -> None:
     step = make_step(scape(0.1, density_warmup_steps=5, mask_every=2, codec="index"), 1)
     step.init(make_params())
     assert step.collective_bytes()["num_all_reduce"] == step.collective_bytes()["num_all_gather"] == 0
-
-
-# ---- W workers and one
 
 
 @pytest.mark.parametrize(("num_workers", "accumulate"), [(1, 2), (2, 1)])

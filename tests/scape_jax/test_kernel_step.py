@@ -155,9 +155,6 @@ def test_only_what_is_sent_is_checked(on_gpu, value, implementation):
     assert np.isfinite(scape_state(runs[0][1]).h["w"]).all()
 
 
-# Which step is taken ----------------------------------------------------------------------------------------------
-
-
 def traced_kernels(**settings):
     """Whether a traced step holds kernels."""
     tx = scape_jax.scape(1e-2, density=0.1, block_size=settings.pop("block_size", BLOCK), **settings)

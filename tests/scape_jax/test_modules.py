@@ -38,9 +38,6 @@ def trained(model: nnx.Module, workers: int, accumulate: int, steps: int = 2) ->
     return losses, opt_state
 
 
-# By hand ----------------------------------------------------------------------------------------------------
-
-
 @functools.partial(jax.jit, static_argnums=0)
 def loss_and_grads(graphdef: Any, params: Any, rest: Any, batch: Any) -> Any:
     """(loss, gradients, the rest after the call) as any user of flax.nnx gets them."""
@@ -159,9 +156,6 @@ def test_multi_device_workers_match_single_device_workers():
             model, opt_state, _ = step(model, opt_state, make_batch(seed))
         ends.append(values(model))
     assert_close(*ends, "params")
-
-
-# What is trained --------------------------------------------------------------------------------------------
 
 
 class Adapted(nnx.Module):

@@ -19,8 +19,6 @@ def step_of(loss: Any, workers: int = 1, **options: Any) -> scape_jax.TrainStep:
     return scape_jax.make_train_step(loss, sgd("data"), mesh_of(workers), **options)
 
 
-# flax.linen -------------------------------------------------------------------------------------------------
-
 NET = LinenNet()
 
 
@@ -81,9 +79,6 @@ def test_linen_matches_a_hand_written_step(workers, accumulate):
     assert {name: float(metrics[name]) for name in figures} == pytest.approx(figures, rel=1e-5)
 
 
-# Auxiliary values -------------------------------------------------------------------------------------------
-
-
 def masked(params: Any, batch: Any) -> Any:
     total = jnp.sum(batch["mask"])
     return jnp.sum(batch["mask"] * params["w"] * batch["x"]) / total, {
@@ -107,8 +102,6 @@ def test_auxiliary_values_are_averaged_as_the_loss_is(workers, accumulate):
     assert float(metrics["loss"]) == pytest.approx(2 * wanted, rel=1e-6)
     assert float(metrics["count"]) == pytest.approx(3)
 
-
-# Errors, before anything is compiled ------------------------------------------------------------------------
 
 X = jnp.ones((2, 2))
 WRONG = {

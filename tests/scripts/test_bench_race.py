@@ -122,10 +122,7 @@ def test_the_table_has_the_fastest_variant_for_each_link(raced):
     rows = {row["method"]: list(row.values())[2:] for row in raced[2]["race"]}
     assert rows["DDP in bfloat16"] == ["1/2", "-0.004 ± 0.000", "1,020", "133*", "867*", "51*"]
     assert rows[f"{DILOCO} in bfloat16, rounds of 10"][-2].endswith(", rounds of 30")
-    assert (
-        list(raced[2]["on_h100s"][0].values())[2:] == ["1.6", "1.7", "90"]
-        and (raced[0] / "race.png").exists()
-    )
+    assert (raced[0] / "race.png").exists()
 
 
 def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):

@@ -172,7 +172,7 @@ def test_updates_shrink_to_the_card_and_keep_two_optimizers(monkeypatch):
     monkeypatch.setattr(_update, "Updater", Counted)
     monkeypatch.setattr(_update, "normal", lambda *_: None)
     monkeypatch.setattr(_update, "memory_limit", lambda: 6e9)
-    *_, last = _update.time_updates("default", _gpu_settings.PARAMETERS, 1, lambda: False)
+    *_, last = _update.time_updates("default", Limits(False, _gpu_settings.PARAMETERS, 1))
     assert counts == [1] + [2] * 6 and 50e6 < last["params"] < 100e6 and last["ratio_median"] == 1
 
 

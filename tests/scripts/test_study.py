@@ -15,7 +15,6 @@ from scripts.bench import (
     nodes,
     scape_paper,
     straggler,
-    swarm,
     whitening,
 )
 from scripts.bench._lib.english import bind_to_text
@@ -34,7 +33,6 @@ TABLES = {
     "scape_paper/long": {"long_runs": scape_paper.long_runs},
     "scape_paper/rule": {f"rule_{name}": table for name, table in rule_runs.TABLES.items()},
     "straggler/runs": {"straggler": lambda study: straggler.table(study, [0.1])},
-    "swarm/runs": {"faults": swarm.faults, "faults_loss": swarm.faults_loss},
     "whitening/runs": whitening_tables.TABLES,
 }
 

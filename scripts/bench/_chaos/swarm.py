@@ -23,7 +23,7 @@ from scape_gasloc.launch.workers import Workers
 from scape_gasloc.report import SUMMARY_FILE, metrics
 from scripts.bench._chaos.settings import Settings
 from scripts.bench._lib.common import make_links, require_among
-from scripts.bench._lib.processes import HOST_PROCESS, POLL_SECS, ROOT, Group, cache_variables
+from scripts.bench._lib.processes import POLL_SECS, ROOT, Group, cache_variables
 from scripts.bench._lib.tables import Row
 
 # Mistyped settings that are each member's own choice.
@@ -290,9 +290,8 @@ def run(settings: Settings) -> Row:
         raise ValueError(f"minutes must be above 1, got {minutes}: the last one has no faults.")
     prepare_stdlib()
     environment = cache_variables(settings.work / "compiled") | {PASSWORD_VARIABLE: secrets.token_urlsafe()}
-    with Workers(
-        make_links(BROKEN + 1, bandwidth=MBIT * 1e6), HOST_PROCESS, environment=environment
-    ) as hosts:
+    command = [sys.executable, "-m", "scripts.bench._chaos.host_process"]
+    with Workers(make_links(BROKEN + 1, bandwidth=MBIT * 1e6), command, environment=environment) as hosts:
         chaos = Chaos(
             hosts, settings.work, round(60 * minutes / ROUND_SECS), settings.seed, settings.arguments
         )

@@ -5,6 +5,7 @@ everything else is measured, not estimated.
 """
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 from unittest import mock
@@ -64,11 +65,8 @@ class Programs(NamedTuple):
 def make_programs(name: str, config: models.LlamaConfig, mesh: Mesh, rows: int, local_steps: int) -> Programs:
     """Compiles the programs of a method in simulate.METHODS. Every process calls it for the same method."""
     method, own = METHODS[name], {"process_index": jax.process_index(), "process_count": int(mesh.size)}
-    shape = {
-        "global_batch": rows * int(mesh.size),
-        "length": config.max_length,
-        "num_workers": int(mesh.size),
-    }
+    workers = int(mesh.size)
+    shape = {"global_batch": rows * workers, "length": config.max_length, "num_workers": workers}
     with make_loader(prepare_stdlib().train, seed=0, **shape, **own) as loader:
         tokens = np.stack([next(loader)["tokens"] for _ in range(local_steps)])
     if method.in_rounds:
@@ -76,36 +74,27 @@ def make_programs(name: str, config: models.LlamaConfig, mesh: Mesh, rows: int, 
     return _step(method.make(), config, mesh, tokens[0])
 
 
-class _Steps:
-    """A training step with its parameters and state, which every call replaces."""
-
-    def __init__(self, step: scape_jax.TrainStep, params: Any, opt_state: Any, batch: Any):
-        self.step, self.batch = step, batch
-        self.params, self.opt_state = params, opt_state
-
-    def __call__(self) -> Any:
-        self.params, self.opt_state, metrics = self.step(self.params, self.opt_state, self.batch)
-        return jax.block_until_ready(metrics)
-
-
 def _step(tx: Any, config: models.LlamaConfig, mesh: Mesh, tokens: np.ndarray) -> Programs:
     loss_fn, workers = models.loss_fn(config), int(mesh.size)
     mesh = Mesh(mesh.devices, (AXIS_NAME,), axis_types=mesh.axis_types)
     batch = place({"tokens": tokens}, mesh, AXIS_NAME)
-    make_step = lambda: scape_jax.make_train_step(loss_fn, tx, mesh, axis_name=AXIS_NAME)  # noqa: E731
-    step = make_step()
+    step, silent = (scape_jax.make_train_step(loss_fn, tx, mesh, axis_name=AXIS_NAME) for _ in range(2))
     params = step.place(models.init_params(config, 0))
-    whole = _Steps(step, params, step.init(params), batch)
+    states = {"whole": (params, step.init(params))}
+
+    def advance(name: str, train_step: scape_jax.TrainStep) -> None:
+        params, opt_state, _ = jax.block_until_ready(train_step(*states[name], batch))
+        states[name] = params, opt_state
+
+    whole, alone = functools.partial(advance, "whole", step), functools.partial(advance, "alone", silent)
     for _ in range(1 + getattr(tx, "final_count", 0)):
         whole()
-    silent = make_step()
-    params = jax.tree.map(jnp.copy, whole.params)
-    silent.init(params)  # before the block below, because it checks that messages are sent
-    alone = _Steps(silent, params, jax.tree.map(jnp.copy, whole.opt_state), batch)
+    states["alone"] = jax.tree.map(jnp.copy, states["whole"])
+    silent.init(states["alone"][0])  # before the block below, because it checks that messages are sent
     with without_messages(workers):
         alone()
     gradients = _on_each(lambda params, batch: scape_jax.loss_and_grads(loss_fn, params, batch, 1), mesh)
-    params = jax.tree.map(jnp.copy, whole.params)
+    params = jax.tree.map(jnp.copy, states["whole"][0])
     compute = lambda: jax.block_until_ready(gradients(params, batch))  # noqa: E731
     compute()
     return Programs(whole, alone, compute, step.wire_bytes().total_bytes, 1)

@@ -16,7 +16,6 @@ from scripts.bench._lib.hosts import Host, start_logged
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 POLL_SECS = 0.05
-HOST_PROCESS = (sys.executable, "-m", "scripts.bench._lib.host_process")
 # For a peer's process, what `keep_heap` does for ours.
 HEAP_KEPT = {
     "MALLOC_MMAP_MAX_": "0",
@@ -55,26 +54,17 @@ class Group:
         own_arguments: Sequence[Sequence[str]] = (),
     ):
         hosts, count = ((), count) if isinstance(count, int) else (count, len(count))
-        address = f"127.0.0.1:{_free_port()}"
+        group = {"JAX_COORDINATOR_ADDRESS": f"127.0.0.1:{_free_port()}", "JAX_NUM_PROCESSES": str(count)}
         self.files = [folder / f"process-{index}.txt" for index in range(count)]
         self.processes: list[subprocess.Popen] = []
         for index, path in enumerate(self.files):
-            command = [
-                sys.executable,
-                str(program),
-                *(own_arguments[index] if own_arguments else ()),
-                *arguments,
-            ]
-            group = {
-                "JAX_COORDINATOR_ADDRESS": address,
-                "JAX_NUM_PROCESSES": str(count),
-                "JAX_PROCESS_ID": str(index),
-            }
-            own = {**environment, **group}
-            process = (
-                hosts[index].start(command, own, path) if hosts else start_logged(command, folder, own, path)
-            )
-            self.processes.append(process)
+            own_flags = own_arguments[index] if own_arguments else ()
+            command = [sys.executable, str(program), *own_flags, *arguments]
+            variables = {**environment, **group, "JAX_PROCESS_ID": str(index)}
+            if hosts:
+                self.processes.append(hosts[index].start(command, variables, path))
+            else:
+                self.processes.append(start_logged(command, folder, variables, path))
 
     def output(self, index: int) -> str:
         """Returns the output of a process so far."""

@@ -53,7 +53,7 @@ def serve(make_step: Callable[[Task], Callable[[], float]]) -> None:
     answer()
     for _ in commands():
         secs = []
-        for _ in range(task.period or 3):
+        for _ in range(3):
             began, loss = time.perf_counter(), step()
             secs.append(time.perf_counter() - began)
-        answer(secs=float((np.mean if task.period else np.median)(secs)), loss=loss)
+        answer(secs=float(np.median(secs)), loss=loss)

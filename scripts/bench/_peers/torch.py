@@ -1,4 +1,4 @@
-"""PyTorch's side of peers.py: GPT-2 with one product for queries, keys and values, flash attention, fused AdamW, and DDP."""
+"""PyTorch's side of peers.py: GPT-2 with one product for queries, keys and values, flash attention and fused AdamW."""
 
 import os
 from collections.abc import Callable
@@ -75,22 +75,6 @@ class GPT(torch.nn.Module):
         )
 
 
-class Pretrained(torch.nn.Module):
-    """A model as transformers trains it."""
-
-    def __init__(self, task: Task):
-        import transformers
-
-        super().__init__()
-        self.model = transformers.AutoModelForCausalLM.from_pretrained(
-            task.pretrained, dtype=torch.float32
-        ).train()
-
-    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
-        logits = self.model(tokens[:, :-1], use_cache=False).logits
-        return functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
-
-
 def join_group() -> None:
     """Joins the launcher's processes by the variables that torchrun would set, which Trainer reads too."""
     host, port = os.environ["JAX_COORDINATOR_ADDRESS"].split(":")
@@ -102,15 +86,11 @@ def join_group() -> None:
 
 
 def make_step(task: Task) -> Callable[[], float]:
-    model: Any = Pretrained(task) if task.pretrained else GPT(task)
+    model: Any = GPT(task)
     tokens = torch.tensor(task.tokens()).long()
     optimizer = torch.optim.AdamW(
         model.parameters(), LEARNING_RATE, (B1, B2), weight_decay=WEIGHT_DECAY, fused=True
     )
-    if task.processes > 1:
-        torch.set_num_threads(max(1, len(os.sched_getaffinity(0)) // task.processes))
-        join_group()
-        model = nn.parallel.DistributedDataParallel(model)
     if task.form == "compiled":
         model = torch.compile(model)
 

@@ -1,7 +1,5 @@
 """The tables and the picture of race.py."""
 
-import itertools
-import math
 from collections.abc import Iterator, Mapping
 
 import numpy as np
@@ -9,14 +7,11 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from scape_gasloc import models
-from scape_gasloc.config import preset
-from scape_gasloc.train._hardware import DEVICES, UTILISATION, flops_per_token
 from scripts.bench._lib.study import Study
 from scripts.bench._lib.tables import Row
-from scripts.bench._race.contestants import BASELINE, BFLOAT16, CONTESTANTS, PEERS
+from scripts.bench._race.contestants import BASELINE, CONTESTANTS, PEERS
 from scripts.bench._race.plan import EVEN, FREE, LINKS, LONGEST, OPTIMIZERS, UNEVEN
-from scripts.bench._race.task import WORKERS, Run
+from scripts.bench._race.task import Run
 from scripts.bench._race.timings import Field, Timings, secs_at
 
 Fields = Mapping[str, Field]  # by optimizer
@@ -56,29 +51,6 @@ def table(fields: Fields, study: Study[Run], timings: Timings) -> Iterator[Row]:
                 UNEVEN: secs_cell(timings, slow, UNEVEN) + variant(slow) * (slow != run),
                 FREE: secs_cell(timings, run, FREE),
             }
-
-
-def on_h100s(fields: Fields, timings: Timings) -> Iterator[Row]:
-    """Yields the link on which llama500m's gradients take as large a share of an H100's time as DDP's in bfloat16 here.
-
-    That link has no latency. To weigh as much as here, a round trip would have to grow as the step does.
-    """
-    config = preset("llama500m")
-    model, tokens = config.model.build(), config.tokens_per_step / config.mesh.data
-    step_secs = tokens * flops_per_token(model, config.data.length) / (UTILISATION * DEVICES["h100"].flops)
-    gigabits = 16 * models.num_params(model) * 2 * (WORKERS - 1) / WORKERS / 1e9
-    for (optimizer, field), link in itertools.product(fields.items(), (EVEN, UNEVEN)):
-        for _, run in field.get(BFLOAT16, ()):
-            free, limited = timings.median(run, FREE), timings.median(run, link)
-            if free < limited < math.inf:
-                share = limited / free - 1
-                yield {
-                    "optimizer": OPTIMIZERS[optimizer],
-                    "links": link,
-                    "exchange over computation": f"{share:.1f}",
-                    "Gbit/s for H100s": f"{gigabits / (share * step_secs):.1f}",
-                    "times as long a step on H100s": f"{step_secs / (free / run.steps):.0f}",
-                }
 
 
 def _draw(axes: Axes, study: Study[Run], timings: Timings, run: Run, link: str, colour: str) -> Line2D:

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 from examples.torch_hook import CompressState, compress_hook
+from scripts.bench._lib.interface import HEADER_BYTES, count_sent
 from scripts.bench._race.task import MUON_MOMENTUM, Run, threads
 from scripts.bench._race.torch_llama import Llama
 
@@ -79,10 +80,9 @@ def ddp(model: torch.nn.Module, exchange: str, rank: int) -> Any:
 
 
 def sent_bytes() -> int:
-    """What this worker's link has sent, without the 66 bytes of each packet's headers."""
-    lines = pathlib.Path("/proc/net/dev").read_text().splitlines()
-    counts = next(x for x in lines if f"{os.environ['GLOO_SOCKET_IFNAME']}:" in x).split(":")[1].split()
-    return int(counts[8]) - 66 * int(counts[9])
+    """Returns what this worker's link has sent, without the headers of its packets."""
+    sent = count_sent()
+    return sent.bytes - HEADER_BYTES * sent.packets
 
 
 @contextlib.contextmanager

@@ -1,6 +1,6 @@
-"""A machine of a swarm's bench, which starts a process behind its link and sends it signals.
+"""A machine of a swarm in chaos.py, which starts a process behind its link and sends it signals.
 
-    {"host": n, "start": command, "output": path, "joins_group": whether the processes form one run of JAX}
+    {"host": n, "start": command, "output": path}
     {"host": n, "signal": number}
     {}
 
@@ -24,10 +24,7 @@ def main() -> None:
     answer()
     for command in commands():
         if command.get("host") == host and "start" in command:
-            environment = os.environ if command.get("joins_group") else alone
-            process = start_logged(
-                command["start"], pathlib.Path(), environment, pathlib.Path(command["output"])
-            )
+            process = start_logged(command["start"], pathlib.Path(), alone, pathlib.Path(command["output"]))
         elif command.get("host") == host and process is not None:
             process.send_signal(command["signal"])
             if command["signal"] == signal.SIGKILL:
