@@ -36,9 +36,6 @@ class Leaf:
     def words(self) -> jax.ShapeDtypeStruct:
         return jax.ShapeDtypeStruct((self.rows.words,), jnp.uint32)
 
-    def payload(self) -> jax.ShapeDtypeStruct:
-        return jax.ShapeDtypeStruct((self.rows.kept,), self.dtype)
-
     def cut(self, *names: str) -> dict[str, Any]:
         """Returns the named row settings as keyword arguments for an operation."""
         values = {"k": self.rows.k, "k_last": self.rows.k_last, "block": self.block, "size": self.size}

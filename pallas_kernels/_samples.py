@@ -88,23 +88,11 @@ def _with_nonfinite(x: np.ndarray, is_allowed: bool = True) -> np.ndarray:
     return x
 
 
-def any_values(*arrays: jax.Array) -> Sample:
-    """Serves kernels that accept all shapes and values."""
-    draw = _Draw()
-    return Sample([draw.integers((2, 8200), 0, 2, x.dtype) for x in arrays], {})
-
-
-def unpack(words: jax.Array) -> Sample:
-    return Sample([_Draw().integers((2, 257), 0, 1 << 32, np.uint32)], {"size": 8200})
-
-
-def compaction(name: str, x: jax.Array, *_: jax.Array, rows: Rows) -> Sample:
-    """Serves the function `name` of `compact.reference`."""
+def compaction(name: str, x: jax.Array, *, rows: Rows) -> Sample:
+    """Samples `index_rows` if `name` is "indices", and `mask_rows` if it is "mask"."""
     draw, rows = _Draw(), _few_rows(rows)
-    if name == "mask":
-        return Sample([draw.columns(rows).astype(x.dtype).ravel()], {"rows": rows})
-    sizes = {"indices": (), "compact": (rows.size,), "scatter": (rows.size, rows.kept)}[name]
-    return Sample([*(draw.values(n, x.dtype) for n in sizes), draw.mask(rows)], {"rows": rows})
+    array = draw.columns(rows).astype(x.dtype).ravel() if name == "mask" else draw.mask(rows)
+    return Sample([array], {"rows": rows})
 
 
 def select_rows(x: jax.Array, *_: jax.Array, rows: Rows, num_rows: int | None, given_k: bool) -> Sample:

@@ -1,4 +1,4 @@
-"""Packs and unpacks bit masks in plain JAX, which defines the format and runs on CPUs.
+"""Packs and unpacks bit masks in plain JAX, which defines the format.
 
 Entry i of a mask is bit i % 32 (lowest first) of word i // 32. A mask of n entries has ceil(n / 32) words; the pad bits
 of the last word are written as zero and ignored when read.

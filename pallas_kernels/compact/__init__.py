@@ -1,10 +1,9 @@
 """Converts a bit mask with a fixed number of set bits per row to the list of its entries, and back.
 
-The functions of `reference.py` are plain JAX; `compact_rows`, `scatter_rows`, `index_rows` and `mask_rows` are kernels
-on a GPU.
+The functions of `reference.py` are plain JAX; `index_rows` and `mask_rows` are kernels on a GPU.
 """
 
-from pallas_kernels.compact._rows_ops import compact_rows, index_rows, mask_rows, scatter_rows
+from pallas_kernels.compact._rows_ops import index_rows, mask_rows
 from pallas_kernels.compact.reference import (
     cumsum_rows,
     in_turn,
@@ -18,7 +17,6 @@ from pallas_kernels.compact.reference import (
 )
 
 __all__ = [
-    "compact_rows",
     "cumsum_rows",
     "in_turn",
     "index_rows",
@@ -29,6 +27,5 @@ __all__ = [
     "materialize",
     "put_kept",
     "row_indices",
-    "scatter_rows",
     "word_starts",
 ]

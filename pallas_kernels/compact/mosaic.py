@@ -28,72 +28,30 @@ def _row_word_range(row: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
     return row * rows.row_words, jnp.minimum((row + 1) * rows.row_words, rows.words)
 
 
-def _for_each_kept(words_ref: Any, row: jax.Array, rows: Rows, visit: Callable[..., None]) -> tuple[Any, Any]:
-    """Calls visit(output slot, index in the leaf) for each kept entry of a row, and returns the unused slots' range."""
-    end = row * rows.k + keeps(row, rows)
-
-    def on_word(word, slot):
-        def take(state):
-            bits, slot = state
-            lowest = bits & (jnp.uint32(0) - bits)
-            visit(slot, word * 32 + popcount(lowest - 1))
-            return bits ^ lowest, slot + 1
-
-        real = jnp.uint32(0xFFFFFFFF) >> jnp.maximum(word * 32 + 32 - rows.size, 0).astype(jnp.uint32)
-        return lax.while_loop(lambda s: (s[0] != 0) & (s[1] < end), take, (words_ref[word] & real, slot))[1]
-
-    return lax.fori_loop(*_row_word_range(row, rows), on_word, row * rows.k), end
-
-
-def _write_compacted(
-    words_ref: Any, out_ref: Any, row: jax.Array, rows: Rows, entry: Callable, fill: int
-) -> None:
-    """Writes entry(index) for each kept entry of a row, and pads with `fill` if it has too few set bits."""
-
-    def put(slot, at):
-        out_ref[slot] = entry(at)
-
-    @pl.loop(*_for_each_kept(words_ref, row, rows, put))
-    def _(slot):
-        out_ref[slot] = jnp.asarray(fill, out_ref.dtype)
-
-
-def compact(
-    x: jax.Array, words: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
-) -> jax.Array:
-    """Gathers the entries that a packed mask keeps, like `pallas.compact`."""
-
-    def on_row(row, x_ref, words_ref, out_ref):
-        _write_compacted(words_ref, out_ref, row, rows, lambda at: x_ref[at], 0)
-
-    return _launch_per_row(on_row, "compact_rows", rows, [x, words], (rows.kept, x.dtype), into, interpret)
-
-
-def scatter(
-    buffer: jax.Array, values: jax.Array, words: jax.Array, *, rows: Rows, interpret: bool = False
-) -> jax.Array:
-    """Scatters values into the entries that a packed mask keeps, like `pallas.scatter`."""
-
-    def on_row(row, values_ref, words_ref, out_ref):
-        def put(slot, at):
-            out_ref[at] = values_ref[slot]
-
-        _for_each_kept(words_ref, row, rows, put)
-
-    return _launch_per_row(
-        on_row, "scatter_rows", rows, [values, words], (rows.size, buffer.dtype), buffer, interpret
-    )
-
-
 def indices(
     words: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
 ) -> jax.Array:
     """Converts a packed mask to column indices, like `pallas.indices`."""
 
     def on_row(row, words_ref, out_ref):
-        _write_compacted(
-            words_ref, out_ref, row, rows, lambda at: (at - row * rows.block).astype(jnp.uint16), NO_COLUMN
-        )
+        end = row * rows.k + keeps(row, rows)
+
+        def on_word(word, slot):
+            def take_lowest_bit(state):
+                bits, slot = state
+                lowest = bits & (jnp.uint32(0) - bits)
+                out_ref[slot] = (word * 32 + popcount(lowest - 1) - row * rows.block).astype(jnp.uint16)
+                return bits ^ lowest, slot + 1
+
+            unpadded = jnp.uint32(0xFFFFFFFF) >> jnp.maximum(word * 32 + 32 - rows.size, 0).astype(jnp.uint32)
+            start = words_ref[word] & unpadded, slot
+            return lax.while_loop(lambda s: (s[0] != 0) & (s[1] < end), take_lowest_bit, start)[1]
+
+        first_unused = lax.fori_loop(*_row_word_range(row, rows), on_word, row * rows.k)
+
+        @pl.loop(first_unused, end)
+        def _(slot):
+            out_ref[slot] = jnp.asarray(NO_COLUMN, out_ref.dtype)
 
     return _launch_per_row(on_row, "index_rows", rows, [words], (rows.kept, jnp.uint16), into, interpret)
 

@@ -1,4 +1,4 @@
-"""Implements stream compaction of each row and its inverse as Pallas kernels, by a prefix sum inside the row.
+"""Converts masks to column indices and back as Pallas kernels, by a prefix sum inside the row.
 
 Row r's list starts at r * k whatever the other rows hold, because every row but the last keeps k. One program for each row.
 """
@@ -14,47 +14,6 @@ from pallas_kernels.compact.reference import NO_COLUMN
 
 # With 32 a program needs twice the registers, so fewer run at a time.
 ENTRIES_A_THREAD = 16
-
-
-def compact(
-    x: jax.Array, words: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
-) -> jax.Array:
-    """Gathers the `rows.kept` entries of a flat array that a packed mask keeps, optionally into `into`."""
-
-    def kernel(x_ref, words_ref, out_ref):
-        row = pl.program_id(0)
-        words = _pallas.load_words(words_ref, row, rows)
-        # Loads every set bit's entry, also beyond the first k: so the load need not wait for the ranks.
-        values = plt.load(
-            x_ref.at[_pallas.tile(row, rows)],
-            mask=_pallas.unpack_bits(words),
-            other=jnp.zeros((), x_ref.dtype),
-        )
-        place, kept = _pallas.ranks(words, row, rows)
-        plt.store(out_ref.at[place], values, mask=kept)
-        _pallas.fill_rest(out_ref, words, row, rows, 0)
-
-    out, warps = (rows.kept, x.dtype), _pallas.warps(rows.block, ENTRIES_A_THREAD)
-    return _pallas.call_single_output(
-        kernel, "compact_rows", rows.count, [x, words], out, into, warps, interpret
-    )
-
-
-def scatter(
-    buffer: jax.Array, values: jax.Array, words: jax.Array, *, rows: Rows, interpret: bool = False
-) -> jax.Array:
-    """Replaces the kept entries of a flat buffer by `values`, in place if it is donated."""
-
-    def kernel(values_ref, words_ref, out_ref):
-        row = pl.program_id(0)
-        place, kept = _pallas.ranks(_pallas.load_words(words_ref, row, rows), row, rows)
-        new = plt.load(values_ref.at[place], mask=kept, other=jnp.zeros((), values_ref.dtype))
-        plt.store(out_ref.at[_pallas.tile(row, rows)], new, mask=kept)
-
-    out, warps = (rows.size, buffer.dtype), _pallas.warps(rows.block, ENTRIES_A_THREAD)
-    return _pallas.call_single_output(
-        kernel, "scatter_rows", rows.count, [values, words], out, buffer, warps, interpret
-    )
 
 
 def indices(

@@ -18,10 +18,8 @@ from pallas_kernels._compress import arg_specs as strip_specs
 from pallas_kernels._rows import BLOCK, Rows
 from pallas_kernels.apply_pass import Coefficients, Scalars, apply_pass
 from pallas_kernels.apply_pass import arg_specs as apply_specs
-from pallas_kernels.bits import arg_specs as bits_specs
-from pallas_kernels.bits import pack_rows, unpack_rows
 from pallas_kernels.compact import arg_specs as compact_specs
-from pallas_kernels.compact import compact_rows, index_rows, mask_rows, scatter_rows
+from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import arg_specs as moment_specs
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from pallas_kernels.one_bit import arg_specs as one_bit_specs
@@ -127,15 +125,6 @@ def _keys(key: jax.Array) -> Any:
     return (jax.random.fold_in(key, i) for i in itertools.count())
 
 
-def _bits_of(call: Call, key: jax.Array) -> tuple[Any, ...]:
-    (like,) = call.arrays
-    return (jax.random.bernoulli(key, 0.1, like.shape).astype(like.dtype),)
-
-
-def _words(call: Call, key: jax.Array) -> tuple[Any, ...]:
-    return (jax.random.bits(key, call.arrays[0].shape, jnp.uint32),)
-
-
 def _of_select(call: Call, key: jax.Array) -> tuple[Any, ...]:
     first, second = jax.random.split(key)
     x = some_special(second, values(first, call.arrays[0]))
@@ -145,14 +134,6 @@ def _of_select(call: Call, key: jax.Array) -> tuple[Any, ...]:
 def _window_number(call: Call, like: jax.ShapeDtypeStruct) -> jax.Array:
     """An argument of a window: a tenth of each row as its k, or 0 as its first row."""
     return jnp.full(like.shape, max(1, call.static["block"] // 10) if like.shape else 0, like.dtype)
-
-
-def _with_mask(call: Call, key: jax.Array) -> tuple[Any, ...]:
-    """Random x (and payload) with special values, and a mask for x."""
-    x, *others, _ = call.arrays
-    keys = _keys(key)
-    filled = [some_special(next(keys), values(next(keys), a)) for a in (x, *others)]
-    return *filled, mask_of(next(keys), rows_of(call, x.size))
 
 
 def _mask_alone(call: Call, key: jax.Array) -> tuple[Any, ...]:
@@ -202,16 +183,6 @@ def sector_bytes(size: int, itemsize: int, density: float) -> float:
     return (1 - (1 - density) ** (SECTOR // itemsize)) * size * itemsize
 
 
-def _moved_pack(call: Call) -> float:
-    (mask,) = call.arrays
-    return _size(mask) + mask.size / 8
-
-
-def _moved_unpack(call: Call) -> float:
-    (words,) = call.arrays
-    return _size(words) + words.size // words.shape[-1] * call.static["size"]
-
-
 def _moved_select(call: Call) -> float:
     x, *window = call.arrays
     rows = rows_of(call, x.size)
@@ -219,12 +190,6 @@ def _moved_select(call: Call) -> float:
         return _size(x) + mask_bytes(rows)
     entries = min(call.static["num_rows"] * rows.block, x.size)
     return entries * x.dtype.itemsize + entries / 8
-
-
-def _moved_compact(call: Call) -> float:
-    x = call.arrays[0]
-    rows = rows_of(call, x.size)
-    return mask_bytes(rows) + kept_bytes(rows, x.dtype.itemsize) + rows.kept * x.dtype.itemsize
 
 
 def _moved_index(call: Call) -> float:
@@ -276,12 +241,8 @@ def _compress_pass(
 
 
 OPS = {
-    "pack_rows": Op(pack_rows, bits_specs.PACK_ROWS, _bits_of, _moved_pack),
-    "unpack_rows": Op(unpack_rows, bits_specs.UNPACK_ROWS, _words, _moved_unpack),
     "select_rows": Op(select_rows, select_specs.SELECT_ROWS, _of_select, _moved_select, is_pass=True),
     "select_window": Op(select_window, select_specs.SELECT_WINDOW, _of_select, _moved_select),
-    "compact_rows": Op(compact_rows, compact_specs.COMPACT_ROWS, _with_mask, _moved_compact),
-    "scatter_rows": Op(scatter_rows, compact_specs.SCATTER_ROWS, _with_mask, _moved_compact, _first),
     "index_rows": Op(index_rows, compact_specs.INDEX_ROWS, _mask_alone, _moved_index),
     "mask_rows": Op(mask_rows, compact_specs.MASK_ROWS, _columns, _moved_mask),
     "moment_pass": Op(

@@ -9,43 +9,35 @@ import json
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from pallas_kernels._arg_specs import Call
-from pallas_kernels.apply_pass import Coefficients, Scalars, apply_pass
 from pallas_kernels.apply_pass import arg_specs as apply_specs
-from pallas_kernels.bits import arg_specs as bits_specs
-from pallas_kernels.bits import pack_rows, unpack_rows
+from pallas_kernels.bits import unpack
 from pallas_kernels.compact import arg_specs as compact_specs
-from pallas_kernels.compact import compact_rows, index_rows, mask_rows, scatter_rows
+from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import arg_specs as moment_specs
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from pallas_kernels.select import arg_specs as select_specs
 from pallas_kernels.select import select_rows
+from scripts.gpu import _calls
 from scripts.gpu._calls import select_window
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.hlo import entry_operations
 
 
-def apply_with(
-    theta: Any, h: Any, g: Any, last: Any, words: Any, total: Any, numbers: Any, *age: Any, **options: Any
-) -> Any:
-    ok, scale, clip, eta, decay, *rule = numbers
-    scalars = Scalars(ok, scale, clip, eta, decay, Coefficients(*rule))
-    out = apply_pass(theta, h, g, last, words, total, scalars=scalars, age=age[0] if age else None, **options)
+def apply_with(*arrays: Any, **options: Any) -> Any:
+    out: Any = _calls.apply_with(*arrays, **options)
     # JAX gives the memory of a donated argument to the first result that it fits: h's not to an update.
     return out if "update_dtype" not in options else (out.h, out.last, out.age, out.out)
 
 
 # What is called, the name of its kernel, and with what.
 CALLS = [
-    (pack_rows, "pack_rows", bits_specs.PACK_ROWS),
-    (unpack_rows, "unpack_rows", bits_specs.UNPACK_ROWS),
     (select_rows, "select_rows", select_specs.SELECT_ROWS),
     (select_window, "select_rows", select_specs.SELECT_WINDOW),
-    (compact_rows, "compact_rows", compact_specs.COMPACT_ROWS),
-    (scatter_rows, "scatter_rows", compact_specs.SCATTER_ROWS),
     (index_rows, "index_rows", compact_specs.INDEX_ROWS),
     (mask_rows, "mask_rows", compact_specs.MASK_ROWS),
     (moment_pass, "moment_pass", moment_specs.MOMENT_PASS),
@@ -76,8 +68,6 @@ def shapes(specs: dict[str, Call]) -> dict[str, Call]:
 
 def in_place(function: Any, call: Call) -> tuple[int, ...]:
     """The arguments that a kernel replaces, which are donated: of apply_pass theta, h, the last mask and the ages."""
-    if function is scatter_rows:
-        return (0,)
     if function is not apply_with:
         return ()
     theta = () if "update_dtype" in call.static else (0,)
@@ -85,7 +75,7 @@ def in_place(function: Any, call: Call) -> tuple[int, ...]:
 
 
 def sharded(mesh: Mesh, check_vma: bool, twin: str) -> Any:
-    """One worker's part of an exchange: select, gather the masks' columns, sum the kept entries, put them back."""
+    """One worker's part of an exchange: select, gather the masks' columns, and sum what the shared mask keeps."""
 
     def body(x, k):
         worker = jax.lax.axis_index("worker")
@@ -93,8 +83,7 @@ def sharded(mesh: Mesh, check_vma: bool, twin: str) -> Any:
         columns = index_rows(words, 4096, 41, implementation="pallas")
         columns = jax.lax.all_gather(columns, "worker", tiled=True, to="invarying")
         shared = mask_rows(columns, x.size, implementation="pallas")
-        kept = jax.lax.psum(compact_rows(x, shared, 41, implementation="pallas"), "worker")
-        return scatter_rows(x, kept, shared, 41, implementation="pallas")
+        return x + jax.lax.psum(jnp.where(unpack(shared, x.size), x, 0), "worker")
 
     own, shared = PartitionSpec("worker"), PartitionSpec()
     mapped = jax.shard_map(body, mesh=mesh, in_specs=(own, shared), out_specs=own, check_vma=check_vma)

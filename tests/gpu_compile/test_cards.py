@@ -8,9 +8,9 @@ from tests.gpu_compile import compile_cards, deviceless
 from tests.helpers import long
 
 pytestmark = long
-IN_MOSAIC = ("pack_rows", "unpack_rows", "compact_rows", "scatter_rows", "index_rows", "mask_rows")
+IN_MOSAIC = ("index_rows", "mask_rows")
 # These cards have the instructions of 8.6, and at least its shared memory. So a kernel of each language is enough.
-SAMPLES = dict.fromkeys(("8.0", "8.9"), ("compact_rows", "decode_strips"))
+SAMPLES = dict.fromkeys(("8.0", "8.9"), ("index_rows", "decode_strips"))
 
 
 @pytest.mark.parametrize("capability", compile_cards.CARDS)

@@ -82,7 +82,7 @@ def test_kernels_compile_between_collectives(reports, op):
     report = reports[op, "8 workers"]
     assert "error" not in report
     operations = {name.removesuffix("-start") for name in report["operations"]}
-    assert {"select_rows", "index_rows", "mask_rows", "compact_rows", "scatter_rows"} <= operations
+    assert {"select_rows", "index_rows", "mask_rows"} <= operations
     assert {"all-gather", "all-reduce"} <= operations
     assert not any(numbers["spill_stores"] for numbers in report["kernels"].values())
 

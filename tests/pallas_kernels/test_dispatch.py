@@ -13,10 +13,9 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from pallas_kernels import _dispatch, _triton, bits, compact, select
+from pallas_kernels import _dispatch, _triton, compact, select
 from pallas_kernels.apply_pass.arg_specs import APPLY_PASS
-from pallas_kernels.bits.arg_specs import PACK_ROWS, UNPACK_ROWS
-from pallas_kernels.compact.arg_specs import COMPACT_ROWS, INDEX_ROWS, MASK_ROWS, SCATTER_ROWS
+from pallas_kernels.compact.arg_specs import INDEX_ROWS, MASK_ROWS
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from pallas_kernels.moment_pass.arg_specs import MOMENT_PASS, SELECT_MOMENT
 from pallas_kernels.select.arg_specs import SELECT_ROWS
@@ -26,11 +25,7 @@ from tests.helpers import make_mesh
 from tests.pallas_kernels.triton_on_cpu import needs_triton
 
 OPERATIONS = {
-    "pack_rows": (bits.pack_rows, PACK_ROWS),
-    "unpack_rows": (bits.unpack_rows, UNPACK_ROWS),
     "select_rows": (select.select_rows, SELECT_ROWS),
-    "compact_rows": (compact.compact_rows, COMPACT_ROWS),
-    "scatter_rows": (compact.scatter_rows, SCATTER_ROWS),
     "index_rows": (compact.index_rows, INDEX_ROWS),
     "mask_rows": (compact.mask_rows, MASK_ROWS),
     "moment_pass": (moment_pass, MOMENT_PASS),
@@ -93,7 +88,7 @@ def test_triton_takes_over_where_pallas_cannot_be_lowered(has_triton, monkeypatc
     )
     called = []
     kernels = {"pallas": None, "triton": lambda x: called.append("twin") or x + 1}
-    run = functools.partial(_dispatch.run, "op", reference=lambda x: x + 1, kernels=kernels)
+    run = functools.partial(_dispatch.run, "op", reference=lambda x: x + 1, kernels=kernels, sample=None)
     with caplog.at_level(logging.WARNING, logger="pallas_kernels"):
         lowered(run, jnp.ones(3), platform="cuda")
     assert called == ["twin"] * has_triton
@@ -108,9 +103,9 @@ def test_the_package_does_without_pallas_triton():
     code = (
         "import sys; sys.modules['jax.experimental.pallas.triton'] = None\n"
         "import jax.numpy as jnp, scape_jax\n"
-        "from pallas_kernels import _pallas, bits\n"
+        "from pallas_kernels import _pallas, compact\n"
         "assert not {'jax.experimental.pallas', 'triton'} & set(sys.modules), 'imported before their use'\n"
-        "assert not _pallas.has_backend(); print(bits.pack_rows(jnp.ones(5, bool)))"
+        "assert not _pallas.has_backend(); print(compact.mask_rows(jnp.arange(5)[None], 5))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
     assert done.stdout == "[31]\n", done.stderr
@@ -142,9 +137,8 @@ def test_a_kernel_over_sharded_arrays_is_an_error(implementation):
 
 
 def test_vmap_continues_where_no_kernel_does():
-    masks = np.arange(120).reshape(3, 40).astype(np.uint16) % 3
-    got = jax.vmap(bits.pack_rows)(masks)
-    assert got.tolist() == [bits.pack_rows(row).tolist() for row in masks]
+    columns = np.int16([[[0, 2]], [[1, 4]]])
+    assert jax.vmap(functools.partial(compact.mask_rows, size=5))(columns).tolist() == [[0b101], [0b10010]]
 
 
 @pytest.mark.sampled
@@ -232,14 +226,8 @@ def test_the_default_is_plain_jax_where_triton_only_interprets(monkeypatch, capl
     assert "TRITON_INTERPRET is set" in caplog.text
 
 
-def test_a_named_kernel_raises_outside_of_jit_too():
-    with pytest.raises(NotImplementedError, match="CUDA devices only"):
-        bits.pack_rows(np.ones(5, bool), implementation="pallas")
-
-
 @each_operation
 def test_a_bad_block_names_the_allowed_ones(op):
-    """Case 8."""
     fn, arrays = example(op)
     for block in (1000, 16, 65536, 0, -4096):
         with pytest.raises(ValueError, match=f"one of 32, 64, .*4096, .*32768, got {block}"):
@@ -255,18 +243,22 @@ def test_a_bad_block_names_the_allowed_ones(op):
             "select_rows.*rows of 16384 entries",
         ),
         (
-            functools.partial(compact.compact_rows, k=3),
-            [jax.ShapeDtypeStruct((40,), jnp.int16), jax.ShapeDtypeStruct((2,), jnp.uint32)],
-            "compact_rows.*dtype int16",
+            functools.partial(compact.mask_rows, size=40),
+            [jax.ShapeDtypeStruct((1, 3), jnp.int16)],
+            "mask_rows.*dtype int16",
         ),
-        (bits.pack_rows, [jax.ShapeDtypeStruct((0,), bool)], "pack_rows.*no entries"),
+        (
+            functools.partial(compact.mask_rows, size=0),
+            [jax.ShapeDtypeStruct((0, 3), jnp.int32)],
+            "no entries",
+        ),
         (
             functools.partial(compact.index_rows, size=40, k=0),
             [jax.ShapeDtypeStruct((2,), jnp.uint32)],
             "index_rows.*no entries are kept",
         ),
     ],
-    ids=["block", "dtype", "empty", "nothing kept"],
+    ids=["block", "dtype", "nothing kept"],
 )
 def test_what_no_kernel_supports_falls_back_with_one_line(fn, arrays, reason, caplog):
     """Not on CPU, where no kernel was to be expected; and a named kernel is an error there too."""
@@ -285,13 +277,11 @@ def test_what_no_kernel_supports_falls_back_with_one_line(fn, arrays, reason, ca
 def test_wrong_arguments_are_named():
     x, words = np.zeros(40, np.float32), np.zeros(2, np.uint32)
     with pytest.raises(ValueError, match=r"implementation must be None or one of .*'cuda'"):
-        bits.pack_rows(x > 0, implementation="cuda")
+        select.select_rows(x, 2, implementation="cuda")
     with pytest.raises(ValueError, match="interpret=True needs a named kernel, got implementation=None"):
-        bits.pack_rows(x > 0, interpret=True)
-    with pytest.raises(TypeError, match="mask must be bool or an integer"):
-        bits.pack_rows(x)
-    with pytest.raises(ValueError, match=r"words must be uint32 \(\.\.\., 2\) for 40 entries"):
-        bits.unpack_rows(words[:1], 40)
+        select.select_rows(x, 2, interpret=True)
+    with pytest.raises(NotImplementedError, match="there are no entries"):
+        select.select_rows(x[:0], 0, implementation="pallas")
     with pytest.raises(TypeError, match="x must be a floating-point array, got int32"):
         select.select_rows(np.zeros(3, np.int32), 1)
     with pytest.raises(ValueError, match="k must be from 0 to the block's 32 entries, got 33"):
@@ -303,9 +293,7 @@ def test_wrong_arguments_are_named():
     with pytest.raises(ValueError, match="first_row and num_rows go together"):
         select.select_rows(x, 2, first_row=0)
     with pytest.raises(ValueError, match=r"words must be uint32 \(2,\)"):
-        compact.compact_rows(x, words[:1], 2)
-    with pytest.raises(ValueError, match=r"values must be float32 \(2,\)"):
-        compact.scatter_rows(x, x, words, 2)
+        compact.index_rows(words[:1], 40, 2)
     with pytest.raises(ValueError, match=r"columns must be integers \(2, k\)"):
         compact.mask_rows(np.zeros((1, 3), np.uint16), 40, block=32)
 
@@ -320,28 +308,17 @@ def test_dispatch_type_checks_under_shard_map(check_vma):
     def body(x, words, k):
         first_row = jax.lax.axis_index("data") % 2
         selected = select.select_rows(x, k, block=32, first_row=first_row, num_rows=1)
-        kept = compact.compact_rows(x, words, 3, block=32)
-        back = compact.scatter_rows(x, kept + 1, words, 3, block=32)
         again = compact.mask_rows(compact.index_rows(words, 40, 3, block=32), 40, block=32)
-        return selected, kept, back, again
+        return selected, again
 
     mapped = jax.shard_map(
-        body,
-        mesh=mesh,
-        in_specs=(own, shared, shared),
-        out_specs=(own, own, own, shared),
-        check_vma=check_vma,
+        body, mesh=mesh, in_specs=(own, shared, shared), out_specs=(own, shared), check_vma=check_vma
     )
     x = np.random.default_rng(0).standard_normal(8 * 40).astype(np.float32)
     words = np.array([0b111 << 7, 0b1011], np.uint32)
     k = np.array([2], np.int32)
-    selected, kept, back, again = jax.jit(mapped)(x, words, k)
+    selected, again = jax.jit(mapped)(x, words, k)
     assert [int(word).bit_count() for word in selected] == [2] * 8
-    at = np.array([7, 8, 9, 32, 33, 35])
-    np.testing.assert_array_equal(kept.reshape(8, -1), x.reshape(8, 40)[:, at])
-    wanted = x.reshape(8, 40).copy()
-    wanted[:, at] += 1
-    np.testing.assert_array_equal(back.reshape(8, 40), wanted)
     np.testing.assert_array_equal(again, words)
 
 

@@ -15,12 +15,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from pallas_kernels import bits, compact, select
+from pallas_kernels import compact, select
 from pallas_kernels._rows import Rows
 from tests.helpers import assert_bit_equal, long
 from tests.pallas_kernels.reference_numpy import (
     numpy_columns,
-    numpy_compact,
     numpy_pack,
     numpy_scatter,
     numpy_select,
@@ -43,6 +42,7 @@ CUTS = [
     Rows(3 * B + 13, B, 21, 4),
     Rows(2 * B + 33, B, B),
 ]
+SPECIAL_BITS = [0, 1, 0x00400000, 0x007F0000, 0x00800000, 0x7F7F0000, 0x7F800000, 0x7F810000, 0x7FC00000]
 SENTINELS = 70  # more than a row
 
 few = settings(max_examples=12)
@@ -79,17 +79,7 @@ def leaves(draw, size, dtype=jnp.float32):
         pool = {
             "ties": [0x3F800000, 0xBF800000, 0, 0x80000000],
             "equal": [draw(st.integers(0, 2**32 - 1))],
-            "special": [
-                0,
-                1,
-                0x00400000,
-                0x007F0000,
-                0x00800000,
-                0x7F7F0000,
-                0x7F800000,
-                0x7F810000,
-                0x7FC00000,
-            ],
+            "special": SPECIAL_BITS,
         }[kind]
         bits = np.array(pool, np.uint32)[
             draw(hnp.arrays(np.int8, size, elements=st.integers(0, len(pool) - 1)))
@@ -121,28 +111,6 @@ def masks(draw, rows):
 def wide(x: np.ndarray, fill) -> np.ndarray:
     """x with entries behind it that no kernel may read or write."""
     return np.concatenate([x, np.full((SENTINELS,), fill, x.dtype)])
-
-
-@long
-@few
-@given(st.data(), st.sampled_from([(0,), (1,), (31,), (33,), (B - 1,), (B,), (B + 1,), (3, 37), (2, 2, B)]))
-def test_pack_and_unpack_against_numpy(data, shape):
-    mask = data.draw(hnp.arrays(bool, shape))
-    if mask.size == 0:  # no kernel for nothing
-        assert bits.pack_rows(mask, block=B).shape == (0,)
-        assert bits.unpack_rows(np.zeros(0, np.uint32), 0, block=B).shape == (0,)
-        return
-    words = in_every_form(bits.pack_rows, mask, block=B)
-    assert_bit_equal(words, numpy_pack(mask))
-    words = with_garbage(words, shape[-1], data.draw(st.integers(0, 2**32 - 1)))
-    assert_bit_equal(in_every_form(bits.unpack_rows, words, size=shape[-1], block=B), mask)
-
-
-@pytest.mark.parametrize("dtype", bits.MASK_DTYPES)
-def test_pack_takes_masks_of_any_integer_dtype(dtype):
-    """Set is what is not zero: a 2 is one bit, not the bit beside it."""
-    mask = (np.arange(45) % 3).astype(dtype)
-    assert_bit_equal(in_every_form(bits.pack_rows, mask, block=32), numpy_pack(mask != 0))
 
 
 @long
@@ -208,24 +176,6 @@ def test_select_at_the_default_block_against_numpy(form):
     assert_bit_equal(np.asarray(got), numpy_pack(selected(x, [705, 705, 17], 4096)))
 
 
-def cut_of(rows):
-    return {"k": rows.k, "k_last": rows.k_last, "block": rows.block}
-
-
-@long
-@few
-@given(st.data(), many_rows)
-def test_compact_and_scatter_against_numpy(data, rows):
-    """Rows with too many or too few set bits too: what is read and written stays inside the row's own part."""
-    x = data.draw(leaves(rows.size))
-    mask, words = data.draw(masks(rows))
-    values = in_every_form(compact.compact_rows, x, words, **cut_of(rows))
-    assert_bit_equal(values, numpy_compact(x, mask, rows.block, rows.k, rows.keeps_last))
-    new = data.draw(leaves(rows.kept))
-    got = in_every_form(compact.scatter_rows, x, new, words, **cut_of(rows))
-    assert_bit_equal(got, numpy_scatter(x, new, mask, rows.block, rows.k, rows.keeps_last))
-
-
 @long
 @few
 @given(st.data(), many_rows)
@@ -245,16 +195,11 @@ def numpy_first(mask, rows):
 
 @long
 def test_bfloat16_round_trips_at_the_default_block():
-    """The whole way at once: select, compact, scatter into another buffer, columns and back."""
+    """The whole way at once: select, columns and back."""
     x = as_dtype(np.random.default_rng(1).standard_normal(4096 + 100).astype(np.float32), jnp.bfloat16)
     cut = {"k": 705, "k_last": 17, "block": 4096}
     words = in_every_form(select.select_rows, x, **cut)
-    mask = numpy_unpack(words, x.size)
-    assert mask.sum() == 722
-    values = in_every_form(compact.compact_rows, x, words, **cut)
-    assert_bit_equal(values, x[mask])
-    back = in_every_form(compact.scatter_rows, np.zeros_like(x), values, words, **cut)
-    assert_bit_equal(back, np.where(mask, x, np.zeros_like(x)))
+    assert numpy_unpack(words, x.size).sum() == 722
     columns = in_every_form(compact.index_rows, words, size=x.size, k=705)
     assert_bit_equal(in_every_form(compact.mask_rows, columns, size=x.size), words)
 
@@ -279,20 +224,12 @@ def test_select_stays_inside_its_buffers(rows, kernel):
 @pytest.mark.parametrize("every", [1, 40], ids=["more than is kept", "fewer than is kept"])
 @pytest.mark.parametrize("rows", CUTS[3:5], ids=str)
 def test_kernels_stay_inside_their_buffers(rows, every):
-    """What lies behind a buffer is NaN, inf or ones. Too many set bits must not run over the end, nor what stands for
+    """What lies behind a buffer is all ones or zeros. Too many set bits must not run over the end, nor what stands for
     the missing ones where there are too few.
     """
     mask = np.arange(rows.size) % every == 0
-    words, x = numpy_pack(mask), np.random.default_rng(0).standard_normal(rows.size).astype(np.float32)
-    cut, all_k = (rows.block, rows.k, rows.keeps_last), (rows.block, rows.k, rows.k)
-    check_inside(bits.pallas.pack, words, 7, mask, block=rows.block)
-    check_inside(bits.pallas.unpack, mask, False, words, size=rows.size, block=rows.block)
-    words = wide(words, 0xFFFFFFFF)
-    values = numpy_compact(x, mask, *cut)
-    check_inside(compact.pallas.compact, values, 7.0, wide(x, np.nan), words, rows=rows)
+    words = wide(numpy_pack(mask), 0xFFFFFFFF)
     columns = numpy_columns(mask, rows.block, rows.k)
-    listed = Rows(rows.size, *all_k)
+    listed = Rows(rows.size, rows.block, rows.k, rows.k)
     check_inside(compact.pallas.indices, columns.reshape(-1), 7, words, rows=listed)
     check_inside(compact.pallas.mask, numpy_first(mask, rows), 7, wide(columns.reshape(-1), 0), rows=listed)
-    got = compact.pallas.scatter(wide(x, 7.0), wide(values * 2, 9.0), words, rows=rows, interpret=True)
-    assert_bit_equal(np.asarray(got), wide(numpy_scatter(x, values * 2, mask, *cut), 7.0))

@@ -31,7 +31,9 @@ def fault_of(kernel):
 
 
 def operation(name, kernel, **choice):
-    return functools.partial(_dispatch.run, name, reference=jnp.square, kernels={"pallas": kernel}, **choice)
+    forms = {"reference": jnp.square, "kernels": {"pallas": kernel}}
+    zero_and_one = _samples.Sample([np.float32([0, 1])], {})
+    return functools.partial(_dispatch.run, name, **forms, sample=lambda _: zero_and_one, **choice)
 
 
 def for_cuda(function):

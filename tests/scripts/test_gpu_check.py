@@ -48,7 +48,7 @@ def command(*arguments, secs=240, **variables):
 def test_quick_run_writes_all_tables(tmp_path):
     """The command from another folder: all tables, and every field of the JSON that a reader of results looks for."""
     out = tmp_path / "figures" / "check.json"
-    ended = command("--quick", "--ops", "select_rows", "scatter_rows", "apply_pass", "--out", str(out))
+    ended = command("--quick", "--ops", "select_rows", "index_rows", "apply_pass", "--out", str(out))
     assert ended.returncode == 0, ended.stdout + ended.stderr
     for words in (
         "Against the plain-JAX",
@@ -64,14 +64,14 @@ def test_quick_run_writes_all_tables(tmp_path):
     assert found["date"] and len(found["commit"]) == 40 and found["errors"] == [] and 0 < found["secs"]
     checks = [row for row in found["checks"] if row["implementation"] == "pallas"]
     assert [(row["op"], row["status"]) for row in checks] == [
-        ("select_rows", "equal"), ("scatter_rows", "equal"), ("apply_pass", "equal"),
+        ("select_rows", "equal"), ("index_rows", "equal"), ("apply_pass", "equal"),
     ]  # fmt: skip
     assert {row["status"] for row in found["checks"] if row["implementation"] == "triton"} <= {
         "equal",
         "not here",
     }
     timed = {row["op"]: row for row in found["bandwidth"]}
-    assert sorted(timed) == ["apply_pass", "scatter_rows", "select_rows"]
+    assert sorted(timed) == ["apply_pass", "index_rows", "select_rows"]
     assert all(r["gb_per_sec"] > 0 and r["copy_gb_per_sec"] > 0 and r["repeats"] == 2 for r in timed.values())
     methods = {row["method"]: row for row in found["update"]}
     assert list(methods) == ["optax.adamw", "optax.clip + adamw", "scape d=0.1", "scape d=0.01", "onebit"]
@@ -122,22 +122,22 @@ def planted(op, wrong):
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        (lambda x: x.at[3].add(1.0), r"1 of 3704 entries of output 0 differ; entry 3 is"),
-        (lambda x: x[:-1], r"output 0 is float32 \(3703,\), must be float32 \(3704,\)"),
+        (lambda x: x.at[3].add(1), r"1 of 1157 entries of output 0 differ; entry 3 is"),
+        (lambda x: x[:-1], r"output 0 is uint32 \(1156,\), must be uint32 \(1157,\)"),
         (lambda x: 1 / 0, "ZeroDivisionError"),
     ],
 )
 def test_wrong_kernel_is_reported_and_hides_no_other(wrong, message, tmp_path, monkeypatch, capsys):
-    monkeypatch.setitem(OPS, "compact_rows", planted(OPS["compact_rows"], wrong))
-    code, result = run(tmp_path, ["check compact_rows", "check pack_rows"], monkeypatch)
+    monkeypatch.setitem(OPS, "mask_rows", planted(OPS["mask_rows"], wrong))
+    code, result = run(tmp_path, ["check mask_rows", "check index_rows"], monkeypatch)
     assert code == 1
     bad, good = (
         next(r for r in result["checks"] if (r["op"], r["implementation"]) == (op, "pallas"))
-        for op in ("compact_rows", "pack_rows")
+        for op in ("mask_rows", "index_rows")
     )
     assert bad["status"] in ("wrong", "error") and re.search(message, bad["detail"])
     assert good["status"] == "equal"
-    assert f"compact_rows odd_tail, pallas: {bad['status']}: {bad['detail']}" in capsys.readouterr().out
+    assert f"mask_rows odd_tail, pallas: {bad['status']}: {bad['detail']}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("error", [RuntimeError, NotImplementedError])
@@ -145,8 +145,8 @@ def test_a_kernel_that_fails_its_verification_or_its_compiler_is_not_skipped(err
     def fail(_):
         raise error("planted")
 
-    monkeypatch.setitem(OPS, "pack_rows", planted(OPS["pack_rows"], fail))
-    code, result = run(tmp_path, ["check pack_rows"], monkeypatch)
+    monkeypatch.setitem(OPS, "index_rows", planted(OPS["index_rows"], fail))
+    code, result = run(tmp_path, ["check index_rows"], monkeypatch)
     assert code == 1 and [row["status"] for row in result["checks"]] == ["error", "equal"]
 
 
@@ -187,7 +187,7 @@ def test_a_task_cut_off_by_the_time_limit_is_no_error(monkeypatch):
     monkeypatch.setattr(_gpu_tasks, "work", dying_process.work)
     monkeypatch.setattr(gpu_check, "GRACE_SECS", 0.0)
     rows = []
-    gpu_check.in_another_process([("bandwidth pack_rows", None)], lambda _, row: rows.append(row), 60.0, 0.0)
+    gpu_check.in_another_process([("bandwidth index_rows", None)], lambda _, row: rows.append(row), 60.0, 0.0)
     assert rows[0]["status"] == "not run"
 
 
@@ -256,10 +256,10 @@ def test_no_call_in_a_row_is_left_out():
 def test_out_of_time_nothing_is_started():
     """Each task says so, and no shape is compiled."""
     late = Limits(quick=True, parameters=1, repeats=2, until=0.0)
-    for task in ("check pack_rows", "bandwidth pack_rows", "update default"):
+    for task in ("check index_rows", "bandwidth index_rows", "update default"):
         (row,) = _gpu_tasks.rows_of_task(task, late)
         assert row["status"] == "not run", task
-    rows = list(_gpu_tasks.check("pack_rows", late))
+    rows = list(_gpu_tasks.check("index_rows", late))
     assert {row["status"] for row in rows} == {"not run"}
 
 

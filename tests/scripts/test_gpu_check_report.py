@@ -27,7 +27,7 @@ def test_wrong_settings_are_refused(arguments, message, capsys):
     assert message in capsys.readouterr().err
 
 
-EQUAL = ("check a", {"op": "pack_rows", "spec": "s", "implementation": "pallas", "status": "equal"})
+EQUAL = ("check a", {"op": "index_rows", "spec": "s", "implementation": "pallas", "status": "equal"})
 DEVICE = ("device", {"platform": "cpu", "device": "cpu"})
 
 
@@ -56,7 +56,7 @@ def telling(*told, then=lambda: None):
     ],
 )
 def test_exit_code_follows_the_results(told, code, tmp_path, capsys):
-    settings = _gpu_settings.Settings(quick=True, ops=("pack_rows",), out=tmp_path / "out.json")
+    settings = _gpu_settings.Settings(quick=True, ops=("index_rows",), out=tmp_path / "out.json")
     assert gpu_check.main(settings, telling(DEVICE, *told))[0] == code
     assert ("No kernel was checked." in capsys.readouterr().out) == (EQUAL not in told)
 
@@ -74,7 +74,7 @@ def test_exit_code_follows_the_results(told, code, tmp_path, capsys):
 def test_an_unchecked_operation_fails_unless_the_card_has_no_kernel_for_it(rows, code, tmp_path, capsys):
     base = {"op": "mask_rows", "spec": "s", "detail": ""}
     told = [("check b", base | {"implementation": kernel, "status": status}) for kernel, status in rows]
-    settings = _gpu_settings.Settings(ops=("pack_rows", "mask_rows"), out=tmp_path / "out.json")
+    settings = _gpu_settings.Settings(ops=("index_rows", "mask_rows"), out=tmp_path / "out.json")
     assert gpu_check.main(settings, telling(("device", {"platform": "gpu"}), EQUAL, *told))[0] == code
     assert ("with --ops mask_rows\n" in capsys.readouterr().out) == bool(code)
 
@@ -95,5 +95,7 @@ def test_interrupt_exits_with_130(tmp_path, capsys):
     assert capsys.readouterr().out == "" and not settings.out.exists()
     code, result = gpu_check.main(settings, telling(DEVICE, EQUAL, then=interrupt))
     told = capsys.readouterr()
-    assert code == 130 and "pack_rows, pallas  1 equal" in told.out and told.err == "Interrupted after 0 s.\n"
+    assert (
+        code == 130 and "index_rows, pallas  1 equal" in told.out and told.err == "Interrupted after 0 s.\n"
+    )
     assert json.loads(settings.out.read_text()) == json.loads(json.dumps(result)) and result["interrupted"]
