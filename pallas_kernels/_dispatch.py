@@ -9,8 +9,8 @@ import contextvars
 import functools
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import jax
 from jax import lax
@@ -76,8 +76,8 @@ def run(
       *args: the arrays, at least one.
       reference: the plain-JAX version.
       kernels: "pallas" or "triton" -> the kernel, best first. It takes the arrays, and interpret=True if asked for.
-      mosaic: the only kernel, under the name "pallas", on a JAX whose Pallas has no Triton backend.
       sample: takes the arrays, and returns the small call on which the kernel is verified.
+      mosaic: the only kernel, under the name "pallas", on a JAX whose Pallas has no Triton backend.
       implementation: None takes the first kernel that can be compiled here if the program is lowered for CUDA, and the
         reference elsewhere, for GPUs that are too old and if the kernel fails its verification; "xla" always takes the
         reference; "pallas" or "triton" that kernel or raises an error.
@@ -99,50 +99,82 @@ def run(
         raise ValueError(
             f"interpret=True needs a named kernel, got implementation={implementation!r}. Use 'pallas' or 'triton'."
         )
-    interpret, why_not = interpret or (implementation is not None and _interpreted.get()), unavailable_reason
-    if mosaic and implementation != "xla" and not _pallas.has_backend():
-        kernels, why_not = {"pallas": mosaic}, lambda language: None if interpret else _no_mosaic_reason()
-
-    def candidate(language: str, unavailable: str | None = None) -> _admission.Candidate:
-        return _admission.Candidate(op, language, kernels[language], reference, sample(*args), unavailable)
-
-    def guarded(language: str, before: str, x: jax.Array, *rest: Any) -> PyTree:
-        # A trace must not start JAX's devices. Until they exist, the lowering has to verify the kernel.
-        unverified = None if _compat.may_ask_devices() else candidate(language)
-        reason = f"the {language!r} kernel runs on CUDA devices only"
-        return kernels[language](_check_at_lowering(x, op, reason, before, unverified), *rest)
-
-    if implementation is None:
-        best = next((name for name in kernels if why_not(name) is None), next(iter(kernels)))
-        unavailable = old_gpu_reason() or (why_not(best) and "; ".join(filter(None, map(why_not, kernels))))
-        unsupported = unsupported or partitioning_obstacle()
-        needs_admission = not unsupported and _has_card()
-        is_refused = needs_admission and not _admission.this_process.admits(candidate(best, unavailable))
-        if reason := unsupported or unavailable:
-            return reference(_check_at_lowering(args[0], op, reason, "reference"), *args[1:])
-        if is_refused:
-            return reference(*args)
-        chosen = functools.partial(
-            guarded, best, "kernel or reference" if plain_if_divided else "open kernel"
-        )
-        either = lambda *args: lax.cond(_partitioned_p.bind(), reference, chosen, *args)  # noqa: E731
-        return lax.platform_dependent(*args, cuda=either if plain_if_divided else chosen, default=reference)
+    interpret = interpret or (implementation is not None and _interpreted.get())
     if implementation == "xla":
         return reference(*args)
-    if implementation not in kernels:
-        raise NotImplementedError(f"{op} has no {implementation!r} kernel, only {', '.join(kernels)}.")
-    unsupported = unsupported or (None if interpret else old_gpu_reason())
-    if implementation == "pallas":  # the other's own message names what to install
-        unsupported = unsupported or why_not(implementation)
-    if unsupported is not None:
-        raise NotImplementedError(
-            f"{op}: no {implementation!r} kernel for this call: {unsupported}. implementation=None takes what can run."
+    operation = _Operation(op, reference, kernels, sample, unavailable_reason)
+    if mosaic and not _pallas.has_backend():
+        operation = _Operation(
+            op, reference, {"pallas": mosaic}, sample, lambda _: None if interpret else _no_mosaic_reason()
         )
-    if interpret:
-        return kernels[implementation](*args, interpret=True)
-    if _has_card() and why_not(implementation) is None:
-        _admission.this_process.require(candidate(implementation))
-    return guarded(implementation, "named kernel", *args)
+    if implementation is None:
+        return operation.run_best(args, unsupported or partitioning_obstacle(), plain_if_divided)
+    return operation.run_named(implementation, args, unsupported, interpret)
+
+
+class _Operation(NamedTuple):
+    """Holds the arguments of `run`. `why_not` says why a language cannot be compiled here, or returns None."""
+
+    name: str
+    reference: Callable[..., Any]
+    kernels: Mapping[str, Callable[..., Any]]
+    sample: Callable[..., _samples.Sample]
+    why_not: Callable[[str], str | None]
+
+    def run_best(self, args: Sequence[jax.Array], unsupported: str | None, plain_if_divided: bool) -> Any:
+        """Runs the first usable kernel if the program is lowered for CUDA, and otherwise the reference."""
+        reasons = {language: self.why_not(language) for language in self.kernels}
+        best = min(reasons, key=lambda language: reasons[language] is not None)
+        unavailable = old_gpu_reason() or (reasons[best] and "; ".join(filter(None, reasons.values())))
+        # Also a process that lacks the kernel takes part, so that all fall back together.
+        needs_admission = not unsupported and _has_card()
+        is_refused = needs_admission and not _admission.this_process.admits(
+            self._candidate(best, args, unavailable)
+        )
+        if reason := unsupported or unavailable:
+            return self.reference(_check_at_lowering(args[0], self.name, reason, "reference"), *args[1:])
+        if is_refused:
+            return self.reference(*args)
+        kernel = functools.partial(
+            self._launch, best, "kernel or reference" if plain_if_divided else "open kernel"
+        )
+        either = lambda *args: lax.cond(_partitioned_p.bind(), self.reference, kernel, *args)  # noqa: E731
+        return lax.platform_dependent(
+            *args, cuda=either if plain_if_divided else kernel, default=self.reference
+        )
+
+    def run_named(
+        self, language: str, args: Sequence[jax.Array], unsupported: str | None, interpret: bool
+    ) -> Any:
+        """Runs the kernel in this language, or raises NotImplementedError."""
+        if language not in self.kernels:
+            raise NotImplementedError(
+                f"{self.name} has no {language!r} kernel, only {', '.join(self.kernels)}."
+            )
+        reason = unsupported or (None if interpret else old_gpu_reason())
+        if language == "pallas":  # the other's own message names what to install
+            reason = reason or self.why_not(language)
+        if reason:
+            raise NotImplementedError(
+                f"{self.name}: no {language!r} kernel for this call: {reason}. implementation=None takes what can run."
+            )
+        if interpret:
+            return self.kernels[language](*args, interpret=True)
+        if _has_card() and self.why_not(language) is None:
+            _admission.this_process.require(self._candidate(language, args))
+        return self._launch(language, "named kernel", *args)
+
+    def _candidate(
+        self, language: str, args: Sequence[Any], unavailable: str | None = None
+    ) -> _admission.Candidate:
+        kernel, sample = self.kernels[language], self.sample(*args)
+        return _admission.Candidate(self.name, language, kernel, self.reference, sample, unavailable)
+
+    def _launch(self, language: str, before: str, x: jax.Array, *rest: Any) -> PyTree:
+        # A trace must not start JAX's devices. Until they exist, the lowering has to verify the kernel.
+        unverified = None if _compat.may_ask_devices() else self._candidate(language, (x, *rest))
+        reason = f"the {language!r} kernel runs on CUDA devices only"
+        return self.kernels[language](_check_at_lowering(x, self.name, reason, before, unverified), *rest)
 
 
 def _has_card() -> bool:

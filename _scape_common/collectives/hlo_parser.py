@@ -22,6 +22,7 @@ _HEAD = re.compile(r"(ENTRY )?%?([\w.\-]+) \(.*\{$")
 # A type also contains brackets and spaces, but never a space followed by a word and a bracket.
 _INSTRUCTION = re.compile(r"\s+(?:ROOT )?%?([\w.\-]+) = (.*?) ([a-z][\w\-]*)\((.*)")
 _ARRAY = re.compile(r"\b(pred|[a-z]+(\d+)\w*)\[([^\]]*)\](\{[^}]*\})?")
+_LIST_OF_LISTS = r"\{((?:\{[\d, ]*\},? ?)*)\}"
 _IOTA = r"\[([\d,]+)\](?:T\(([\d,]+)\))?"
 
 
@@ -112,18 +113,18 @@ def type_bytes(types: str) -> int:
 
 
 def parse_replica_groups(attributes: str, devices: int) -> Groups:
-    """Parses the replica groups or source-target pairs from the attributes of an HLO collective.
+    """Returns the groups of devices that an HLO collective connects, or raises ValueError for an unknown syntax.
 
-    Raises:
-      ValueError: they are written in an unknown syntax.
+    XLA writes ((0, 1), (2, 3)) as a list {{0,1},{2,3}}, as a range [2,2]<=[4], or as mesh['a'=2,'b'=2] {'b'}.
     """
-    if listed := re.search(
-        r'(?:replica_groups|source_target_pairs)="?\{((?:\{[\d, ]*\},? ?)*)\}', attributes
-    ):
-        groups = tuple(tuple(_parse_integers(group)) for group in re.findall(r"\{([\d, ]+)\}", listed[1]))
-        return groups if groups or listed[0].startswith("source") else (tuple(range(devices)),)
+    if listed := re.search(rf'(replica_groups|source_target_pairs)="?{_LIST_OF_LISTS}', attributes):
+        key, text = listed.groups()
+        groups = tuple(tuple(_parse_integers(group)) for group in re.findall(r"\{([\d, ]+)\}", text))
+        means_all_devices = key == "replica_groups" and not groups
+        return (tuple(range(devices)),) if means_all_devices else groups
     if iota := re.search(rf"replica_groups=\[\d+,(\d+)\]<={_IOTA}", attributes):
-        return _split_into_groups(_parse_iota_device_ids(iota[2], iota[3]), int(iota[1]))
+        group_size, shape, transpose = iota.groups()
+        return _split_into_groups(_parse_iota_device_ids(shape, transpose), int(group_size))
     if mesh := re.search(r"replica_groups=mesh\[(.*?)\](?:, device_ids=\((.*?)\))? \{(.*?)\}", attributes):
         return _parse_mesh_groups(*mesh.groups())
     raise ValueError(

@@ -68,46 +68,56 @@ class Member:
 
     def _max_work_in_sync(self) -> int:
         """Returns the most training work that this member or a peer at about its round has behind its model."""
+        me = self.membership.me
         return max(
-            x.work
-            for x in (
-                self.membership.me,
-                *_roster.in_sync_peers(self.membership.me, self.membership.compatible_peers(), self._lead),
-            )
+            x.work for x in (me, *_roster.in_sync_peers(me, self.membership.compatible_peers(), self._lead))
         )
 
     def begin(self, round: int, most_steps: int, make_graph: Callable[[int], Graph]) -> int:
-        """Asks the round's peers for their proposals; returns how many local steps to take."""
+        """Announces a round and asks its peers for their proposals; returns how many local steps to take."""
         self.membership.check_frozen_weights()
         peers, now = self.membership.refresh_peers(), time.monotonic()
         me = dataclasses.replace(self.membership.me, round=round)
-        self._needs_model = needs_model = bool(self.donors(round))
-        if not needs_model and not me.origin:  # those whose model it wanted are gone
+        self._needs_model = bool(self.donors(round))
+        if not self._needs_model and not me.origin:  # those whose model it wanted are gone
             me = dataclasses.replace(me, origin=self._last_origin)
-        in_sync = [] if needs_model else _roster.in_sync_peers(me, peers, self._lead)
+        in_sync = [] if self._needs_model else _roster.in_sync_peers(me, peers, self._lead)
         hosts = [x for x in self._unrejected_peers() if x.phase != "joining" and x.origin == me.origin]
-        if self._health.is_stalled and not self._missing:
-            self._missing = collections.Counter(dict(enumerate(self._needs)))
         if not hosts:  # a guest then has the best model there is
             self._missing.clear()
-        phase = "joining" if needs_model or self._missing else "training"
+        elif self._health.is_stalled and not self._missing:
+            self._become_guest()
+        phase = "joining" if self._needs_model or self._missing else "training"
         work = _roster.work_after(me, in_sync) if phase == "training" else me.work
         if self._health.has_worsened(is_alone=not hosts):
             work = 0  # so that its model replaces nobody's when it is back
-        steps, full_secs = self._pace.begin(
-            dataclasses.replace(self.membership.status(), round=round), in_sync, most_steps, now
-        )
+        status = dataclasses.replace(self.membership.status(), round=round)
+        steps, full_secs = self._pace.begin(status, in_sync, most_steps, now)
         self.membership.update_status(
             round=round, origin=me.origin, work=work, began_at=now, phase=phase, full_secs=full_secs
         )
         if phase == "training":
-            chosen = _roster.peers(
-                me, [x for x in in_sync if x.phase == "training" or x.round > round], make_graph
-            )
+            offering = [x for x in in_sync if x.phase == "training" or x.round > round]
+            self._ask_for_proposals(round, _roster.peers(me, offering, make_graph))
         else:
-            asked = {number % len(self._needs) for number in self._arrivals.rounds()}
-            may_ask = not needs_model and round % len(self._needs) in self._missing.keys() - asked
-            chosen = [(hosts[round % len(hosts)], 1.0)] if may_ask else []
+            self._ask_for_proposals(round, self._choose_host(round, hosts))
+        return 1 if self._needs_model else steps  # the one step only compiles
+
+    def _become_guest(self) -> None:
+        self._missing = collections.Counter(dict(enumerate(self._needs)))
+
+    def _choose_host(self, round: int, hosts: list[Status]) -> list[tuple[Status, float]]:
+        """Returns a host with the full weight, if this guest lacks the round's fragment and has not yet asked for it."""
+        fragments = len(self._needs)
+        lacking = self._missing.keys() - {number % fragments for number in self._arrivals.rounds()}
+        return (
+            [(hosts[round % len(hosts)], 1.0)]
+            if not self._needs_model and round % fragments in lacking
+            else []
+        )
+
+    def _ask_for_proposals(self, round: int, chosen: Sequence[tuple[Status, float]]) -> None:
+        """Asks these peers, each with its weight, and keeps this member's proposal for them in turn."""
         self.peers_weight = sum(weight for _, weight in chosen)
         for peer, weight in chosen:
             if not self._arrivals.is_backlogged(peer):
@@ -115,7 +125,6 @@ class Member:
         self._peers = {r: ids for r, ids in self._peers.items() if r >= round - self._lead}
         self._peers[round] = {peer.id for peer, _ in chosen}
         self.membership.server.keep_for(self._possible_requesters)
-        return 1 if needs_model else steps  # the one step only compiles
 
     def _possible_requesters(self, round: int) -> set[str]:
         """Returns the ids of members that may still request a round's proposal. A status can overtake a request."""
@@ -199,30 +208,33 @@ class Member:
             arrivals = [self._weigh_arrival(x, distance(x.message)) for x in arrivals]
             missed += [x.peer.name for x in arrivals if not x.share]
             arrivals = [x for x in arrivals if x.share]
-        now = time.monotonic()
-        names = [
-            tuple(x.peer.name for x in arrivals if (x.message.round < round) == late)
-            for late in (False, True)
-        ]
-        limited = tuple(x.peer.name for x in arrivals if x.share < 1)
-        swarm.last = Meeting(names[0], names[1], tuple(missed), wait_secs, limited)
-        rate, self._ended_at = steps / max(now - self._ended_at, 1e-9), now
-        met: dict[str, Any] = (
-            {"peers": tuple(dict.fromkeys(x.peer.name for x in arrivals)), "met_at": now} if arrivals else {}
+        swarm.last = Meeting(
+            on_time=tuple(x.peer.name for x in arrivals if x.message.round >= round),
+            late=tuple(x.peer.name for x in arrivals if x.message.round < round),
+            missed=tuple(missed),
+            wait_secs=wait_secs,
+            limited=tuple(x.peer.name for x in arrivals if x.share < 1),
         )
-        rates: dict[str, Any] = {"steps_per_sec": rate, "tokens_per_sec": rate * swarm.tokens_per_step}
-        self.membership.me = dataclasses.replace(
-            self.membership.me, **rates, **met, link_secs=self._arrivals.link_secs
-        )
+        self._record_meeting(arrivals)
         if self._health.objections != me.objections:
             self.membership.update_status(objections=self._health.objections)
         return arrivals
 
+    def _record_meeting(self, arrivals: list[Arrival]) -> None:
+        """Puts this round's speed and peers into the status, which the next announcement carries."""
+        now = time.monotonic()
+        rate, self._ended_at = self._pace.steps / max(now - self._ended_at, 1e-9), now
+        fields: dict[str, Any] = {"steps_per_sec": rate, "tokens_per_sec": rate * self._swarm.tokens_per_step}
+        if arrivals:
+            fields |= {"peers": tuple(dict.fromkeys(x.peer.name for x in arrivals)), "met_at": now}
+        self.membership.me = dataclasses.replace(
+            self.membership.me, **fields, link_secs=self._arrivals.link_secs
+        )
+
     def _weigh_arrival(self, arrival: Arrival, distance: float) -> Arrival:
         """Sets the share by which a proposal counts, which the outlier checks may lower."""
-        share = self._health.proposal_share(
-            arrival.peer, arrival.message.round, arrival.message.drift, distance
-        )
+        peer, message = arrival.peer, arrival.message
+        share = self._health.proposal_share(peer, message.round, message.drift, distance)
         return dataclasses.replace(arrival, share=share)
 
     def _check_peer_objections(self) -> None:
@@ -255,10 +267,12 @@ class Member:
         if reply is None:
             self._swarm.note(f"{donor.name} did not hand over its model")
             return None
-        same_origin = [
-            x for x in self.membership.compatible_peers() if x.origin == donor.origin and x.phase != "joining"
-        ]
-        latest_round = max((x.round for x in same_origin), default=0)
+        return reply, self._continue_from(donor, reply)
+
+    def _continue_from(self, donor: Status, reply: Message) -> int:
+        """Takes on the donor's origin and work, and returns the next round. With an aged model, it is a guest."""
+        training = [x for x in self.membership.compatible_peers() if x.phase != "joining"]
+        latest_round = max((x.round for x in training if x.origin == donor.origin), default=0)
         round = reply.round if latest_round - reply.round <= self._swarm.max_age else latest_round
         self._swarm.note(f"took the model of {donor.name} after round {reply.round}")
         if self._pretrained_origin not in (None, donor.origin):
@@ -269,8 +283,10 @@ class Member:
         round = self._jump_to_round(round, origin=donor.origin, work=donor.work)
         self._health.reset_from_donor(round, donor)
         self._pretrained_origin = None
-        self._missing = collections.Counter(dict(enumerate(self._needs)) if round > reply.round else {})
-        return reply, round
+        self._missing.clear()
+        if round > reply.round:
+            self._become_guest()
+        return round
 
     def _jump_to_round(self, round: int, **fields: Any) -> int:
         """Advances to at least the next round and returns it. Requests for the skipped rounds get no proposal."""
@@ -287,29 +303,32 @@ class Member:
         is_healthy = self.offers
         if is_healthy:
             self.membership.server.put(keep=True, final=own)
-        partners = self.donors() or _roster.in_sync_peers(
-            self.membership.me, self._unrejected_peers(), self._lead + 1
-        )
+        me, unrejected = self.membership.me, self._unrejected_peers()
+        partners = self.donors() or _roster.in_sync_peers(me, unrejected, self._lead + 1)
         self.membership.update_status(round=round, phase="finished" if is_healthy else "joining")
         requests = [self.membership.ask(other, "final", form) for other in partners]
         models = [(x.peer, reply) for x in requests if (reply := self._await_reply(x)) is not None]
         # Whoever still receives would lose this member's share of the mean.
         self.membership.update_status(phase="leaving")
-        ids = {peer.id for peer, _ in models} | (self._joining_ids() if is_healthy else set())
-
-        def is_needed() -> bool:
-            return any(x.id in ids and x.phase != "leaving" for x in self.membership.compatible_peers())
-
-        # Keep waiting for the receivers for as long as bytes still go out.
-        sent = -1
-        while sent != (sent := self.membership.server.bytes_sent) and not wait_until(
-            lambda: not is_needed(), 3 * LEASE_SECS
-        ):
-            pass
+        self._wait_for_receivers(
+            {peer.id for peer, _ in models} | (self._joining_ids() if is_healthy else set())
+        )
         models += [(self.membership.me, own)] if is_healthy or not models else []
         models.sort(key=lambda x: x[0].seniority)  # all add in the same order
         self._swarm.note(f"the last model is the mean of {', '.join(peer.name for peer, _ in models)}")
         return [reply for _, reply in models]
+
+    def _wait_for_receivers(self, ids: set[str]) -> None:
+        """Waits until these members are leaving too, or until no more bytes go out."""
+
+        def all_leave() -> bool:
+            return all(x.phase == "leaving" for x in self.membership.compatible_peers() if x.id in ids)
+
+        sent_before = None
+        while sent_before != self.membership.server.bytes_sent:
+            sent_before = self.membership.server.bytes_sent
+            if wait_until(all_leave, 3 * LEASE_SECS):
+                return
 
     def _await_reply(self, request: Request) -> Message | None:
         """Returns a peer's reply, which may take a few of its rounds, or None. A peer with an invalid reply is shunned."""

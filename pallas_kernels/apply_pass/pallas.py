@@ -10,7 +10,8 @@ from jax import lax
 from pallas_kernels import _pallas
 from pallas_kernels._pallas import pl, plt
 from pallas_kernels._rows import Rows
-from pallas_kernels.apply_pass.reference import NUM_SCALARS, Settings, new_entries, older, scalars_of
+from pallas_kernels.apply_pass import reference
+from pallas_kernels.apply_pass.reference import NUM_SCALARS, Settings, older, scalars_of
 from pallas_kernels.moment_pass.reference import semi_updated
 from pallas_kernels.select import pallas as select
 
@@ -65,24 +66,21 @@ def update(
     Returns:
       parameters or update, dtype (size,); h; the mask, see `apply_pass`; age, if given.
     """
-    ages, table, waits = aging[:1], aging[1:2], aging[2:]
-    if after == len(aging):
-        ages, table, waits = (), (), aging
-    reads = [packed, g, words, total, jnp.int32(first), *table, *waits]
-    in_place = [h, last, *ages]
-    outputs = [(rows.size, jnp.float32), (rows.words, jnp.uint32), *[(rows.size, jnp.uint8)] * len(ages)]
-    if settings.update:
-        reads, outputs = [*reads, *([theta] if theta.size else [])], [*outputs, (rows.size, dtype)]
-    else:
-        in_place, outputs = [*in_place, theta], [*outputs, (rows.size, dtype)]
-
+    aging, waits = aging[: len(aging) - after], aging[len(aging) - after :]
+    ages, table = aging[:1], aging[1:]
+    # Parameters are either read beside a new update, or overwritten.
+    reads_theta = [theta] if settings.update and theta.size else []
+    reads = [packed, g, words, total, jnp.int32(first), *table, *waits, *reads_theta]
+    in_place = [h, last, *ages] if settings.update else [h, last, *ages, theta]
+    age_outputs = [(rows.size, jnp.uint8) for _ in ages]
+    outputs = [(rows.size, jnp.float32), (rows.words, jnp.uint32), *age_outputs, (rows.size, dtype)]
     part, num_warps = cut(rows, settings)
     part_words, parts = part // 32, rows.block // part
 
     def kernel(packed_ref, g_ref, words_ref, total_ref, first_ref, *refs):
         refs = list(refs)
         table_refs, refs = refs[: len(table)], refs[len(table) + after :]
-        theta_ref = refs.pop(0) if settings.update and theta.size else None
+        theta_ref = refs.pop(0) if reads_theta else None
         h_ref, last_ref, *age_ref, out_ref = refs
         if not settings.update:
             theta_ref = out_ref
@@ -110,15 +108,18 @@ def update(
             tau_power = plt.load(power_ref.at[age])
             plt.store(ref.at[at], older(age, kept, s.ok).astype(jnp.uint8), mask=inside)
         had_m = _pallas.unpack_bits(last)
-        out, new_h = new_entries(
-            x, old_h, g, had_m, kept, summed.astype(jnp.float32), tau_power, s, settings, out_ref.dtype, rest
+        m, u = reference.new_moment_and_update(
+            old_h, had_m, summed.astype(jnp.float32), tau_power, s, settings
         )
-        plt.store(out_ref.at[at], out, mask=inside)
+        residual = semi_updated(old_h, g, had_m, s.rule.b1, rest, settings.finite)
+        new_h = jnp.where(s.ok, jnp.where(kept, m, residual), old_h)
+        plt.store(
+            out_ref.at[at], reference.new_parameters(x, u, kept, s, settings, out_ref.dtype), mask=inside
+        )
         plt.store(h_ref.at[at], new_h, mask=inside)
         if settings.select:
-            score = semi_updated(old_h, g, had_m, s.rule.b1, rest, settings.finite)
             k = packed_ref[NUM_SCALARS + (row == rows.count - 1).astype(jnp.int32)].astype(jnp.int32)
-            chosen = select.largest(score.reshape(part), inside.reshape(part), k)
+            chosen = select.largest(residual.reshape(part), inside.reshape(part), k)
             last, words = words, _pallas.pack_bits(chosen.reshape(-1, 32))
         word = row * rows.row_words + start + lax.iota(jnp.int32, part_words)
         if not interpret:  # every warp reads the last mask, and the first alone writes over it

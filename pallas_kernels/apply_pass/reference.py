@@ -59,51 +59,42 @@ class Settings:
     scaled: bool = False
 
 
-def new_entries(
-    theta: Any,
+def new_moment_and_update(
     h: jax.Array,
-    g: jax.Array,
     had_m: jax.Array,
-    kept: jax.Array,
     total: jax.Array,
     tau_power: jax.Array | None,
     s: Scalars,
     settings: Settings,
-    dtype: jnp.dtype,
-    rest: Any = None,
 ) -> tuple[jax.Array, jax.Array]:
-    """Computes the new parameters or update and the new h elementwise. It is also the body of the kernel.
+    """Returns AdamS's (m_t, u_t), which count only where this step's mask keeps an entry. The kernel calls it too.
 
-    Args:
-      theta: parameters, in `dtype` if they are written; None for zeros, with an update only.
-      h: float32, m_{t-1} where `had_m`, the residual elsewhere.
-      g: float32, this worker's gradient.
-      had_m: bool, the last mask.
-      kept: bool, this mask.
-      total: float32, sum over workers of the payload, where kept.
-      tau_power: float32, by which the gradient in v is divided, or None.
-      s: the scalars of the step; `ok` is a bool.
-      settings: the static ones.
-      dtype: of the first result.
-      rest: the weight of g off the mask; 1 - b1 by default.
+    `h` holds m_{t-1} where `had_m`, and `total` is the payload's sum over the workers. The gradient that enters v is
+    divided by `tau_power`, if there is one.
+    """
+    mean = total * s.scale
+    clipped = s.clip * mean
+    in_m = clipped if settings.clip_all else mean
+    in_v = clipped if tau_power is None else clipped / tau_power
+    return adams(in_m, jnp.where(had_m, h, 0.0), in_v, s.rule, settings.bias_correction)
+
+
+def new_parameters(
+    theta: Any, u: jax.Array, kept: jax.Array, s: Scalars, settings: Settings, dtype: jnp.dtype
+) -> jax.Array:
+    """Returns the parameters after the decay and, where `kept`, the step along `u`. The kernel calls it too.
+
+    With `settings.update` it returns their change instead, and `theta` may be None for no decay.
     """
     x = None if theta is None else theta.astype(jnp.float32)
-    ghat = total * s.scale
-    clipped = s.clip * ghat
-    in_v = clipped if tau_power is None else clipped / tau_power
-    m_prev = jnp.where(had_m, h, 0.0)
-    m, u = adams(clipped if settings.clip_all else ghat, m_prev, in_v, s.rule, settings.bias_correction)
-    rest = s.rule.rest1 if rest is None else rest
-    new_h = jnp.where(kept, m, semi_updated(h, g, had_m, s.rule.b1, rest, settings.finite))
-    new_h = jnp.where(s.ok, new_h, h)
     if settings.update:
         change = jnp.where(kept, u, 0.0)
         change = change if x is None else s.decay * x + change
         # -0.0 is the one number that leaves every parameter bit-equal when added.
-        return jnp.where(s.ok, -s.eta * change, -0.0).astype(dtype), new_h
+        return jnp.where(s.ok, -s.eta * change, -0.0).astype(dtype)
     decayed = x - s.decay * x
     new = jnp.where(kept, decayed + -s.eta * u, decayed).astype(dtype)
-    return jnp.where(s.ok, new, theta), new_h
+    return jnp.where(s.ok, new, theta)
 
 
 def older(age: jax.Array, kept: jax.Array, ok: jax.Array) -> jax.Array:
@@ -117,10 +108,9 @@ def scalars_of(packed: Iterable[jax.Array]) -> Scalars:
     return Scalars(ok > 0, scale, clip, eta, decay, Coefficients(*rule))
 
 
-def pack_scalars(s: Scalars, next_k: Iterable[Any] | None = None) -> jax.Array:
-    """Packs a step's scalars into one float32 vector (12,), followed by the numbers in `next_k` if given."""
-    numbers = (*s[:-1], *s.rule, *(() if next_k is None else next_k))
-    return jnp.stack([jnp.asarray(x, jnp.float32) for x in numbers])
+def pack_scalars(s: Scalars, extra: Iterable[Any] = ()) -> jax.Array:
+    """Packs a step's scalars into one float32 vector (12,), followed by the numbers in `extra`."""
+    return jnp.stack([jnp.asarray(x, jnp.float32) for x in (*s[:-1], *s.rule, *extra)])
 
 
 def update(
@@ -149,13 +139,13 @@ def update(
     holds_m = unpack(last, rows.size)
     age, tau_power = (aging[0].astype(jnp.int32), aging[1][aging[0]]) if aging else (None, None)
     x = theta if theta.size or not settings.update else None
-    out, new_h = new_entries(
-        x, h, g.astype(jnp.float32), holds_m, kept, dense_sums, tau_power, s, settings, dtype, g_weight
-    )
+    m, u = new_moment_and_update(h, holds_m, dense_sums, tau_power, s, settings)
+    residual = semi_updated(h, g.astype(jnp.float32), holds_m, s.rule.b1, g_weight, settings.finite)
+    new_h = jnp.where(s.ok, jnp.where(kept, m, residual), h)
+    out = new_parameters(x, u, kept, s, settings, dtype)
     if settings.select:
-        score = semi_updated(h, g.astype(jnp.float32), holds_m, s.rule.b1, g_weight, settings.finite)
         k = packed[NUM_SCALARS + (jnp.arange(rows.count) == rows.count - 1)].astype(jnp.int32)
-        new_last = jnp.where(s.ok, select_words(score, k, rows=rows, given_k=True), pack(mask))
+        new_last = jnp.where(s.ok, select_words(residual, k, rows=rows, given_k=True), pack(mask))
     else:
         new_last = pack(jnp.where(s.ok, mask, holds_m))
     new_age = [] if age is None else [older(age, kept, s.ok).astype(jnp.uint8)]

@@ -117,8 +117,8 @@ _ERRORS = _OrbaxErrorFilter()
 class Writer:
     """Writes the checkpoints of one run.
 
-    `folder` is RUN/checkpoints. `steps` returns the saved steps, with the one that is being written last. The other
-    arguments are those of `Checkpoints`.
+    `folder` is RUN/checkpoints. `steps` returns the saved steps, with the one that is being written last. `keep` and
+    `keep_every` say which ones stay. `own` says that this run is the only writer, and `held` is its lock.
     """
 
     def __init__(
@@ -133,14 +133,16 @@ class Writer:
     ):
         self._folder, self._steps, self._held = folder, steps, held
         self._keep, self._keep_every = keep, keep_every
-        self._marker: Path | None = None  # if it vanishes, another folder has taken the run's name
+        self._disks = held.disks if held else Disks()
+        # If the run's config.json vanishes, another folder has taken the run's name.
+        settings = folder.parent / "config.json"
+        self._marker = settings if isinstance(settings, Path) and settings.is_file() else None
+        # All processes share this name, which tells their unfinished files from those of an earlier start.
+        self._attempt = from_first(lambda: secrets.token_hex(4))
         if isinstance(folder, BucketPath):
             folder = dataclasses.replace(folder, patience=self._retry_timeout)
-        elif (folder.parent / "config.json").is_file():
-            self._marker = folder.parent / "config.json"
-        self._disks = held.disks if held else Disks()
-        self._attempt = from_first(lambda: secrets.token_hex(4))
         self._store = open_store(folder, self._attempt)
+        # The latest save: its thread, its step until that is committed, whether training waits for it, and its failure.
         self._thread: threading.Thread | None = None
         self._unfinished: int | None = None
         self._is_awaited = False

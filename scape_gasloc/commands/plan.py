@@ -16,6 +16,7 @@ import contextlib
 import dataclasses
 import io
 import json
+import math
 import pathlib
 import shlex
 import sys
@@ -101,56 +102,79 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         options, config, added = _parse(arguments, explains=True)
         if options.measured is not None:
-            rows = measured_rows(options.measured)
-            show("predicted beside measured", report.MEASURED_COLUMNS, rows, console)
-            return 0
-        plan, assumed = make_plan(config, options)
-        if options.curve:
-            check_folder(options.out)
-        methods = planning.alternatives(options.densities, config.model.build().n_layers)
-        search = _make_search(arguments, plan, added)
-        candidates = search.candidates()
-        if candidates and fastest(candidates).config.model.remat and not config.model.build().remat:
-            recomputed = plan.for_config(settings.update(config, {"model.remat": True}))
-            plan = dataclasses.replace(recomputed, local_steps=plan.local_steps)
-            assumed += "; a third more compute with --model.remat True, which the advice needs and the last table has"
-        planned, alternatives = plan.predict_configured(), list(map(plan.by_node().predict, methods))
-        memory = list(_memory_text(arguments, options, config, added))
+            show(
+                "predicted beside measured", report.MEASURED_COLUMNS, measured_rows(options.measured), console
+            )
+        else:
+            _show_plan(arguments, options, config, added, console)
     except (ValueError, OSError, ModuleNotFoundError) as error:
         exit_if_closed(error)
         print(f"error: {error}", file=sys.stderr)
         return 2
-    for warning in idle_words(config):
-        console.print(f"WARNING: {warning}", soft_wrap=True)
-    devices = f" on {config.mesh.devices} devices" * (config.mesh.devices != plan.workers)
-    if plan.num_links < plan.workers:
-        devices += f" in {plan.nodes} nodes, which the other methods take as workers"
-    name = config.checkpoint.parameters_from or config.model.preset
-    text = (
-        f"{name}, {models.num_params(config.model.build()) / 1e6:,.1f} M parameters, {plan.workers} workers{devices}, "
-        f"{config.tokens_per_step:,} tokens a step of all workers. For a method in rounds, the mean step in a round of "
-        f"{plan.local_steps} steps.",
-        f"Assumed: {assumed}.",
-        *_advice_text(candidates, plan.num_links),
+    return 0
+
+
+def _show_plan(
+    arguments: list[str], options: Settings, config: settings.Config, added: Changes, console: Console
+) -> None:
+    """Prints the candidates' times to the loss, the advice, and each method's step time. `added` is from `_parse`."""
+    plan, assumed = make_plan(config, options)
+    if options.curve:
+        check_folder(options.out)
+    search = _make_search(arguments, plan, added)
+    candidates = search.candidates()
+    if candidates and fastest(candidates).config.model.remat and not config.model.build().remat:
+        recomputed = plan.for_config(settings.update(config, {"model.remat": True}))
+        plan = dataclasses.replace(recomputed, local_steps=plan.local_steps)
+        assumed += (
+            "; a third more compute with --model.remat True, which the advice needs and the last table has"
+        )
+    methods = planning.alternatives(options.densities, config.model.build().n_layers)
+    predictions = [plan.predict_configured(), *map(plan.by_node().predict, methods)]
+    memory, advised = (
+        list(_memory_text(arguments, options, config, added)),
+        _advice_text(candidates, plan.num_links),
     )
-    if candidates:
-        title = f"Time to the loss of {config.run.steps:,} dense steps"
-        show(title, report.CANDIDATE_COLUMNS, report.candidate_rows(candidates), console)
-        console.print(basis_of_steps(candidates), soft_wrap=True)
-    if search.left_out:
-        reasons = ", ".join(f"{method} ({why})" for method, why in search.left_out.items())
-        console.print(f"Left out: {reasons}.", soft_wrap=True, markup=False)
-    for line in (text[1], *planning.swarm_advice(plan, planned), *memory, "", *text[2:], ""):
+    name, assumed = config.checkpoint.parameters_from or config.model.preset, f"Assumed: {assumed}."
+    title = _describe_run(name, config, plan)
+
+    _show_candidates(config, candidates, search.left_out, console)
+    for line in (assumed, *planning.swarm_advice(plan, predictions[0]), *memory, "", *advised, ""):
         console.print(line, soft_wrap=True, markup=False)
-    show(text[0], report.COLUMNS, report.plan_rows([planned, *alternatives]), console)
+    show(title, report.COLUMNS, report.plan_rows(predictions), console)
     if options.curve:
         report.write_scaling(
-            options.out, plan.by_node(), [planned, *alternatives], text, workers=sorted(options.curve_workers),
+            options.out, plan.by_node(), predictions, (title, assumed, *advised), workers=sorted(options.curve_workers),
             title=f"{name}, {options.bandwidth} links (predicted)",
             command=here(f"scape-gasloc plan {shlex.join(arguments)}"),
         )  # fmt: skip
         console.print(f"scaling.md, scaling.json, scaling.png: {options.out}", soft_wrap=True)
-    return 0
+
+
+def _describe_run(name: str, config: settings.Config, plan: planning.Plan) -> str:
+    devices = f" on {config.mesh.devices} devices" if config.mesh.devices != plan.workers else ""
+    if plan.num_links < plan.workers:
+        devices += f" in {plan.nodes} nodes, which the other methods take as workers"
+    return (
+        f"{name}, {models.num_params(config.model.build()) / 1e6:,.1f} M parameters, {plan.workers} workers{devices}, "
+        f"{config.tokens_per_step:,} tokens a step of all workers. For a method in rounds, the mean step in a round of "
+        f"{plan.local_steps} steps."
+    )
+
+
+def _show_candidates(
+    config: settings.Config, candidates: Sequence[Candidate], left_out: dict[str, str], console: Console
+) -> None:
+    """Prints warnings on the settings, the table of candidates, and why methods were left out of it."""
+    for warning in idle_words(config):
+        console.print(f"WARNING: {warning}", soft_wrap=True)
+    if candidates:
+        title = f"Time to the loss of {config.run.steps:,} dense steps"
+        show(title, report.CANDIDATE_COLUMNS, report.candidate_rows(candidates), console)
+        console.print(basis_of_steps(candidates), soft_wrap=True)
+    if left_out:
+        reasons = ", ".join(f"{method} ({why})" for method, why in left_out.items())
+        console.print(f"Left out: {reasons}.", soft_wrap=True, markup=False)
 
 
 def _make_search(arguments: Sequence[str], plan: planning.Plan, added: Changes) -> Search:
@@ -183,9 +207,9 @@ def _memory_text(
         return run, more | changes
 
     gpu, estimate = _gpu_spec(options), estimate_memory(config, on_gpu=True)
-    flags_for_train = f" For this run, also give train {as_flags(added)}." * bool(added)
     warning = _disk_space.space_warning(_disk_space.run_bytes(config), place(config.run.folder or "runs"))
-    yield f"Disk space: {_disk_space.describe(config)}." + f" WARNING: {warning}" * bool(warning)
+    yield f"Disk space: {_disk_space.describe(config)}." + (f" WARNING: {warning}" if warning else "")
+    flags_for_train = f" For this run, also give train {as_flags(added)}." if added else ""
     yield f"Memory as configured: {estimate}.{flags_for_train}"
     if gpu is None:
         yield f"To see whether it fits, give the memory of {options.device}, as in --device 80gb."
@@ -231,25 +255,31 @@ def _split_arguments(arguments: Sequence[str]) -> tuple[Settings, list[str]]:
 
 
 def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Changes, Changes]:
-    """Returns the number of workers, and the settings that change with it. `finetune` picks its batch later."""
-    asked = _resolver.adapt(_resolver.layer(request))
-    config, now = asked.config_and_problems[0], settings.dotted(asked.config_and_problems[0])
+    """Returns the setting for the number of workers, and all settings that --workers and --nodes change.
+
+    For example, --workers 48 gives mesh.data = 48, and rounds a batch of 1,024 rows up to 1,056.
+    """
+    asked, typed = _resolver.adapt(_resolver.layer(request)), request.flags
+    config, before = asked.unchecked, settings.dotted(asked.unchecked)
     if not (config.mesh.sound and config.data.sound):  # the resolver says what is wrong
         return {}, {}
-    base = _resolver.layer(request._replace(flags={})).config_and_problems[0]
-    axis, other = ("mesh.data", "mesh.worker")[:: 1 if config.outer.name == "none" else -1]
-    workers = options.workers or max(now[axis], options.nodes or 1)
+    base, in_rounds = _resolver.layer(request._replace(flags={})).unchecked, config.outer.name != "none"
+    axis, other_axis = ("mesh.worker", "mesh.data") if in_rounds else ("mesh.data", "mesh.worker")
+    workers = options.workers or max(before[axis], options.nodes or 1)
     wanted: Changes = {axis: workers, "mesh.platform": config.mesh.platform.replace("cpu", "auto")}
     # The workers of a configuration without rounds would each become an island of that size.
-    adds_rounds = axis == "mesh.worker" and base.outer.name == "none"
-    wanted[other] = 1 if options.workers and adds_rounds and other not in request.flags else now[other]
-    shards = max(1, workers * wanted[other] * config.mesh.replicas * config.mesh.fsdp)
-    shards *= max(1, config.data.accumulate) if "data.accumulate" in request.flags else 1
-    if (rows := -(-config.data.global_batch // shards)) > 0 and not asked.picks_batch:
-        wanted["data.global_batch"] = rows * shards
-        if "data.accumulate" not in request.flags:
-            wanted["data.accumulate"] = largest_divisor(rows, base.data.accumulate)
-    return {axis: workers}, {name: value for name, value in wanted.items() if value != now[name]}
+    adds_rounds = in_rounds and base.outer.name == "none"
+    wanted[other_axis] = (
+        1 if options.workers and adds_rounds and other_axis not in typed else before[other_axis]
+    )
+    shards = max(1, workers * wanted[other_axis] * config.mesh.replicas * config.mesh.fsdp)
+    shards *= max(1, config.data.accumulate) if "data.accumulate" in typed else 1
+    rows_per_shard = -(-config.data.global_batch // shards)
+    if rows_per_shard > 0 and not asked.picks_batch:  # `finetune` picks its batch later
+        wanted["data.global_batch"] = rows_per_shard * shards
+        if "data.accumulate" not in typed:
+            wanted["data.accumulate"] = largest_divisor(rows_per_shard, base.data.accumulate)
+    return {axis: workers}, {name: value for name, value in wanted.items() if value != before[name]}
 
 
 def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, settings.Config, Changes]:
@@ -305,6 +335,7 @@ def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan
 
 
 def _validate_options(options: Settings, workers: int, local_steps: int, delay: int) -> None:
+    """Raises ValueError for the first of the plan's own options that is missing or out of range."""
     if options.bandwidth is None and (workers > 1 or options.curve):
         raise ValueError("--bandwidth must be given for several workers, for example --bandwidth 400gbit.")
     if options.nodes is not None and (options.nodes < 2 or workers % options.nodes):
@@ -324,21 +355,17 @@ def _validate_options(options: Settings, workers: int, local_steps: int, delay: 
     measured = [name for name in ("tokens_per_sec", "step_secs") if getattr(options, name) is not None]
     if len(measured) > 1:
         raise ValueError("--tokens-per-sec and --step-secs both set a worker's speed. Give only one.")
-    for name in (*measured, "utilisation"):
-        value = getattr(options, name)
-        if not 0 < value < (1.0000001 if name == "utilisation" else float("inf")):
-            upper = " and at most 1" if name == "utilisation" else ""
-            raise ValueError(f"--{name.replace('_', '-')} must be above 0{upper}, got {value}.")
+    for name in measured:
+        if not 0 < getattr(options, name) < math.inf:
+            raise ValueError(f"--{name.replace('_', '-')} must be above 0, got {getattr(options, name)}.")
+    if not 0 < options.utilisation <= 1:
+        raise ValueError(f"--utilisation must be above 0 and at most 1, got {options.utilisation}.")
     if local_steps <= delay:
         raise ValueError(f"--local-steps must be at least {delay + 1}, got {local_steps}. 4 to 30 are usual.")
 
 
 def check_folder(path: pathlib.Path) -> None:
-    """Makes the folder before anything is computed for it.
-
-    Raises:
-      ValueError: the folder cannot be made or written.
-    """
+    """Makes the folder before anything is computed for it, or raises ValueError."""
     try:
         path.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=path):
@@ -376,14 +403,8 @@ def measured_rows(path: pathlib.Path) -> list[tuple[str, ...]]:
 
 def show(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], console: Console) -> None:
     """Prints a table; all columns but the first are aligned to the right."""
-    table = Table(
-        title=title,
-        title_justify="left",
-        box=box.SIMPLE_HEAD,
-        show_edge=False,
-        pad_edge=False,
-        padding=(0, 0, 0, 1),
-    )
+    table = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
+    table.padding = (0, 0, 0, 1)
     for number, name in enumerate(columns):
         table.add_column(name.replace(" ", "\n") if number else name, justify="right" if number else "left")
     for row in rows:

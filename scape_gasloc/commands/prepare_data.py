@@ -33,9 +33,9 @@ from scape_gasloc.data._preview import example
 from scape_gasloc.prepare import Settings, State, describe_notes, prepare
 from scape_gasloc.prepare._diagnostics import lost_text, warnings
 from scape_gasloc.prepare._documents import TOO_LONG, WARNED
+from scape_gasloc.prepare._source import Source
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import amount, duration, quantity
-from scape_gasloc.text._sources import Source
 
 _LINE_SECS = 10.0  # between two lines if the output is no terminal
 

@@ -33,7 +33,7 @@ import time
 import traceback
 import warnings
 from collections.abc import Callable, Collection, Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 from rich.console import Console
@@ -71,6 +71,7 @@ from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, preflight, prepare_for, train
 from scape_gasloc.train._gloo_warmup import connect
 from scape_gasloc.train._nodes import node_rule
+from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
 from scape_gasloc.train.summary import worse_warning
 
@@ -87,6 +88,11 @@ class _Arguments(NamedTuple):
     file: StoredSettings
     flags: list[str]
 
+    @property
+    def checkpoint_step(self) -> int | None:
+        """Returns the STEP of --resume FOLDER/checkpoints/STEP."""
+        return trained._run_and_step(self.resume)[1] if self.resume else None
+
 
 def main(arguments: list[str] | None = None) -> int:
     """Trains and prints a summary; returns the exit code."""
@@ -94,67 +100,85 @@ def main(arguments: list[str] | None = None) -> int:
     warnings.filterwarnings("ignore", FLAT_MESH)  # the run says the same with its own flags
     os.umask(os.umask(0) | 0o002)  # the files of a run must not be writable by everyone
     try:
-        flags, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
+        cluster, start_secs, rest = take_flags(sys.argv[1:] if arguments is None else arguments)
         prepare_heap()
         try:
             parsed = _read_arguments(rest)
-            request, resumed = _prepare_start(parsed, flags)
+            request, resumed = _prepare_start(parsed, cluster)
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
-            exit_if_closed(error)
-            if os.environ.get("SCAPE_TRACEBACK"):
-                raise
-            _print_error(f"error: {error}")
-            call_off(flags, str(error), start_secs)
+            _report_error(error)
+            call_off(cluster, str(error), start_secs)
             return 2
-        request, processes = _join(request, resumed, parsed, flags, start_secs)
-        resolution = _resolver.resolve(request)
-        node_layout = None
-        if not resumed:
-            resolution = _finetuning.set_up_data(resolution, processes)
-            if resolution.preset not in _PAPER_RECIPES:
-                node_layout = node_rule(resolution, processes)
-                resolution = node_layout(resolution)
-        config = _finetuning.configure_resume(resolution.config, resumed) if resumed else resolution.config
-        prepare_for(config, processes, runs.cpu_devices(resumed) if resumed and processes == 1 else None)
-        if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
-            _silence_native_stdout()
-        require_same_devices()
-        if not resumed:
-            resolution = _finetuning.fit_to_devices(resolution)
-            config = resolution.config
-        if is_first():
-            _explain(request, resolution, node_layout)
-        if processes > 1:
-            compile_once(PROGRAMS)
-        else:
-            keep_programs(PROGRAMS)
-        try:
-            setup = build(config)
-        except preflight.LacksMemoryOrData as error:
-            if resumed or processes > 1:
-                raise
-            raise ValueError(f"{error}\n{_suggestions.commands(config, rest)}".rstrip()) from None
-        # First, since it waits for hosts that still download them.
-        preflight.require_same_tokens(config, setup.data)
-        with _watch_first_exchange(config):
-            connect(setup, peers())
-            preflight.agree_on_kernels(config)
-        step = trained._run_and_step(parsed.resume)[1] if parsed.resume else None
-        if resumed and _branch.is_branch(resumed, config):
-            with _branch.branch(resumed, step, config) as folder:
-                outcome = train(setup, folder, resume=True)
-        else:
-            folder = resumed or runs._new_folder_for_all(config)
-            outcome = train(setup, folder, resume=resumed is not None, rewind_to=step)
+        request, processes = _join(request, resumed, parsed, cluster, start_secs)
+        config = _start_devices(request, resumed, processes)
+        setup = _build_or_suggest(config, rest, may_suggest=not resumed and processes == 1)
+        outcome = _train_in_folder(setup, resumed, parsed.checkpoint_step)
     except (ValueError, OSError) as error:
-        exit_if_closed(error)
-        if os.environ.get("SCAPE_TRACEBACK") or (peers() is not None and lost_peer(error)):
-            raise
-        _print_error(f"error: {error}")
+        _report_error(error)
         if isinstance(error, UnlikeDevices) and request and not resumed:
             asked = _resolver.resolve(request)
-            _print_error(swarm_commands(asked.config, rest, describe(os.environ, flags), asked.picks_batch))
+            _print_error(swarm_commands(asked.config, rest, describe(os.environ, cluster), asked.picks_batch))
         return EXIT_CODE if isinstance(error, Missing) else 2
+    _report_outcome(outcome, config)
+    return outcome.exit_code
+
+
+def _start_devices(request: _resolver.Request, resumed: Place | None, processes: int) -> settings.Config:
+    """Starts JAX's devices, and returns the final settings, which for a new run are fitted to its text and devices."""
+    resolution, lay_out_nodes = _resolver.resolve(request), None
+    if not resumed:
+        resolution = _finetuning.set_up_data(resolution, processes)
+        if resolution.preset not in _PAPER_RECIPES:
+            lay_out_nodes = node_rule(resolution, processes)
+            resolution = lay_out_nodes(resolution)
+    config = _finetuning.configure_resume(resolution.config, resumed) if resumed else resolution.config
+    prepare_for(config, processes, runs.cpu_devices(resumed) if resumed and processes == 1 else None)
+    if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
+        _silence_native_stdout()
+    require_same_devices()
+    if not resumed:
+        resolution = _finetuning.fit_to_devices(resolution)
+        config = resolution.config
+    if is_first():
+        _explain(request, resolution, lay_out_nodes)
+    (compile_once if processes > 1 else keep_programs)(PROGRAMS)
+    return config
+
+
+def _build_or_suggest(config: settings.Config, arguments: list[str], may_suggest: bool) -> Setup:
+    """Builds the run. If memory or data is lacking, the error may suggest other commands in place of `arguments`."""
+    try:
+        return build(config)
+    except preflight.LacksMemoryOrData as error:
+        if not may_suggest:
+            raise
+        raise ValueError(f"{error}\n{_suggestions.commands(config, arguments)}".rstrip()) from None
+
+
+def _train_in_folder(setup: Setup, resumed: Place | None, step: int | None) -> Outcome:
+    """Connects the processes, and trains in a new folder, in `resumed`, or in a branch of it from checkpoint `step`."""
+    config = setup.config
+    preflight.require_same_tokens(config, setup.data)  # first, since it waits for hosts that still download
+    with _watch_first_exchange(config):
+        connect(setup, peers())
+        preflight.agree_on_kernels(config)
+    if resumed and _branch.is_branch(resumed, config):
+        with _branch.branch(resumed, step, config) as folder:
+            return train(setup, folder, resume=True)
+    folder = resumed or runs._new_folder_for_all(config)
+    return train(setup, folder, resume=resumed is not None, rewind_to=step)
+
+
+def _report_error(error: Exception) -> None:
+    """Prints an error in one line. Raises it if a traceback is wanted, or if `command` has to report a lost process."""
+    exit_if_closed(error)
+    if os.environ.get("SCAPE_TRACEBACK") or (peers() is not None and lost_peer(error)):
+        raise error
+    _print_error(f"error: {error}")
+
+
+def _report_outcome(outcome: Outcome, config: settings.Config) -> None:
+    """Prints why a run failed, and its summary if it has one."""
     if outcome.exit_code == NOT_WRITTEN:
         _wait_for_lost_peer_report()
     if outcome.failure and (is_first() or outcome.exit_code == NOT_WRITTEN):
@@ -163,7 +187,6 @@ def main(arguments: list[str] | None = None) -> int:
         show_summary(outcome, console_on())
         if not outcome.failure and (warning := worse_warning(outcome.summary, config)):
             print(warning, flush=True)
-    return outcome.exit_code
 
 
 @contextlib.contextmanager
@@ -172,13 +195,10 @@ def _watch_first_exchange(config: settings.Config) -> Iterator[None]:
     if (others := peers()) is None:
         yield
         return
-    limits = {
-        "least_secs": config.run.hang_secs,
-        "rare_secs": max(config.run.hang_secs, _FIRST_EXCHANGE_SECS),
-    }
+    secs, reporter = config.run.hang_secs, HangReporter(others, lambda: 0)
     with (
         StopSignals(lambda number: _exit_immediately(number, None)),
-        Watchdog(HangReporter(others, lambda: 0).report, **limits) as watchdog,  # type: ignore[arg-type]
+        Watchdog(reporter.report, least_secs=secs, rare_secs=max(secs, _FIRST_EXCHANGE_SECS)) as watchdog,
     ):
         watchdog.begin_phase("first exchange")
         yield
@@ -228,8 +248,7 @@ def _facts_to_compare(
     config: settings.Config | None, resumed: Place | None, arguments: _Arguments
 ) -> dict[str, object]:
     """Returns what this process compares with the others when it joins them. A host without the run has no `config`."""
-    step = trained._run_and_step(arguments.resume)[1] if arguments.resume else None
-    resume: dict[str, object] = {"--resume": resumed is not None, "the step of --resume": step}
+    resume = {"--resume": resumed is not None, "the step of --resume": arguments.checkpoint_step}
     if config:
         return settings.dotted(config) | resume
     is_branch = any(flag.startswith("--run.folder") for flag in arguments.flags)
@@ -254,32 +273,43 @@ def _read_arguments(arguments: list[str]) -> _Arguments:
 
 
 def _request(
-    given: _Arguments, stored: settings.Config | None = None
+    arguments: _Arguments, stored: settings.Config | None = None
 ) -> tuple[_resolver.Request, Place | None]:
-    """Parses the flags and finds the run to resume, for whose settings `stored` may stand in."""
-    folder = None
-    if given.resume is not None:
-        if given.config:
+    """Returns what the arguments ask for, and the folder of the run to resume, if any.
+
+    A resumed run starts from the settings in its folder. A host that lacks the folder passes them as `stored`.
+    """
+    resume, folder = arguments.resume, None
+    if resume is not None:
+        if arguments.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
-        folder = runs.latest() if given.resume == _NEWEST else trained._run_and_step(given.resume)[0]
+        folder = runs.latest() if resume == _NEWEST else trained._run_and_step(resume)[0]
         stored = stored or runs.load_config(folder)
-    request = _resolver.Request(
-        stored or given.config or "demo", given.file, {}, functools.cache(_finetuning.with_model)
-    )
-    assert __doc__
-    optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())
-    description = f"{here(__doc__)}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
-    defaults = _resolver.resolve(request).config if {"-h", "--help"} & {*given.flags} else settings.Config()
-    flags = parse_flags(given.flags, default=defaults, prog=program(), description=description)
+    start, with_model = stored or arguments.config or "demo", functools.cache(_finetuning.with_model)
+    without_flags = _resolver.Request(start, arguments.file, flags={}, with_model=with_model)
+    flags = _parse_or_show_help(arguments.flags, without_flags)
     if stored and folder:
-        asked, before = {**given.file.values, **flags}, settings.dotted(stored)
-        for key in ("checkpoint.parameters_from", "checkpoint.parameters_worker"):
-            if asked.get(key, before[key]) != before[key] and finished_steps(folder):
-                raise ValueError(
-                    f"{key} has no effect on a run that has begun. To go back to one of its checkpoints with the whole "
-                    f"state, give --resume {folder}/checkpoints/STEP. To start from other parameters, leave out --resume."
-                )
-    return request._replace(flags=flags), folder
+        _refuse_other_parameters({**arguments.file.values, **flags}, stored, folder)
+    return without_flags._replace(flags=flags), folder
+
+
+def _parse_or_show_help(words: list[str], base: _resolver.Request) -> dict[str, Any]:
+    """Returns the dotted settings that the words give. --help shows those of `base` as the defaults, and exits."""
+    optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())
+    description = f"{here(__doc__ or '')}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
+    defaults = _resolver.resolve(base).config if {"-h", "--help"} & {*words} else settings.Config()
+    return parse_flags(words, default=defaults, prog=program(), description=description)
+
+
+def _refuse_other_parameters(asked: dict[str, Any], stored: settings.Config, folder: Place) -> None:
+    """Raises ValueError if a run that has a checkpoint is asked to start from other parameters."""
+    before = settings.dotted(stored)
+    for key in ("checkpoint.parameters_from", "checkpoint.parameters_worker"):
+        if asked.get(key, before[key]) != before[key] and finished_steps(folder):
+            raise ValueError(
+                f"{key} has no effect on a run that has begun. To go back to one of its checkpoints with the whole "
+                f"state, give --resume {folder}/checkpoints/STEP. To start from other parameters, leave out --resume."
+            )
 
 
 def _explain(
@@ -291,12 +321,8 @@ def _explain(
         other = _resolver.resolve(request.without(keys))
         return lay_out(other) if lay_out else other
 
-    effects = without(()).side_effects(without, now.typed)
-    for line in (
-        *request.file.notes,
-        *now.explain(),
-        *(f"WARNING: {x}" for x in (*effects, *unused_settings(now.config, now.typed))),
-    ):
+    cautions = (*without(()).side_effects(without, now.typed), *unused_settings(now.config, now.typed))
+    for line in (*request.file.notes, *now.explain(), *(f"WARNING: {x}" for x in cautions)):
         print(line, flush=True)
 
 

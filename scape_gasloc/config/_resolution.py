@@ -31,7 +31,7 @@ class Resolution:
     typed: frozenset[str]
 
     @functools.cached_property
-    def config_and_problems(self) -> tuple[Config, list[str]]:
+    def _config_and_problems(self) -> tuple[Config, list[str]]:
         """Returns the settings even if they are invalid, and their problems."""
         with gather_problems() as problems:
             result = update(Config(), self.values), problems.copy()
@@ -39,8 +39,17 @@ class Resolution:
         return result
 
     @property
+    def unchecked(self) -> Config:
+        return self._config_and_problems[0]
+
+    @property
+    def problems(self) -> list[str]:
+        return self._config_and_problems[1]
+
+    @property
     def config(self) -> Config:
-        return update(Config(), self.values) if self.config_and_problems[1] else self.config_and_problems[0]
+        """Returns the settings, or raises one ValueError with all their problems."""
+        return update(Config(), self.values) if self.problems else self.unchecked
 
     @property
     def picks_batch(self) -> bool:
@@ -48,9 +57,9 @@ class Resolution:
 
     def set(self, values: Mapping[str, Any], origin: Origin, why: str = "") -> "Resolution":
         origins = {**self.origins, **dict.fromkeys(values, (origin, why))}
-        return (
-            dataclasses.replace(self, values={**self.values, **values}, origins=origins) if values else self
-        )
+        if not values:
+            return self
+        return dataclasses.replace(self, values={**self.values, **values}, origins=origins)
 
     def derive(self, values: Mapping[str, Any], why: str) -> "Resolution":
         """Sets those values that the user did not give."""
@@ -64,7 +73,10 @@ class Resolution:
     def side_effects(
         self, without: Callable[[Collection[str]], "Resolution"], keys: Collection[str]
     ) -> Iterator[str]:
-        """Warns of each of `keys` that changes other settings, although the run would have its value anyway."""
+        """Warns of each of `keys` that changes other settings, although the run would have its value anyway.
+
+        `without` resolves the same request without some keys.
+        """
         outer_step = [key for key in ("outer.learning_rate", "outer.momentum") if key in keys]
         for group in filter(None, (outer_step, *([key] for key in sorted(keys) if key not in outer_step))):
             try:
@@ -73,20 +85,20 @@ class Resolution:
                 continue
             others = {key: x for key, x in lost.items() if key not in group}
             # Any outer step turns the picked one off, which is as surprising next to the picked value as at it.
-            if others and (others == lost or group is outer_step):
-                # The graph that suits the picked step can diverge with a distant one.
-                current = dotted(self.config)
-                is_near = all(
-                    math.isclose(current[k] or 0, lost[k] or 0, rel_tol=0.1) for k in lost if k in group
-                )
-                # What another rule derived in place of the one that is off would change again with `others`.
-                picked = {
-                    k: x
-                    for k, x in other.values.items()
-                    if self.origins[k][1] not in ("", other.origins[k][1])
-                }
-                undo = f"add {as_flags(others | picked)}" if is_near else "leave the outer step to the run"
-                yield f"giving {' and '.join(group)} also changes {', '.join(others)}. To undo that, {undo}."
+            if not others or (others != lost and group is not outer_step):
+                continue
+            # The graph that suits the picked step can diverge with a distant one.
+            current = dotted(self.config)
+            is_near = all(
+                math.isclose(current[k] or 0, lost[k] or 0, rel_tol=0.1) for k in lost if k in group
+            )
+            # What another rule derived in place of the one that is off would change again with `others`.
+            rederived = [
+                key for key in other.values if self.origins[key][1] not in ("", other.origins[key][1])
+            ]
+            flags = as_flags(others | {key: other.values[key] for key in rederived})
+            undo = f"add {flags}" if is_near else "leave the outer step to the run"
+            yield f"giving {' and '.join(group)} also changes {', '.join(others)}. To undo that, {undo}."
 
 
 def changes(before: Config, after: Config) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from scape_gasloc.migrations import StoredSettings
 
 _DEFAULTS = dotted(Config())
 _SOURCE = "checkpoint.parameters_from"
+_WARMUP = "optimizer.density_warmup_fraction"
 _PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
 
 
@@ -33,60 +34,75 @@ class Request(NamedTuple):
     with_model: Callable[[Config, str, bool], Config]
 
     def without(self, keys: Collection[str]) -> "Request":
+        """Returns the request as if the user had not typed these settings. A run's own config.json stays whole."""
         values, flags = ({k: x[k] for k in x if k not in keys} for x in (self.file.values, self.flags))
-        return self._replace(
-            file=self.file if self.file.is_whole else self.file._replace(values=values), flags=flags
-        )
+        file = self.file if self.file.is_whole else self.file._replace(values=values)
+        return self._replace(file=file, flags=flags)
 
 
 def resolve(request: Request) -> Resolution:
     """Applies all rules, and raises one ValueError that lists all problems."""
     now = adapt(layer(request))
-    if (
-        _END in request.flags
-        and _PEAK not in now.given
-        and [*map(_settings_at_fault, now.config_and_problems[1])] == [[_END]]
-    ):
-        tuned = resolve(request.without([_END]))  # since the rules below may raise the peak
+    only_end_is_wrong = [_settings_at_fault(problem) for problem in now.problems] == [[_END]]
+    if only_end_is_wrong and _END in request.flags and _PEAK not in now.given:
+        tuned = resolve(request.without([_END]))  # since tuning may raise the peak above that end
         now = now.set({_PEAK: tuned.values[_PEAK]}, *tuned.origins[_PEAK])
-    explained = [_name_cause(problem, request, now) for problem in now.config_and_problems[1]]
+    explained = [_name_cause(problem, request, now) for problem in now.problems]
     with gather_problems() as problems:
         problems += explained
-    if (
-        isinstance(stored := request.start, Config)
-        and stored._density_warmup_steps != now.config._density_warmup_steps
-    ):
-        if (stored.optimizer.name, stored.optimizer.rule) == (
-            now.config.optimizer.name,
-            now.config.optimizer.rule,
-        ):
-            fraction = min(1.0, stored._density_warmup_steps / now.config.run.steps)
-            now = now.derive(
-                {"optimizer.density_warmup_fraction": fraction}, "a density warm-up of unchanged length"
-            )
-    if request.file.is_whole or now.preset in ("", "finetune"):
+    if isinstance(request.start, Config):
+        return _keep_density_warmup(now, request.start)
+    return now if request.file.is_whole or now.preset == "finetune" else _tune_preset(now)
+
+
+def _keep_density_warmup(now: Resolution, stored: Config) -> Resolution:
+    """Keeps the steps of a resumed run's density warm-up, which is stored as a fraction of a length that may change."""
+    steps, old, new = stored._density_warmup_steps, stored.optimizer, now.config.optimizer
+    if steps == now.config._density_warmup_steps or (old.name, old.rule) != (new.name, new.rule):
         return now
-    # A preset's long warm-up would send most of the run's bytes.
-    if now.config.optimizer.rule == "compensated":
-        now = now.derive({"optimizer.density_warmup_fraction": 0.0}, "the rule, which has its own default")
+    return now.derive(
+        {_WARMUP: min(1.0, steps / now.config.run.steps)}, "a density warm-up of unchanged length"
+    )
+
+
+def _tune_preset(now: Resolution) -> Resolution:
+    """Derives the settings of a new run that are tuned for its method, size and length, unless the user gave them."""
+    if now.config.optimizer.rule == "compensated":  # A preset's long warm-up would send most of the bytes.
+        now = now.derive({_WARMUP: 0.0}, "the rule, which has its own default")
     if now.preset == "gasloc-demo":
         now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")
     # A paper's recipe has a momentum. Whoever gives half of the step has tuned it beside the other half's default.
     if now.config.outer.momentum is None and now.given.isdisjoint(step := tuning.outer_step(now.config)):
         now = now.derive(step, "the length and number of the rounds")
     if now.preset in _UNTUNED:
-        now = now.derive(
-            tuning.whitened_defaults(now.config, now.given), "this optimizer, width, batch and length"
-        )
+        tuned = tuning.whitened_defaults(now.config, now.given)
+        now = now.derive(tuned, "this optimizer, width, batch and length")
     return now
 
 
 def layer(request: Request) -> Resolution:
     """Puts the defaults, the preset, the file, a pretrained model's shape and the flags on top of each other."""
-    start, file, flags, with_model = request
+    start, flags, below = request.start, request.flags, _below_flags(request)
+    now = below.set(flags, "flag")
+    if isinstance(start, Config):
+        if start.data.weights and len(now.unchecked.data.sources) != len(start.data.weights):
+            now = now.derive({"data.weights": ()}, "another number of sources")
+        # Only SCAPE has rules.
+        if flags.get("optimizer.name", "scape") != "scape" and below.values["optimizer.rule"] != "paper":
+            now = now.derive({"optimizer.rule": "paper"}, "this optimizer")
+    # No run stores invalid settings. So a problem that no flag caused is the user's edit, which no rule may undo.
+    is_edited = request.file.is_whole and not set(_blamed_settings(below)).isdisjoint(_blamed_settings(now))
+    return dataclasses.replace(now, typed=now.given) if is_edited else now
+
+
+def _below_flags(request: Request) -> Resolution:
+    """Returns all layers of `layer` but the flags."""
+    start, file, flags, _ = request
     name, given = start if isinstance(start, str) else "", frozenset({*file.values, *flags})
     base = start if isinstance(start, Config) else _UNTUNED[name]() if name in _UNTUNED else preset(name)
-    now = Resolution(name, {}, {}, given, frozenset(flags) if file.is_whole else given)
+    now = Resolution(
+        name, values={}, origins={}, given=given, typed=frozenset(flags) if file.is_whole else given
+    )
     now = now.set(_DEFAULTS, "default").set(changes(Config(), base), "preset" if name else "file")
     now = now.set(file.values, "file")
     migrated = {key: x for key, x in file.migrated.items() if x != now.values[key]}
@@ -97,55 +113,46 @@ def layer(request: Request) -> Resolution:
         step = tuning.outer_step(now.config)  # which a run's config.json does not mark as derived
         if tuple(now.values[key] for key in step) == tuple(step.values()) != PUBLISHED_STEP:
             now = now.set({key: _DEFAULTS[key] for key in step}, "default")
-    if name and (source := flags.get(_SOURCE, now.values[_SOURCE])) and isinstance(source, str):
-        model = update(
-            Config(), {k: x for k, x in now.values.items() if k.startswith(("model.", "data.length"))}
-        )
-        of_model = changes(model, with_model(model, source, name == "finetune"))
-        # A stage with a longer context has positions of its own.
-        now = now.set(
-            {k: x for k, x in of_model.items() if not (k.startswith("model.rope_") and k in file.values)},
-            "derived",
-            source,
-        )
-    flagged = now.set(flags, "flag")
-    if (
-        isinstance(start, Config)
-        and start.data.weights
-        and len(flagged.config_and_problems[0].data.sources) != len(start.data.weights)
-    ):
-        flagged = flagged.derive({"data.weights": ()}, "another number of sources")
-    if not name and flags.get("optimizer.name", "scape") != "scape":  # only SCAPE has rules
-        flagged = flagged.derive(
-            {"optimizer.rule": "paper"} if now.values["optimizer.rule"] != "paper" else {}, "this optimizer"
-        )
-    # No run stores invalid settings. So a problem that no flag caused is the user's edit, which no rule may undo.
-    faults = (
-        {key for text in x.config_and_problems[1] for key in _settings_at_fault(text)} for x in (now, flagged)
-    )
-    return (
-        dataclasses.replace(flagged, typed=given) if file.is_whole and set.intersection(*faults) else flagged
-    )
+    source = flags.get(_SOURCE, now.values[_SOURCE])
+    return _with_shape_of(source, now, request) if name and source and isinstance(source, str) else now
+
+
+def _with_shape_of(source: str, now: Resolution, request: Request) -> Resolution:
+    """Sets the architecture of the pretrained model that `source` names."""
+    model = update(Config(), {k: x for k, x in now.values.items() if k.startswith(("model.", "data.length"))})
+    shape = changes(model, request.with_model(model, source, now.preset == "finetune"))
+    # A stage with a longer context has positions of its own.
+    own_positions = {key for key in request.file.values if key.startswith("model.rope_")}
+    return now.set({key: x for key, x in shape.items() if key not in own_positions}, "derived", source)
 
 
 def adapt(now: Resolution) -> Resolution:
     """Replaces the values that a new run would refuse although the user did not type them, if the remedy is clear."""
-    config, problems = now.config_and_problems
-    if not (now.preset and problems and all(getattr(config, x).sound for x in ("mesh", "data", "schedule"))):
+    config = now.unchecked
+    if not (
+        now.preset and now.problems and config.mesh.sound and config.data.sound and config.schedule.sound
+    ):
         return now
-    mesh, data, model = config.mesh, config.data, config.model.shape()
+    remedies, values = _remedies(now), {}
+    for key in _blamed_settings(now):
+        values |= remedies.get(key, {})
+    values = {key: x for key, x in values.items() if key not in now.typed and x != now.values[key]}
+    return adapt(now.set(values, "derived", "the settings that you gave")) if values else now
+
+
+def _remedies(now: Resolution) -> dict[str, dict[str, Any]]:
+    """Maps a setting that a problem may blame to the values that solve that problem."""
+    config, mesh, data = now.unchecked, now.unchecked.mesh, now.unchecked.data
     # In rounds, a stored run's topology or delay is part of the experiment.
-    resettable = [
-        "optimizer.bits",
-        *(key for key in _DEFAULTS if key.startswith("outer.") and config.outer.name == "none"),
-    ]
-    remedies = {key: {key: _DEFAULTS[key]} for key in resettable}
-    remedies["mesh.worker"] = (
-        {} if "mesh.worker" in now.typed else {"mesh.worker": 1, "mesh.data": mesh.workers}
-    )
+    unused = [key for key in _DEFAULTS if key.startswith("outer.") and config.outer.name == "none"]
+    remedies = {key: {key: _DEFAULTS[key]} for key in ("optimizer.bits", *unused)}
     remedies[_END] = {_END: config.schedule.learning_rate / 10}
-    remedies["data.length"] = {"data.length": model.max_length} if model else {}
-    remedies["optimizer.density"] = {"optimizer.density": 1.0} if config.optimizer.name == "onebit" else {}
+    if "mesh.worker" not in now.typed:
+        remedies["mesh.worker"] = {"mesh.worker": 1, "mesh.data": mesh.workers}
+    if model := config.model.shape():
+        remedies["data.length"] = {"data.length": model.max_length}
+    if config.optimizer.name == "onebit":
+        remedies["optimizer.density"] = {"optimizer.density": 1.0}
     if config.optimizer.name != "scape" and "optimizer.name" not in now.typed:  # only SCAPE has rules
         remedies["optimizer.rule"] = {key: _DEFAULTS[key] for key in ("optimizer.name", "optimizer.density")}
     if config.outer.name == "dadam":
@@ -156,14 +163,11 @@ def adapt(now: Resolution) -> Resolution:
         remedies["data.global_batch"] = {"data.global_batch": batch}
     elif not rest and min(rows, data.accumulate) > 0:
         remedies["data.global_batch"] = {"data.accumulate": largest_divisor(rows, data.accumulate)}
-    values = {
-        k: x
-        for text in problems
-        for key in _settings_at_fault(text)
-        for k, x in remedies.get(key, {}).items()
-    }
-    values = {key: x for key, x in values.items() if key not in now.typed and x != now.values[key]}
-    return adapt(now.set(values, "derived", "the settings that you gave")) if values else now
+    return remedies
+
+
+def _blamed_settings(now: Resolution) -> list[str]:
+    return [key for problem in now.problems for key in _settings_at_fault(problem)]
 
 
 def _settings_at_fault(problem: str) -> list[str]:
@@ -176,9 +180,7 @@ def _name_cause(problem: str, request: Request, now: Resolution) -> str:
     if not (blamed := _settings_at_fault(problem)) or now.typed.intersection(blamed):
         return problem
     causes = [
-        key
-        for key in sorted(now.typed)
-        if problem not in adapt(layer(request.without([key]))).config_and_problems[1]
+        key for key in sorted(now.typed) if problem not in adapt(layer(request.without([key]))).problems
     ]
     flags = as_flags({key: now.values[key] for key in causes or sorted(now.typed)})
     source = f"--config {now.preset}" if now.preset and not request.file.is_whole else "the stored run"

@@ -261,16 +261,17 @@ class CheckpointConfig(Settings):
     """Take the parameters of this worker of a run in rounds, counted from 0. None takes the mean of all workers."""
 
     def check(self) -> None:
+        """Reports the settings that are out of range. Each keyword names a setting, and its text is the advice."""
         self._require_min(0, every="0 saves only at the end and on a signal.")
         self._require_min(0, keep_every="0 keeps only the newest.")
         self._require_min(1, keep="1 keeps only the newest.")
-        worker = self.parameters_worker
-        if worker is not None:
+        if (worker := self.parameters_worker) is not None:
             self._require_min(0, parameters_worker="Count the workers from 0.")
+        if worker is not None and worker >= 0:
+            advice = f"Name the run from which to take worker {worker}."
             require(
-                worker < 0 or bool(self.parameters_from),
-                "checkpoint.parameters_worker needs checkpoint.parameters_from. Name the run from which to take worker "
-                f"{worker}.",
+                bool(self.parameters_from),
+                f"checkpoint.parameters_worker needs checkpoint.parameters_from. {advice}",
             )
 
 

@@ -49,23 +49,28 @@ class ChatTemplate:
     ) -> tuple[str, list[Span]]:
         """Renders a chat, and returns its text and the spans that count in the loss, each including its end token."""
         values = {**(variables or {}), "tools": tools}
-        marked, render = (self._render_marked(values, messages), functools.partial(self._render, values))
+        marked, render = self._render_marked(values, messages), functools.partial(self._render, values)
         text, turns = _strip_markers(marked), [i for i, x in enumerate(messages) if x["role"] == "assistant"]
-        trained = [has_loss(messages[i]) for i in turns]
-        matches = enumerate(re.finditer(f"{OPEN}[^{CLOSE}]*{CLOSE}", marked))
-        # Each earlier pair of markers, which `text` lacks, shifts a span by 2 characters.
-        declared = [(x.start() - 2 * i, x.end() - 2 * i - 2) for i, x in matches]  # by {% generation %}
-        if declared and (all(trained) or len(declared) == len(turns)):
-            return text, declared if all(trained) else list(itertools.compress(declared, trained))
-        spans, done, turn_spans = [], 0, self._locate_turns(render, text, messages, turns)
-        for start, end in map(turn_spans.__getitem__, turns):
-            if self._assistant_header and (before := text.rfind(self._assistant_header, done, start)) >= 0:
-                start = before + len(self._assistant_header)
-            ended = self._end_of_turn.match(text, end)
-            spans.append((max(start, done), done := max(done, ended.end() if ended else end)))
-        learned = itertools.compress(zip(turns, spans, strict=True), trained)
-        parts = (x for i, span in learned for x in _subtract(text, span, _tool_results(render, messages, i)))
-        return text, [(start, end) for start, end in parts if start < end]
+        trained, declared = [has_loss(messages[i]) for i in turns], _declared_spans(marked)
+        if declared and all(trained):
+            return text, declared
+        if declared and len(declared) == len(turns):
+            return text, list(itertools.compress(declared, trained))
+        located, spans, done = self._locate_turns(render, text, messages, turns), [], 0
+        for i, is_trained in zip(turns, trained, strict=True):
+            span = self._widen_to_whole_turn(text, located[i], done)
+            done = span[1]
+            if is_trained:
+                spans += _subtract(text, span, _tool_results(render, messages, i))
+        return text, [(start, end) for start, end in spans if start < end]
+
+    def _widen_to_whole_turn(self, text: str, span: Span, earliest: int) -> Span:
+        """Extends a span back to the assistant's header and on over the end token, but not to before `earliest`."""
+        start, end = span
+        if self._assistant_header and (header := text.rfind(self._assistant_header, earliest, start)) >= 0:
+            start = header + len(self._assistant_header)
+        end_token = self._end_of_turn.match(text, end)
+        return max(earliest, start), max(earliest, end_token.end() if end_token else end)
 
     def find_dropped(
         self, messages: Sequence[Message], tools: Any, variables: Mapping[str, Any]
@@ -79,32 +84,38 @@ class ChatTemplate:
     ) -> dict[int, Span]:
         """Finds each turn's span by diffing against a rendering without it, since templates trim and rewrite turns.
 
-        Many turns are replaced at once to avoid quadratic time. Sentinels in the others split the text into one piece per
-        change.
+        Every second turn is replaced at once to avoid quadratic time. If that fails, these are halved again.
         """
+        if len(turns) == 1:
+            without, locate = self._render_without(render, messages, set(turns))
+            return {
+                i: (locate if messages[i].get("tool_calls") else _diff_span)(text, without) for i in turns
+            }
         spans: dict[int, Span] = {}
-        for subset in filter(None, (turns[::2], turns[1::2])):
-            chosen, is_alone = set(subset), len(subset) == 1
-            fenced = [
-                x if i in chosen or is_alone else _template_probe.add_sentinel(x)
-                for i, x in enumerate(messages)
-            ]
-            try:
-                other, locate = self._render_without(render, fenced, chosen)
-                pieces = [text] if is_alone else render(fenced).split(_template_probe.SENTINEL)
-            except Unfit:
-                if is_alone:
-                    raise
-                other, pieces = "", []
-            others = [other] if is_alone else other.split(_template_probe.SENTINEL)
-            starts = itertools.accumulate(map(len, pieces), initial=0)
-            changed = [x for x in zip(starts, pieces, others, strict=False) if is_alone or x[1] != x[2]]
-            if (len(pieces), len(changed)) != (len(others), len(subset)) or "".join(pieces) != text:
-                spans |= self._locate_turns(render, text, messages, subset)
-                continue
-            for i, (offset, piece, without) in zip(subset, changed, strict=True):
-                start, end = (locate if messages[i].get("tool_calls") else _diff_span)(piece, without)
-                spans[i] = offset + start, offset + end
+        for half in filter(None, (turns[::2], turns[1::2])):
+            found = self._locate_at_once(render, text, messages, half) if half[1:] else None
+            spans |= found or self._locate_turns(render, text, messages, half)
+        return spans
+
+    def _locate_at_once(
+        self, render: Render, text: str, messages: Sequence[Message], turns: list[int]
+    ) -> dict[int, Span] | None:
+        """Returns the spans of these turns, or None unless sentinels in the other messages put each in its own piece."""
+        chosen = set(turns)
+        fenced = [x if i in chosen else _template_probe.add_sentinel(x) for i, x in enumerate(messages)]
+        try:
+            without, locate = self._render_without(render, fenced, chosen)
+            pieces, others = (x.split(_template_probe.SENTINEL) for x in (render(fenced), without))
+        except Unfit:
+            return None
+        offsets = list(itertools.accumulate(map(len, pieces), initial=0))
+        changed = [n for n, (piece, other) in enumerate(zip(pieces, others, strict=False)) if piece != other]
+        if len(pieces) != len(others) or len(changed) != len(turns) or "".join(pieces) != text:
+            return None
+        spans = {}
+        for i, n in zip(turns, changed, strict=True):
+            start, end = (locate if messages[i].get("tool_calls") else _diff_span)(pieces[n], others[n])
+            spans[i] = offsets[n] + start, offsets[n] + end
         return spans
 
     def _render_without(
@@ -112,9 +123,7 @@ class ChatTemplate:
     ) -> tuple[str, Locate]:
         """Renders the chat with the answers in `turns` replaced. Also returns the function that locates a tool call."""
         calls = {i for i in turns if messages[i].get("tool_calls")}
-        blank = [
-            {"role": "assistant", "content": _BLANK} if i in turns else x for i, x in enumerate(messages)
-        ]
+        blank = [_EXCHANGE[1] if i in turns else x for i, x in enumerate(messages)]
         with contextlib.suppress(Unfit):
             return render(blank), _diff_span
         # Some templates want all turns but calls and their results to alternate.
@@ -182,7 +191,8 @@ class ChatTemplate:
     def _renders_result_type(self, kind: type) -> bool:
         """Returns whether the template can render a tool result of type `kind`, dict or list. The answer is cached."""
         if kind not in self._supported_types:
-            self._supported_types[kind], result, id = True, {"value": _template_probe.SENTINEL}, "a" * 9
+            self._supported_types[kind] = True  # so that the probe below is rendered as it is
+            result, id = {"value": _template_probe.SENTINEL}, "a" * 9  # Mistral's ids have nine characters
             call = {"id": id, "type": "function", "function": {"name": "f", "arguments": {}}}
             content = result if kind is dict else [result]
             turns: list[Message] = [
@@ -195,6 +205,13 @@ class ChatTemplate:
             except Unfit:
                 self._supported_types[kind] = False
         return self._supported_types[kind]
+
+
+def _declared_spans(marked: str) -> list[Span]:
+    """Returns the spans that {% generation %} has marked, as positions in the text without the markers."""
+    matches = enumerate(re.finditer(f"{OPEN}[^{CLOSE}]*{CLOSE}", marked))
+    # Each earlier pair of markers shifts a span by 2 characters.
+    return [(x.start() - 2 * i, x.end() - 2 * i - 2) for i, x in matches]
 
 
 def _tool_results(render: Render, messages: Sequence[Message], turn: int) -> str:

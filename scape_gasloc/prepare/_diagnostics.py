@@ -9,10 +9,11 @@ from scape_gasloc._shell_commands import quote_path, sanitize
 from scape_gasloc.prepare import _documents
 from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._settings import Settings
+from scape_gasloc.prepare._source import Source
 from scape_gasloc.text import _splits
 from scape_gasloc.text._discovery import filter_by_glob, read_head
 from scape_gasloc.text._hub_source import PRESETS, HubSource
-from scape_gasloc.text._sources import Files, Source
+from scape_gasloc.text._sources import Files
 
 _FAULTS = (
     _documents.NO_JSON,

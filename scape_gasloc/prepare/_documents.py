@@ -80,22 +80,16 @@ class Notes:
 def documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[Document]:
     """Yields a block's texts and chats, and notes those empty or over `limit` bytes. A missing `column` is a ValueError."""
     for document in _raw_documents(block, column, limit, notes):
-        place, text, broken, _ = document
-        if isinstance(text, Chat):
-            if broken:
-                notes.add(REPAIRED, place)
-            yield document
-            continue
-        if "\0" in text:
+        place, text, is_broken, _ = document
+        if isinstance(text, str) and "\0" in text:
             text = _PADDING.sub("", text)
-            if "\0" in text:
-                text, broken = text.replace("\0", "\ufffd"), True
-        if not text or text.isspace():
+            text, is_broken = text.replace("\0", "\ufffd"), is_broken or "\0" in text
+        if isinstance(text, str) and (not text or text.isspace()):
             notes.add(EMPTY, place)
-        else:
-            if broken:
-                notes.add(REPAIRED, place)
-            yield document._replace(text=text)
+            continue
+        if is_broken:
+            notes.add(REPAIRED, place)
+        yield document._replace(text=text)
 
 
 def _is_binary(text: str) -> bool:
@@ -142,31 +136,42 @@ def _parse_json_record(line: str, broken: bool, column: str, place: str, notes: 
         return
     if isinstance(record, str) or is_chat(record):
         record, original, column = {"": record}, {"": original}, ""
-    name = None
-    if isinstance(record, dict):
-        name = text_column(record, column)
-        if name is None and column == DEFAULT_COLUMN:  # The chat may be empty or broken.
-            name = next((x for x in COLUMNS if isinstance(record.get(x, 0), list | str | None)), None)
-            name = name or next(iter(_chats.qa_columns(record)), None)
-        if name is None and column == DEFAULT_COLUMN and "instruction" in record:
-            notes.add(BROKEN_CHAT, f"{place}: it has no answer, only {', '.join(record)[:80]}")
-            return
-        if name and column == DEFAULT_COLUMN and _chats.bare_name(name) == column:
-            name = _choose_text_or_chat(record, name, place, notes)
+    name = _choose_column(record, column, place, notes) if isinstance(record, dict) else None
+    if name is None and isinstance(record, dict) and column == DEFAULT_COLUMN and "instruction" in record:
+        notes.add(BROKEN_CHAT, f"{place}: it has no answer, only {', '.join(record)[:80]}")
+        return
     if name is None:
         content = f"columns {', '.join(record)}" if isinstance(record, dict) else f"a {type(record).__name__}"
         raise ValueError(
             f"each record must be a JSON object with the text in {column!r}, got {sanitize(content[:200])} at {place}. "
             + _chats.ADVICE.format("NAME")
         )
-    pair, is_asked = _chats.qa_columns(record), column != DEFAULT_COLUMN
+    document = Document(place, "", is_broken=broken or record[name] != original.get(name))
+    yield from _read_column(record, name, column != DEFAULT_COLUMN, document, notes)
+
+
+def _choose_column(record: dict[str, Any], column: str, place: str, notes: Notes) -> str | None:
+    """Returns the key of a record's text, chat or answer. Only the default `column` may stand for a chat or an answer."""
+    name = text_column(record, column)
+    if column != DEFAULT_COLUMN:
+        return name
+    if name is None:  # The chat may be empty or broken.
+        chats = [x for x in COLUMNS if isinstance(record.get(x, 0), list | str | None)]
+        return next(iter(chats or _chats.qa_columns(record)), None)
+    return _choose_text_or_chat(record, name, place, notes) if _chats.bare_name(name) == column else name
+
+
+def _read_column(
+    record: dict[str, Any], name: str, is_asked: bool, found: Document, notes: Notes
+) -> Iterator[Document]:
+    """Yields the document in a column, with the record's split. A column that --column asks for is read alone."""
+    pair = _chats.qa_columns(record)
     is_answer = pair[:1] == [name]
-    if is_asked and name in pair and not (is_answer and is_chat(record[name]) and len(record[name]) > 1):
-        notes.add(BARE, place)
-    split_column = find_column(record, _splits.COLUMN) or _splits.COLUMN
-    use = _splits.parse_split(record.get(split_column))
-    document = Document(place, "", broken or record[name] != original.get(name), use)
-    yield from _extract_document(record, name, is_answer and not is_asked, document, notes)
+    is_whole_chat = is_answer and is_chat(record[name]) and len(record[name]) > 1
+    if is_asked and name in pair and not is_whole_chat:
+        notes.add(BARE, found.place)
+    use = _splits.parse_split(record.get(find_column(record, _splits.COLUMN) or _splits.COLUMN))
+    yield from _extract_document(record, name, is_answer and not is_asked, found._replace(use=use), notes)
 
 
 def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: Notes) -> str:

@@ -82,14 +82,20 @@ def check_same(before: dict[str, Any], now: dict[str, Any], out: pathlib.Path) -
 
 def clear(out: pathlib.Path) -> None:
     """Removes the files of earlier calls, and nothing else."""
-    of_tokenizer = []  # The next tokenizer may not have all of them, and would take these for its own.
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        written = json.loads((out / MANIFEST).read_bytes())["tokenizer"]["blake2b"]
-        of_tokenizer = [name for name in (*SIDECARS, TEMPLATE) if name in written and name != CONFIG]
-    (out / MANIFEST).unlink(missing_ok=True)  # It goes first: the other files are not used without it.
-    for name in (*_DATA_FILES, *of_tokenizer):
+    # The manifest goes first, since the others are not used without it. The next tokenizer may lack some files of this
+    # one, and would take them for its own.
+    for name in (MANIFEST, *_DATA_FILES, *_tokenizer_sidecars(out)):
         (out / name).unlink(missing_ok=True)
     clear_work(out / WORK)
+
+
+def _tokenizer_sidecars(out: pathlib.Path) -> list[str]:
+    """Returns the tokenizer's optional files that the manifest lists, or none if it cannot be read."""
+    try:
+        checksums_by_file = json.loads((out / MANIFEST).read_bytes())["tokenizer"]["blake2b"]
+        return [name for name in (*SIDECARS, TEMPLATE) if name in checksums_by_file and name != CONFIG]
+    except (OSError, ValueError, KeyError, TypeError):
+        return []
 
 
 def clear_work(work: pathlib.Path) -> None:

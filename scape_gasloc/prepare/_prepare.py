@@ -31,12 +31,12 @@ from scape_gasloc.prepare._documents import Notes as Notes
 from scape_gasloc.prepare._encoder import Encoded, Encoder
 from scape_gasloc.prepare._output_folder import ASKED, MANIFEST, STATE, TOKENIZER, WORK, write_json
 from scape_gasloc.prepare._settings import Settings
-from scape_gasloc.prepare._source import open_source
+from scape_gasloc.prepare._source import Source, open_source
 from scape_gasloc.prepare._split_writer import PartWriter
 from scape_gasloc.prepare._state import State
 from scape_gasloc.text import _sources
 from scape_gasloc.text._hub_source import PRESETS as PRESETS
-from scape_gasloc.text._sources import Block, Source
+from scape_gasloc.text._sources import Block
 
 _COMMIT_SECS = 2.0
 

@@ -27,8 +27,9 @@ from scape_gasloc.text._discovery import (
     select_files,
 )
 from scape_gasloc.text._hub_source import PRESETS, HubSource
-from scape_gasloc.text._sources import Files, Source
+from scape_gasloc.text._sources import Files
 
+Source = Files | HubSource | TokenFiles
 _NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 
 
@@ -57,15 +58,12 @@ def _open_text_source(settings: Settings, before: dict[str, Any] | None) -> Sour
     path = on_disk(settings.source, "--source")
     if settings.source == "stdlib":
         folder = pathlib.Path(sysconfig.get_path("stdlib"))
-        return Files(
-            folder, [x for x, _ in source_files(folder)], "", "", settings.limit_bytes, is_stdlib=True
-        )
+        names = [name for name, _ in source_files(folder)]
+        return Files(folder, names, column="", separator="", limit_bytes=settings.limit_bytes, is_stdlib=True)
     if path.exists():
-        folder, train, validation = (
-            (path.parent, [path.name], []) if path.is_file() else (path, *_choose_files(path, settings))
-        )
+        train, validation = ([path.name], []) if path.is_file() else _choose_files(path, settings)
         layout = settings.column, settings.unescaped_separator, settings.limit_bytes, settings.encoding
-        return Files(folder, validation + train, *layout, validation)
+        return Files(path.parent if path.is_file() else path, validation + train, *layout, validation)
     if _is_path(settings.source):
         raise not_found(path)
     if not (before or settings.source in PRESETS or _is_hub_dataset(settings)):
@@ -77,10 +75,8 @@ def _open_text_source(settings: Settings, before: dict[str, Any] | None) -> Sour
 
 def _splits_of_files(folder: pathlib.Path, settings: Settings) -> dict[str, _splits.Use]:
     """Returns the files of a folder that may be read, and what their names say that they are for."""
-    everything = all_names(folder)
-    names = (
-        filter_by_glob(everything, settings.files) if settings.files else [*filter(is_text_name, everything)]
-    )
+    names = all_names(folder)
+    names = filter_by_glob(names, settings.files) if settings.files else [*filter(is_text_name, names)]
     if settings.split == _splits.ALL:
         return dict.fromkeys(names, "train")
     return _splits.infer_splits(names, is_records, is_code_or_docs)
@@ -131,10 +127,8 @@ def not_found(path: pathlib.Path) -> ValueError:
     """Returns the error for a source that is not there."""
     names = os.listdir(path.parent) if path.parent.is_dir() else []
     similar = difflib.get_close_matches(path.name, names, n=1)
-    return ValueError(
-        f"there is no file or folder {path}. "
-        f"{f'Did you mean {path.parent / similar[0]}?' if similar else 'Check its name.'}"
-    )
+    advice = f"Did you mean {path.parent / similar[0]}?" if similar else "Check its name."
+    return ValueError(f"there is no file or folder {path}. {advice}")
 
 
 def _is_path(source: str) -> bool:

@@ -32,16 +32,12 @@ def bare_name(name: Any) -> str:
     return str(name).strip("\ufeff\u200b \t\r\n\xa0\"'").casefold()
 
 
-def is_message(keys: Any) -> bool:
-    """Returns whether an object with these keys is a chat message."""
-    return any(role in keys and content in keys for role, content in _KEYS)
-
-
 def is_chat(value: Any) -> bool:
     """Returns whether a value is a list of messages, or a string that starts like one."""
     if isinstance(value, str):
         return bool(_WRITTEN.match(value) and _SPEAKER.search(value))
-    return isinstance(value, list) and any(isinstance(x, dict) and is_message(x) for x in value)
+    objects = (x for x in value if isinstance(x, dict)) if isinstance(value, list) else ()
+    return any(role in x and content in x for x in objects for role, content in _KEYS)
 
 
 def chat_columns(names: Iterable[str]) -> list[str]:

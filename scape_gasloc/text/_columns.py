@@ -54,9 +54,8 @@ def row_item(place: str, row: dict[str, Any]) -> Item:
 
 def require_columns(schema: Any, column: str, source: str) -> list[str]:
     """Returns the columns to read of an Arrow schema. Raises ValueError if it has no such column."""
-    names = [
-        x.name for x in schema if "binary" not in str(x.type) or find_column([x.name], column)
-    ]  # no pictures
+    # Other binary columns hold pictures and the like.
+    names = [x.name for x in schema if "binary" not in str(x.type) or find_column([x.name], column)]
     if columns := columns_to_read(names, column):
         return columns
     texts = (

@@ -30,6 +30,7 @@ _JSON_KEY = re.compile(r'"([^"\n]{1,80})"\s*:\s*["\[{]')
 _OTHER_KINDS = re.compile(
     rb"(?s)%PDF|PK\x03\x04|\xd0\xcf\x11|{\\rtf|\x1f\x8b|\xfd7zXZ|.\xb5/\xfd|SQLite f|.{257}ustar"
 )
+_SKIPPED_FOLDERS = ("__pycache__", "node_modules")
 _FEW_FILES = 5  # scripts and readmes, which are no corpus
 
 
@@ -41,9 +42,8 @@ def detect_format(path: pathlib.Path, column: str, separator: str, encoding: str
     if is_lfs_pointer(start):
         raise Unreadable(f"{path} is only a pointer of Git LFS. Run `git lfs pull` there.")
     if _OTHER_KINDS.match(start):
-        raise Unreadable(
-            f"{path} is an archive, a PDF or an office file. Unpack it, or save it as text or CSV."
-        )
+        advice = "Unpack it, or save it as text or CSV."
+        raise Unreadable(f"{path} is an archive, a PDF or an office file. {advice}")
     named = "parquet" if start.startswith(b"PAR1") else _FORMATS.get(suffix, "text")
     if suffix not in _VAGUE or named == "parquet" or (separator and named == "text"):
         return named
@@ -125,9 +125,7 @@ def _walk_files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
             continue
         for parent, folders, files in os.walk(start, onerror=_raise_walk_error):
             seen.add(os.path.realpath(parent))
-            folders[:] = sorted(
-                name for name in folders if name[0] != "." and name not in ("__pycache__", "node_modules")
-            )
+            folders[:] = sorted(name for name in folders if name[0] != "." and name not in _SKIPPED_FOLDERS)
             # The folders of runs and models have files that look like text.
             is_of_model = "config.json" in files and {"metrics.jsonl", "model.safetensors"} & {*files}
             if parent != str(folder) and is_of_model:
@@ -163,6 +161,5 @@ def is_code_or_docs(name: str) -> bool:
 
 def is_auxiliary(name: str) -> bool:
     """Returns whether a file merely accompanies data: a script, readme, config or tokenizer file."""
-    return (
-        suffixes(name)[0] in _CODE or suffixes(name) == (".json", "") or bool(_ACCESSORY.search(name.lower()))
-    )
+    is_code_or_config = suffixes(name)[0] in _CODE or suffixes(name) == (".json", "")
+    return is_code_or_config or bool(_ACCESSORY.search(name.lower()))

@@ -100,9 +100,7 @@ def split_text(file: TextIO, name: str, separator: str, limit: int, kind: Kind) 
         *pieces, rest = (rest + chunk).split(separator)
         for piece in pieces:
             number += 1
-            yield (
-                (f"{name}:{number}", Kind.TOO_LONG, "") if is_too_long else (f"{name}:{number}", kind, piece)
-            )
+            yield f"{name}:{number}", Kind.TOO_LONG if is_too_long else kind, "" if is_too_long else piece
             is_too_long = False
         if len(rest) > limit + len(separator):
             rest, is_too_long = rest[-len(separator) :], True  # A separator may begin in its end.

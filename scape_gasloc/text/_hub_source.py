@@ -23,16 +23,14 @@ class HubSource:
     """
 
     def __init__(self, name: str, subset: str, split: str, column: str, revision: str):
-        datasets = import_extra(
-            "datasets", "data", f"{name} is no file or folder here, and data sets of the hub"
-        )
+        needed_for = f"{name} is no file or folder here, and data sets of the hub"
+        datasets = import_extra("datasets", "data", needed_for)
         self.name, self.subset, self.split = name, subset, split
         try:
             hub, is_local = import_extra("huggingface_hub", "data", "data sets"), pathlib.Path(name).is_dir()
             self.revision = "" if is_local else hub.dataset_info(name, revision=revision or None).sha
-            data = datasets.load_dataset(
-                name, subset or None, split=split, revision=self.revision or None, streaming=True
-            )
+            options = {"split": split, "revision": self.revision or None, "streaming": True}
+            data = datasets.load_dataset(name, subset or None, **options)
         except Exception as error:  # Wrong name, subset or split, no network, no permission: a class each.
             if "scripts are no longer supported" in str(error):
                 raise ValueError(

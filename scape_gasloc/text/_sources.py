@@ -3,17 +3,16 @@
 Where a block ends depends only on where it starts, so reading can resume after any block and gives the same blocks.
 """
 
-import contextlib
 import dataclasses
 import functools
 import itertools
 import pathlib
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 from scape_gasloc.data.corpus import Split
-from scape_gasloc.text import _columns, _discovery, _json, _tables
-from scape_gasloc.text._files import Damaged, Item, Kind, open_text, split_text, suffixes
+from scape_gasloc.text import _chats, _columns, _discovery, _json, _tables
+from scape_gasloc.text._files import Damaged, Item, Kind, Unreadable, open_text, split_text, suffixes
 
 Position = tuple[int, int, int]
 """The number of a file or shard, the documents read from it, and for a data set those read from all shards."""
@@ -31,19 +30,6 @@ class Block:
     """How much of the source was read up to `after`, in stored bytes or rows."""
     split: Split | None = None
     """The split that its documents go to, if the names of the files say so."""
-
-
-class Source(Protocol):
-    """Defines the interface of a document source."""
-
-    total: int | None
-    """The size in the unit of `Block.read`, if it is known."""
-
-    def describe(self) -> dict[str, Any]:
-        """Returns everything that is needed to find the same documents again, as plain JSON."""
-        ...
-
-    def blocks(self, position: Position = START) -> Iterator[Block]: ...
 
 
 def to_blocks(items: Iterable[tuple[Item, Position, int]], split: Split | None = None) -> Iterator[Block]:
@@ -78,38 +64,47 @@ class Files:
 
     def __post_init__(self) -> None:
         self.sizes = [(self.folder / name).stat().st_size for name in self.names]
-        self.total: int | None = sum(self.sizes)
+        self.total: int | None = sum(self.sizes)  # in the unit of `Block.read`
         # A long run would notice a missing column only when it reaches the file.
         for name in filter(_discovery.is_records, self.names):
             if (kind := self.format(name)) == "parquet":
                 _columns.read_parquet(self.folder / name, name, self.column)
-            elif (
-                kind == "table" and (head := _discovery.read_head(self.folder / name, self.encoding)).strip()
-            ):
-                _tables.require_header(head, self.column, name)
+            elif kind == "table":
+                self._table_header(name)
+
+    def _table_header(self, name: str) -> _tables.Header | None:
+        """Returns a table's header, or None if the file is blank. Raises Unreadable if it lacks the column."""
+        head = _discovery.read_head(self.folder / name, self.encoding)
+        header = _tables.find_header(head, self.column)
+        if head.strip() and not header:
+            raise Unreadable(
+                f"{name} has no column {self.column!r}. It begins with {head[:150]!r}. {_chats.ADVICE.format('NAME')} "
+                "--column 2 is the second column of a table without names. If letters are wrong, add --encoding."
+            )
+        return header if head.strip() else None
 
     def format(self, name: str) -> _discovery.Format:
         return _discovery.detect_format(self.folder / name, self.column, self.separator, self.encoding)
 
     def describe(self) -> dict[str, Any]:
+        """Returns everything that is needed to find the same documents again, as plain JSON."""
         found = {"path": str(self.folder.absolute()), "files": dict(zip(self.names, self.sizes, strict=True))}
         return found | ({"validation": [*self.validation]} if self.validation else {})
 
     def blocks(self, position: Position = START) -> Iterator[Block]:
         held_out = len(self.validation)
         yield from to_blocks(self._read_files(0, held_out, position), "validation")
-        yield from to_blocks(
-            self._read_files(held_out, len(self.names), position), "train" if held_out else None
-        )
+        others = self._read_files(held_out, len(self.names), position)
+        yield from to_blocks(others, "train" if held_out else None)
 
     def _read_files(self, start: int, end: int, position: Position) -> Iterator[tuple[Item, Position, int]]:
+        """Yields the documents of files `start` to `end` after a position, as `to_blocks` takes them."""
         start = max(start, position[0])
         bytes_before = sum(self.sizes[:start])
         for index in range(start, end):
             done = position[1] if index == position[0] else 0
-            for count, (item, read) in enumerate(
-                itertools.islice(self._read_file(index), done, None), done + 1
-            ):
+            unread = itertools.islice(self._read_file(index), done, None)
+            for count, (item, read) in enumerate(unread, done + 1):
                 yield item, (index, count, 0), bytes_before + read
             bytes_before += self.sizes[index]
 
@@ -137,12 +132,8 @@ class Files:
             if by_lines:
                 return split_text(file, name, "\n", self.limit_bytes, Kind.JSON)
             return _json.read_json(file, name, self.column)
-        if kind == "table" and (head := _discovery.read_head(self.folder / name, self.encoding)).strip():
-            header, quoting = _tables.require_header(head, self.column, name), dict[str, Any]()
-            is_quoted = header.lines > 0 and '"' in head.split("\n")[header.lines - 1]
-            with contextlib.suppress(Damaged):  # The rows before the damage still count.
-                quoting = _tables.choose_quoting(open_again, header, is_quoted)
-            return _tables.read_table(file, name, header, quoting, self.column)
+        if kind == "table" and (header := self._table_header(name)):
+            return _tables.read_table(file, open_again, name, header, self.column)
         if self.separator:
             return split_text(file, name, self.separator, self.limit_bytes, Kind.TEXT)
         return [(name, Kind.TEXT, file.read(self.limit_bytes + 1))]  # One more shows whether it is too long.

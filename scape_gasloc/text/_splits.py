@@ -1,9 +1,8 @@
 """Tells from a name what a file, a key or a row is for: training, validation or testing."""
 
-from __future__ import annotations
-
+import itertools
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
 from scape_gasloc.text._files import suffixes
@@ -52,46 +51,48 @@ def infer_splits(
     Such words are also just words. So among books and source code they count only beside a twin that is named train or
     lacks the word, or where a text file or its top folder has no other name.
     """
-
-    def path_words(name: str) -> list[list[str]]:
-        *folders, stem = name[: len(name) - len("".join(suffixes(name)))].split("/")
-        return [*map(_name_to_words, folders), [] if is_code(name) else _name_to_words(stem)]
-
-    def context(path: list[list[str]], depth: int, place: int) -> tuple[str, ...]:
-        """Returns the path's words up to this component, without the word at `place`."""
-        above = [word for words in path[:depth] for word in words]
-        return *above, "/", *path[depth][:place], *path[depth][place + 1 :]
-
-    paths = {name: path_words(name) for name in names}
-    places = {
-        name: [
-            (depth, i) for depth, words in enumerate(path) for i, word in enumerate(words) if word in _WORDS
-        ]
-        for name, path in paths.items()
-    }
-    twins = {
-        context(paths[x], *at) for x in names for at in places[x] if _WORDS[paths[x][at[0]][at[1]]] == "train"
-    }
-    has_train = any(len(words) == 1 for words in twins)  # something is named nothing but train
-    # Among many pages, one is bound to be called like another with "-dev".
-    are_few = len(names) <= _FEW_FILES
-    plain = [x for x, path in paths.items() if path[-1] and not places[x] and (is_records(x) or are_few)]
-    twins |= {context(paths[x], len(paths[x]) - 1, len(paths[x][-1])) for x in plain}
+    paths = {name: _path_words(name, is_code(name)) for name in names}
+    found_words = itertools.chain.from_iterable(map(_find_split_words, paths.values()))
+    twins = {context for word, _, _, context in found_words if _WORDS[word] == "train"}
+    has_train = any(len(context) == 1 for context in twins)  # something is named nothing but train
+    for name, path in paths.items():
+        # Among many pages, one is bound to be called like another with "-dev".
+        if path[-1] and not any(_find_split_words(path)) and (is_records(name) or len(names) <= _FEW_FILES):
+            twins.add((*itertools.chain(*path[:-1]), "/", *path[-1]))
 
     def infer_split(name: str) -> Use:
         found: Use | None = None
-        for depth, place in places[name]:
+        for word, depth, place, context in _find_split_words(paths[name]):
             words = paths[name][depth]
             is_alone, is_outer = len(words) == 1, place == _split_word_index(words)
             counts = (
-                context(paths[name], depth, place) in twins
+                context in twins
                 or (is_alone and not is_code(name) and (depth == 0 or is_records(name)))
-                or (is_outer and is_records(name) and (words[place] not in _VAGUE or has_train))
+                or (is_outer and is_records(name) and (word not in _VAGUE or has_train))
                 or (place == 0 and depth == 0 and has_train and not is_code(name) and " " not in name)
             )
             # What a folder holds out stays so, and in one for training only a name that says nothing else counts.
             if counts and (found is None or (found == "train" and is_alone)):
-                found = _WORDS[words[place]]
+                found = _WORDS[word]
         return found or "train"
 
     return {name: infer_split(name) for name in names}
+
+
+def _path_words(name: str, is_code: bool) -> list[list[str]]:
+    """Returns the words of each folder and of the file: a/MyBook.txt -> [["a"], ["my", "book"]]."""
+    *folders, stem = name[: len(name) - len("".join(suffixes(name)))].split("/")
+    return [*map(_name_to_words, folders), [] if is_code else _name_to_words(stem)]
+
+
+def _find_split_words(path: list[list[str]]) -> Iterator[tuple[str, int, int, tuple[str, ...]]]:
+    """Yields each word that names a split, its component, its place there, and the other words up to that component."""
+    for depth, words in enumerate(path):
+        for place, word in enumerate(words):
+            if word in _WORDS:
+                yield (
+                    word,
+                    depth,
+                    place,
+                    (*itertools.chain(*path[:depth]), "/", *words[:place], *words[place + 1 :]),
+                )

@@ -9,9 +9,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TextIO
 
-from scape_gasloc.text import _chats
 from scape_gasloc.text._columns import columns_to_read, row_item
-from scape_gasloc.text._files import Item, Kind, Unreadable
+from scape_gasloc.text._files import Damaged, Item, Kind
 
 _DELIMITERS = ",;\t|"
 _NO_DELIMITER = "\ud800"  # In a single column all others are text, and no decoded text has this character.
@@ -25,15 +24,15 @@ class Header(NamedTuple):
     names: list[str]
     lines: int
     dialect: dict[str, Any]
+    is_quoted: bool = False
 
 
 def find_header(head: str, column: str) -> Header | None:
     """Returns the row at the start of a table that names `column`. Without one, a number counts the columns."""
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
     lines = io.StringIO(head).readlines()[:_MAX_TITLE_LINES]
-    if column.isdecimal() and not re.fullmatch(
-        r"[\d,;|\s]+", "".join(lines[:1])
-    ):  # pandas names columns 0,1,2
+    has_numbers_as_names = re.fullmatch(r"[\d,;|\s]+", "".join(lines[:1]))  # pandas names columns 0,1,2
+    if column.isdecimal() and not has_numbers_as_names:
         return _number_columns(lines, column)
     headers = [x for delimiter in _DELIMITERS for x in _possible_headers(lines, delimiter, column)]
     # A title may name the column too, but the rows do not fit it, or it fills only its first cell.
@@ -53,30 +52,23 @@ def _possible_headers(lines: list[str], delimiter: str, column: str) -> Iterator
         if filled > most_filled[len(names)] and columns_to_read(names, column):
             dialect = {"delimiter": delimiter if names[1:] else _NO_DELIMITER}
             for skips_blanks in (f"{delimiter} " in line, True):  # id, "a, b"
-                yield Header(names, number, dialect | {"skipinitialspace": skips_blanks})
+                yield Header(names, number, dialect | {"skipinitialspace": skips_blanks}, '"' in line)
         if not line.startswith("#"):
             most_filled[len(names)] = max(most_filled[len(names)], filled)
             most_filled[1] *= bool(filled)  # An empty line ends the title of a single column.
 
 
 def _number_columns(lines: list[str], column: str) -> Header | None:
-    delimiter = _NO_DELIMITER
-    with contextlib.suppress(csv.Error):  # The sniffer would prefer a sentence's comma to a tab.
-        delimiter = (
-            "\t" if "\t" in "".join(lines[:1]) else csv.Sniffer().sniff("".join(lines), _DELIMITERS).delimiter
-        )
+    """Returns a header of the names 1, 2, ... for a table without names, or None if it has too few columns."""
+    delimiter = "\t"  # The sniffer would prefer a sentence's comma to a tab.
+    if "\t" not in "".join(lines[:1]):
+        try:
+            delimiter = csv.Sniffer().sniff("".join(lines), _DELIMITERS).delimiter
+        except csv.Error:
+            delimiter = _NO_DELIMITER
     first_row = next(filter(None, csv.reader(lines, delimiter=delimiter)), [])
     names = [str(i + 1) for i in range(len(first_row))]
     return Header(names, 0, {"delimiter": delimiter}) if column in names else None
-
-
-def require_header(head: str, column: str, name: str) -> Header:
-    if header := find_header(head, column):
-        return header
-    raise Unreadable(
-        f"{name} has no column {column!r}. It begins with {head[:150]!r}. {_chats.ADVICE.format('NAME')} "
-        "--column 2 is the second column of a table without names. If letters are wrong, add --encoding."
-    )
 
 
 def rows_fit(head: str, header: Header) -> list[bool]:
@@ -84,11 +76,11 @@ def rows_fit(head: str, header: Header) -> list[bool]:
     return [x is not None for _, _, x in itertools.islice(_parse_rows(io.StringIO(head), header, {}), 5)]
 
 
-def choose_quoting(open_file: Callable[[], Any], header: Header, header_is_quoted: bool) -> dict[str, Any]:
+def _choose_quoting(open_file: Callable[[], Any], header: Header) -> dict[str, Any]:
     """Returns the use of quotes that the fewest rows contradict. All rows count, since the first quote may come anywhere."""
     d = re.escape(header.dialect["delimiter"])
     # Tables with tabs or bars often have no quoting, and then `"Hello."` is speech. A writer quotes for a reason.
-    is_tsv = header.dialect["delimiter"] in "\t|" and not header_is_quoted
+    is_tsv = header.dialect["delimiter"] in "\t|" and not header.is_quoted
     quoted = '"(?:[^"]|"")*+"'
     with_reason = f'(?="[^"]*(?:""|[,;{d}])|""){quoted}'
     not_quoted_in_full = rf'\A(?!(?:(?:{quoted}|[^"{d}]*+)(?:{d}|$))++\n?\Z)'
@@ -111,9 +103,12 @@ def choose_quoting(open_file: Callable[[], Any], header: Header, header_is_quote
 
 
 def read_table(
-    file: TextIO, name: str, header: Header, quoting: dict[str, Any], column: str
+    file: TextIO, reopen: Callable[[], Any], name: str, header: Header, column: str
 ) -> Iterator[Item]:
-    """Yields a document for each row."""
+    """Yields a document for each row. `reopen` opens the file once more, as `open_text` does."""
+    quoting: dict[str, Any] = {}
+    with contextlib.suppress(Damaged):  # The rows before the damage still count.
+        quoting = _choose_quoting(reopen, header)
     wanted = {x: header.names.index(x) for x in columns_to_read(header.names, column)}
     for lines, _, cells in _parse_rows(file, header, quoting):
         if cells is None:  # A quote that is not closed takes the next rows with it.

@@ -4,7 +4,9 @@ On GPUs it models XLA's buffers (checked by tests/gpu_compile/compile_memory.py)
 """
 
 import dataclasses
+import itertools
 import math
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -28,6 +30,8 @@ _BUDGET = 0.8  # share of the memory that picked settings should take, since a r
 _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
 _OVERLAP_BYTES = 8  # per parameter, with a prediction in float32; one in bfloat16 needs less
 _WORKSPACE_BYTES = 2**25  # of cuBLAS
+_F32, _BF16 = 4, 2  # bytes of an entry
+_MASK_BYTES = 2 / 8  # per parameter, of SCAPE's two packed masks
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,41 +67,53 @@ def estimate_memory(
       devices: that the workers share; by default as many as the settings ask for.
     """
     on_gpu = jax.default_backend() != "cpu" if on_gpu is None else on_gpu
-    model, optimizer = config.model.build(), config.optimizer
-    parameters = models.num_params(model) // config.mesh.devices_of_worker
-    state, offloaded = _state_bytes_per_parameter(config, on_gpu)
-    outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
-    # XLA keeps the zeros that a loop's sums begin with, one array of each shape, for the optimizer's skipped steps.
-    has_loop = config.data.accumulate > 1 or model.scan_unroll == 1
-    has_zeros = on_gpu and optimizer.name != "scape" and has_loop
-    zeros = has_zeros * 4 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
-    gradients = parameters * 4 * (2 if config.data.accumulate > 1 else 1) + zeros
-    fetched = int(parameters * max(offloaded, outer_offloaded))
-    of_one = MemoryEstimate(
-        # With optimizer.sharded the masters in float32 are part of the state.
-        parameters_bytes=parameters * (2 if optimizer.sharded and model.dtype == "bfloat16" else 4),
-        gradients_bytes=gradients,
-        optimizer_bytes=int(parameters * state),
-        update_bytes=max(_scratch_bytes(config, on_gpu), zeros) + fetched,
-        activations_bytes=_activations_bytes(config, on_gpu),
-        outer_bytes=parameters * outer,
-    )
+    parameters, memory = _local_size(config), _estimate_one_worker(config, on_gpu)
     sharing = -(-config.mesh.devices // (devices or devices_for(config, config.mesh.devices)))
     if sharing > 1:
-        of_one = _scale_to_workers(config, of_one, sharing, parameters, vmaps_workers(config, on_gpu))
+        memory = _scale_to_workers(config, memory, sharing, parameters, vmaps_workers(config, on_gpu))
     else:  # The update works in the memory that all but the final gradients have left.
-        freed = of_one.activations_bytes + gradients - 4 * parameters
-        least = 0 if on_gpu else parameters * (12 if outer else 4)  # XLA:CPU reuses less
-        of_one = dataclasses.replace(of_one, update_bytes=max(least, of_one.update_bytes - freed))
-    if optimizer.overlap:  # the predicted parameters, and the exchange's buffers beside the activations
-        of_one = dataclasses.replace(of_one, overlap_bytes=_OVERLAP_BYTES * sharing * parameters)
-    gaps = _GAPS * (of_one.gradients_bytes + of_one.update_bytes + of_one.activations_bytes)
+        freed = memory.activations_bytes + memory.gradients_bytes - _F32 * parameters
+        unreused_models = 0 if on_gpu else 3 if memory.outer_bytes else 1  # XLA:CPU reuses less
+        update_bytes = max(unreused_models * _F32 * parameters, memory.update_bytes - freed)
+        memory = dataclasses.replace(memory, update_bytes=update_bytes)
+    gaps = _GAPS * (memory.gradients_bytes + memory.update_bytes + memory.activations_bytes)
     # A swarm member's first device holds three full models, however they are sharded: its proposal, a peer's, and their
     # pull. Narrow messages are smaller, but come with the mean that they are made from. In int4, a peer that is one
     # round late costs a fourth.
-    copies = 3 + (config.outer.payload_dtype == "int4") if config.swarm.is_on else 0
-    swarm = 4 * copies * models.num_params(model)
-    return dataclasses.replace(of_one, swarm_bytes=swarm, other_bytes=on_gpu * int(gaps + _WORKSPACE_BYTES))
+    swarm_models = 3 + (config.outer.payload_dtype == "int4") if config.swarm.is_on else 0
+    return dataclasses.replace(
+        memory,
+        swarm_bytes=swarm_models * _F32 * models.num_params(config.model.build()),
+        other_bytes=int(gaps + _WORKSPACE_BYTES) if on_gpu else 0,
+        # The predicted parameters, and the exchange's buffers beside the activations.
+        overlap_bytes=_OVERLAP_BYTES * sharing * parameters if config.optimizer.overlap else 0,
+    )
+
+
+def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
+    """Returns the memory of a worker on its own device, as if no buffer were reused."""
+    model, optimizer, parameters = config.model.build(), config.optimizer, _local_size(config)
+    state, offloaded = _state_bytes_per_parameter(config, on_gpu)
+    outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
+    # XLA keeps the zeros that a loop's sums begin with, one array of each shape, for the optimizer's skipped steps.
+    accumulates, zeros = config.data.accumulate > 1, 0
+    if on_gpu and optimizer.name != "scape" and (accumulates or model.scan_unroll == 1):
+        zeros = _F32 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
+    return MemoryEstimate(
+        # With optimizer.sharded the masters in float32 are part of the state.
+        parameters_bytes=parameters * (_BF16 if optimizer.sharded and model.dtype == "bfloat16" else _F32),
+        gradients_bytes=parameters * _F32 * (2 if accumulates else 1) + zeros,
+        optimizer_bytes=int(parameters * state),
+        update_bytes=max(_scratch_bytes(config, on_gpu), zeros)
+        + int(parameters * max(offloaded, outer_offloaded)),
+        activations_bytes=_activations_bytes(config, on_gpu),
+        outer_bytes=parameters * outer,
+    )
+
+
+def _local_size(config: Config) -> int:
+    """Returns the number of parameters on one of a worker's devices."""
+    return models.num_params(config.model.build()) // config.mesh.devices_of_worker
 
 
 def _scale_to_workers(
@@ -107,7 +123,7 @@ def _scale_to_workers(
 
     `parameters` is the model's parameter count. With `together` the workers compute at once (vmap), and otherwise in turns.
     """
-    kind, model_bytes = OPTIMIZERS[config.optimizer.name], 4 * parameters
+    kind, model_bytes = OPTIMIZERS[config.optimizer.name], _F32 * parameters
     # Members of an island hold parameters, masks and dense moments once. Without rounds there is one island.
     members = min(workers, config.mesh.data)
     islands = workers // members
@@ -133,45 +149,61 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the activations saved for the backward pass, plus the peak of the loss or of one layer's backward."""
     model, length, mesh = config.model.build(), config.data.length, config.mesh
     tokens = config.tokens_per_step // (mesh.batch_parts * config.data.accumulate)
-    itemsize = 2 if model.dtype == "bfloat16" and on_gpu else 4  # XLA:CPU computes bfloat16 in float32
-    # Entries for each token. The tensor axis shards all but the width.
-    width, ff, heads = model.width, model.ff_width / mesh.tensor, model.n_heads / mesh.tensor
-    queries, keys = heads * model.head_size, model.kv_heads * model.head_size / mesh.tensor
-    normed = (queries + keys) * model.has_qk_norm
-    scores = 0 if _has_attention_kernel(config, on_gpu) else heads * length
+    itemsize = _BF16 if model.dtype == "bfloat16" and on_gpu else _F32  # XLA:CPU computes bfloat16 in float32
+    saved_per_token, backward_per_token = _layer_bytes_per_token(config, itemsize, on_gpu)
+    # These count entries, of which the tensor axis leaves each device a share.
     weights = sum(x.size for x in jax.tree.leaves(models.abstract_params(model)["layers"])) / mesh.tensor
-    # Bytes for each token of a layer that is recomputed, or that the CPU's kernels compute.
-    wider = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
-    fused = itemsize * (10 * width + (6 if model.family == "gpt" else 4) * ff + wider + normed)
-    if model.remat:
-        kept = itemsize * width + (not on_gpu) * (fused + 16 * scores) / model.n_layers
+    table, one_layer = model.vocab_size * model.width / mesh.tensor, weights / model.n_layers
+    chunk = min(model.loss_chunk or length, length)
+    logits = tokens * chunk / length * model.vocab_size / mesh.tensor
+
+    backward = tokens * backward_per_token + itemsize * one_layer
+    if (
+        chunk < length or not on_gpu
+    ):  # logits, their gradient and the vocabulary's ids; a chunk's gradient of the head
+        loss = 3 * _F32 * logits + ((_F32 + _BF16) * table if on_gpu else 0)
+    else:  # logits in float32, and their gradient, which several devices hold in both dtypes
+        loss = logits * (_F32 + itemsize)
+        if itemsize == _BF16:
+            loss += (_F32 * logits if mesh.devices > 1 else 0) + _BF16 * table
+        backward += itemsize * logits
+    saved = tokens * model.n_layers * saved_per_token
+    if mesh.fsdp > 1:  # one layer at a time is gathered, and embedding and head, each with its gradient
+        saved += (one_layer + table * (1 if model.tied_head else 2)) * (itemsize + _F32)
+    elif model.dtype == "bfloat16" and not model.remat and not config.optimizer.sharded:
+        saved += _BF16 * weights  # as the forward pass rounded them
+    if on_gpu and mesh.fsdp == 1 and (not model.remat or (config.data.accumulate > 1 and chunk == length)):
+        loss -= _F32 * weights  # Here XLA makes room for the layers' gradients only after the loss.
+    return int(saved + max(loss, backward if on_gpu else 0))
+
+
+def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple[float, float]:
+    """Returns what a layer saves for the backward pass, and what its backward pass holds at once.
+
+    Each integer factor is the number of arrays of that size, as counted in XLA's programs.
+    """
+    model, tensor = config.model.build(), config.mesh.tensor
+    # Entries for each token. The tensor axis shards all but the width.
+    width, ff, heads = model.width, model.ff_width / tensor, model.n_heads / tensor
+    queries, keys = heads * model.head_size, model.kv_heads * model.head_size / tensor
+    normed, is_grouped = queries + keys if model.has_qk_norm else 0, keys < queries
+    scores = 0 if _has_attention_kernel(config, on_gpu) else heads * config.data.length
+    # A layer that is recomputed, or that the CPU's kernels compute.
+    beyond_width = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
+    fused = itemsize * (10 * width + (6 if model.family == "gpt" else 4) * ff + beyond_width + normed)
+    if model.remat:  # its input, and on a CPU a share of the one layer that is being recomputed
+        saved = itemsize * width + (0 if on_gpu else (fused + 4 * _F32 * scores) / model.n_layers)
     elif not on_gpu:
-        kept = fused + 16 * scores
+        saved = fused + 4 * _F32 * scores
     elif model.scan_unroll >= model.n_layers:  # Without a loop it keeps less, and grouped heads' scores once.
-        kept = itemsize * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
-        kept += scores * (4 if keys < queries else 8)
+        saved = itemsize * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
+        saved += scores * _F32 * (1 if is_grouped else 2)
     else:
         # A loop stacks all that JAX's derivatives ask for: six values around the activation, three in float32 of each norm,
         # and the scores before and after the softmax, which for grouped heads are also transposed.
-        kept = itemsize * (6 * ff + 2 * width + 3 * queries + 2 * keys) + 12 * (2 * width + normed)
-        kept += scores * (4 + itemsize + 4 * (keys < queries))
-    table, one_layer = model.vocab_size * width / mesh.tensor, weights / model.n_layers
-    backward = tokens * (fused + 12 * scores) + itemsize * one_layer
-    chunk = min(model.loss_chunk or length, length)
-    logits = tokens * chunk / length * model.vocab_size / mesh.tensor
-    if chunk < length or not on_gpu:  # with the ids of the vocabulary, and a chunk's gradient of the head
-        loss = 12 * logits + on_gpu * 6 * table
-    else:  # in float32, and their gradient, which several devices hold in both dtypes
-        loss = logits * (4 + itemsize) + (itemsize == 2) * (4 * logits * (mesh.devices > 1) + 2 * table)
-        backward += itemsize * logits
-    total = tokens * model.n_layers * kept
-    if mesh.fsdp > 1:  # one layer at a time is gathered, and embedding and head, each with its gradient
-        total += (one_layer + table * (2 - model.tied_head)) * (itemsize + 4)
-    elif model.dtype == "bfloat16" and not model.remat and not config.optimizer.sharded:
-        total += 2 * weights  # as the forward pass rounded them
-    if on_gpu and mesh.fsdp == 1 and (not model.remat or (config.data.accumulate > 1 and chunk == length)):
-        loss -= 4 * weights  # Here XLA makes room for the layers' gradients only after the loss.
-    return int(total + max(loss, on_gpu * backward))
+        saved = itemsize * (6 * ff + 2 * width + 3 * queries + 2 * keys) + 3 * _F32 * (2 * width + normed)
+        saved += scores * (itemsize + _F32 * (2 if is_grouped else 1))
+    return saved, fused + 3 * _F32 * scores
 
 
 def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
@@ -191,36 +223,39 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     wants_kernels = kind.takes("implementation") and optimizer.implementation != "xla"
     has_kernels = wants_kernels and old_gpu_reason() is None
     is_plain = kind.compresses and not (has_kernels and config.mesh.devices_of_worker == 1)
-    # `each` is in bytes per parameter.
+    # These figures are fitted to XLA's programs.
     if config._bits:
-        each = 15 if on_gpu else 16
+        per_parameter = 15 if on_gpu else 16
     elif not on_gpu:
-        each = 4
+        per_parameter = _F32
     elif optimizer.whiten or (is_plain and not optimizer.sharded):
-        each = 13 if optimizer.whiten and is_plain else 8
-    else:  # the new bfloat16 copy of sharded parameters, or the parameters that a round receives
-        each = 3 if optimizer.sharded else 1 if config.outer.name == "none" else 4
+        per_parameter = 13 if optimizer.whiten and is_plain else 8
+    elif optimizer.sharded:  # the new bfloat16 copy of the parameters
+        per_parameter = 1 + _BF16
+    else:  # the parameters that a round receives
+        per_parameter = 1 if config.outer.name == "none" else _F32
     total = _whitening_cost(config).scratch_bytes
     if kind.needs_whole_matrices:  # Muon iterates on all matrices at once, each with three Gram matrices
-        each, total = max(each, 6), total + 2 * whitening_cost(_local_params(config)["layers"]).state_bytes
-    return total + each * models.num_params(config.model.build()) // config.mesh.devices_of_worker
+        per_parameter = max(per_parameter, 6)
+        total += 2 * whitening_cost(_local_params(config)["layers"]).state_bytes
+    return total + per_parameter * models.num_params(config.model.build()) // config.mesh.devices_of_worker
 
 
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
     """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
-    optimizer, workers = config.optimizer, config.mesh.data
-    parameters = models.num_params(config.model.build()) // config.mesh.devices_of_worker
-    whitening = _whitening_cost(config).state_bytes / parameters
-    age_bytes = optimizer.staleness_power > 0 or optimizer.rule != "paper"
-    kind = OPTIMIZERS[optimizer.name]
-    size = kind.state_bytes + kind.owned_bytes / workers + age_bytes
+    optimizer, workers, kind = config.optimizer, config.mesh.data, OPTIMIZERS[config.optimizer.name]
+    age_bytes = 1 if optimizer.staleness_power > 0 or optimizer.rule != "paper" else 0
     # What differs between workers can be offloaded: the residual, and moments and masters of the rows that they own.
-    offloadable = size - age_bytes - kind.common_bytes + 4 * bool(config._bits)
     if optimizer.sharded or optimizer._replays:
-        offloadable = 4 + (4 + 4 * optimizer.sharded + 4 * (optimizer.rule == "replay_adam")) / workers
-        size = offloadable + 0.25 + age_bytes / workers
-    size += whitening + (4 * state_entries(_local_params(config)) / parameters if config._bits else 0)
-    offloaded = offloadable * (optimizer.offload != "off" and on_gpu and config.outer.name == "none")
+        owned_arrays = 1 + optimizer.sharded + (optimizer.rule == "replay_adam")
+        offloadable = _F32 + _F32 * owned_arrays / workers
+        size = offloadable + _MASK_BYTES + age_bytes / workers
+    else:
+        size = kind.state_bytes + kind.owned_bytes / workers + age_bytes
+        offloadable = size - age_bytes - kind.common_bytes + (_F32 if config._bits else 0)
+    of_compress = _F32 * state_entries(_local_params(config)) if config._bits else 0
+    size += _whitening_cost(config).state_bytes / _local_size(config) + of_compress / _local_size(config)
+    offloaded = offloadable if optimizer.offload != "off" and on_gpu and config.outer.name == "none" else 0
     return size - offloaded, offloaded
 
 
@@ -244,8 +279,8 @@ def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[int, int]:
     """Returns the resident and offloaded bytes per parameter of the outer momentum, residual and anchor."""
     outer = config.outer
     has_trace = outer.momentum_in_use > 0 or outer.momentum == 0  # optax keeps one for a momentum of 0, too
-    size = 0 if outer.name == "none" else 4 * (1 + has_trace + outer.has_residual)
-    resident = size if config.optimizer.offload == "off" or not on_gpu else min(size, 4)
+    size = 0 if outer.name == "none" else _F32 * (1 + has_trace + outer.has_residual)
+    resident = size if config.optimizer.offload == "off" or not on_gpu else min(size, _F32)
     return resident, size - resident
 
 
@@ -312,25 +347,29 @@ def what_fits(config: Config, available: float, gpu: Device | None = None) -> di
 
     Prefers to keep the number of workers, then to avoid recomputation, then few micro-batches.
     """
-    batch, devices = config.data.global_batch, _device_count(config, gpu)
-    # With a list of steps or links for each worker, these have to stay as many.
-    may_halve = isinstance(config.outer.local_steps, int) and len(config.link.rates) <= 1
-    # Fewer workers leave the load of a device as it is if that is set. A plan keeps its workers.
-    may_halve &= not gpu and not 1 < config.mesh.workers_per_device < config.mesh.workers
-    name = "mesh.worker" if config.mesh.data == 1 else "mesh.data"
-    counts = [dotted(config)[name]]
-    # Fewer workers help only where they share the memory, and must still be spread evenly over the GPUs.
-    step = 1 if _on_cpu(gpu) else devices
-    while may_halve and (_on_cpu(gpu) or devices < config.mesh.devices) and counts[-1] % (2 * step) == 0:
-        counts.append(counts[-1] // 2)
-    for workers in counts:
-        for remat in sorted({config.model.build().remat, True}):
-            shards = workers * config.mesh.batch_parts // counts[0]
-            for accumulate in range(config.data.accumulate, batch // shards + 1):
-                if batch % (shards * accumulate):
-                    continue
-                wanted = {name: workers, "data.accumulate": accumulate, "model.remat": remat}
-                if _needed_bytes(update(config, wanted), gpu) <= available:
-                    now = dotted(config) | {"model.remat": config.model.build().remat}
-                    return {key: value for key, value in wanted.items() if value != now[key]}
+    axis = "mesh.worker" if config.mesh.data == 1 else "mesh.data"
+    now, batch = dotted(config) | {"model.remat": config.model.build().remat}, config.data.global_batch
+    for workers, remat in itertools.product(
+        _worker_counts(config, now[axis], gpu), sorted({now["model.remat"], True})
+    ):
+        shards = workers * config.mesh.batch_parts // now[axis]
+        for accumulate in range(config.data.accumulate, batch // shards + 1):
+            wanted = {axis: workers, "data.accumulate": accumulate, "model.remat": remat}
+            if batch % (shards * accumulate) == 0 and _needed_bytes(update(config, wanted), gpu) <= available:
+                return {key: value for key, value in wanted.items() if value != now[key]}
     return None
+
+
+def _worker_counts(config: Config, workers: int, gpu: Device | None) -> Iterator[int]:
+    """Yields `workers`, and then its halves as long as they relieve a device: 8, 4, 2 for eight workers on two GPUs."""
+    yield workers
+    # With a list of steps or links for each worker, these have to stay as many.
+    has_lists = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
+    # Fewer workers leave the load of a device as it is if that is set. A plan keeps its workers.
+    if has_lists or gpu or 1 < config.mesh.workers_per_device < config.mesh.workers:
+        return
+    # Fewer workers help only where they share the memory, and must still be spread evenly over the GPUs.
+    memories = 1 if _on_cpu(gpu) else _device_count(config, gpu)
+    while memories < config.mesh.devices and workers % (2 * memories) == 0:
+        workers //= 2
+        yield workers

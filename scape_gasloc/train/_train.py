@@ -46,15 +46,12 @@ def train(
 ) -> Outcome:
     """Takes the remaining steps, and leaves metrics, checkpoints, summary.json and report.html in `folder`.
 
-    The first Ctrl-C or SIGTERM ends the run after the current step or round, with a checkpoint. The second one ends the
-    process at once, and so does the first until one step is done, since nothing is lost by that. Several processes that
-    train together all call this function with the same folder, which need not be shared: the first process logs and prints,
-    and a signal to any of them stops all after the same step. If one is lost or hangs, all end with exit code 75. If the
-    folder cannot be written, the run ends with exit code 74 and keeps the intact checkpoints. A run in which nothing
-    was finite, or whose final validation loss is not, ends with exit code 1.
+    Several processes that train together all call this function with the same folder, which need not be shared. The first
+    one logs and prints to `out`. With `resume`, the run goes on from its newest checkpoint, or from that of `rewind_to`.
 
-    After config.run.most_skipped skipped steps in a row the run ends too. If config.run.rollbacks allows it, it instead
-    rolls back to the last checkpoint before them, and resumes with the data after them.
+    The first Ctrl-C or SIGTERM to any process ends the run after the current step or round, with a checkpoint. The second
+    one ends the process at once, and so does the first until one step is done, since nothing is lost by that. The outcome
+    has the exit codes that `scape-gasloc train --help` lists.
     """
     folder = place(folder)
     with contextlib.ExitStack() as stack:
@@ -64,15 +61,15 @@ def train(
             held = stack.enter_context(runs.lock_run(folder))
             held.disks = set_up_folders(setup, folder, resume, stack)
         except OSError as error:
-            return _write_failure_outcome(
-                folder, finished_steps(folder) if isinstance(folder, Path) else (), error
-            )
+            intact_steps = finished_steps(folder) if isinstance(folder, Path) else ()
+            return _write_failure_outcome(folder, intact_steps, error)
         with contextlib.ExitStack() as training:
             run = begin_run(setup, folder, held, out, training)
             try:
                 result = _attempt(run, resume, rewind_to=rewind_to)
+                # After run.most_skipped skipped steps in a row, the next attempt starts from a checkpoint before them.
                 while isinstance(result, SkipStreak):
-                    result = _attempt(run, True, back=result)
+                    result = _attempt(run, resume=True, back=result)
             except NotWritten as error:
                 return _write_failure_outcome(folder, (), error)
         return _write_results(run, result)
@@ -81,9 +78,10 @@ def train(
 def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outcome:
     """Writes the report, and the summary if all steps were taken."""
     files = run.held.files
-    outcome = (
-        result if isinstance(result, Outcome) else _final_outcome(run.folder, result[0].step, result[1].loss)
-    )
+    if isinstance(result, Outcome):
+        outcome = result
+    else:
+        outcome = _final_outcome(run.folder, step=result[0].step, loss=result[1].loss)
     if not is_first():
         return outcome
     try:
@@ -142,59 +140,37 @@ def _require_steps(total: int, taken: int) -> None:
 def _attempt(
     run: Run, resume: bool, back: SkipStreak | None = None, rewind_to: int | None = None
 ) -> Outcome | SkipStreak | tuple[State, Evaluation]:
-    """Trains from the start or a checkpoint until the end, or until a rollback is needed."""
-    began, setup, folder, note = time.perf_counter(), run.setup, run.folder, run.progress.note
-    config, total, files = setup.config, setup.config.run.steps, run.held.files
+    """Trains from the start or a checkpoint.
+
+    Returns the last state with its evaluation, the skipped steps that call for a rollback, or why the run ends without.
+    """
+    began, config, note = time.perf_counter(), run.setup.config, run.progress.note
+    limits, total = (
+        {"keep": config.checkpoint.keep, "keep_every": config.checkpoint.keep_every},
+        config.run.steps,
+    )
     with contextlib.ExitStack() as stack:
-        limits = {"keep": config.checkpoint.keep, "keep_every": config.checkpoint.keep_every}
-        checkpoints = stack.enter_context(Checkpoints(folder, **limits, own=True, held=run.held))
-        if rewind_to is not None:
-            from_first(lambda: str(require_step(folder, rewind_to)))
-            _require_steps(total, rewind_to)
-        elif resume and run.held.disks.are_separate:
-            require_first_is_newest(checkpoints.folder, checkpoints.steps, run.held.disks)
-        if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
-            note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
-            checkpoints.set_aside(-1, note)  # another disk may have committed its part of the first
+        checkpoints = stack.enter_context(Checkpoints(run.folder, **limits, own=True, held=run.held))
         is_new = not resume and not checkpoints.steps
+        _check_starting_point(run, checkpoints, resume, rewind_to)
         with _discard_if_refused(run, is_new), announce_if_slow("setting up the parameters", note):
-            is_stored = resume and checkpoints.steps
-            state = (
-                restore(setup, checkpoints, run.note, back, rewind_to)
-                if is_stored
-                else start(setup, run.note)
-            )
+            if resume and checkpoints.steps:
+                state = restore(run.setup, checkpoints, run.note, back, rewind_to)
+            else:
+                state = start(run.setup, run.note)
         stack.callback(state.loader.close)
         _require_steps(total, state.step)
-        if state.step == total and (summary := _read_summary(files)).get("steps") == total:
-            note(f"{folder} is finished at step {total}; a larger --run.steps continues it.")
-            return _final_outcome(folder, total, summary["validation_loss"], summary if is_first() else None)
+        if state.step == total and (summary := _read_summary(run.held.files)).get("steps") == total:
+            note(f"{run.folder} is finished at step {total}; a larger --run.steps continues it.")
+            return _final_outcome(
+                run.folder, total, summary["validation_loss"], summary if is_first() else None
+            )
         stack.callback(state.method.leave)
         with _discard_if_refused(run, is_new):
             state.method.enter(state.params, state.opt_state, note, run.watchdog.waiting)
         try:
-            writer: metrics.MetricsWriter | metrics.NoWriter = metrics.NoWriter()
-            if is_first():
-                origin = trained.origin_in(config.checkpoint.parameters_from) if state.source else None
-                _run_tokenizer.keep(config, files, note, origin)
-            copy_tokenizer(files, run.held.disks)
-            # Not earlier: some settings may be new, and the checkpoint had to fit them.
-            if resume and run.held.disks.is_primary:
-                for outdated in (report.SUMMARY_FILE, report.REPORT_FILE):
-                    run.held.remove(outdated)
-                runs.save_config(config, files)
-            if is_first():
-                if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated
-                    metrics.truncate_after(files / metrics.METRICS_FILE, -1)
-                started = trackers.start(config.log.trackers, files, dotted(config))
-                secs, board = time.perf_counter() - began + state.totals["secs"], config.log.tensorboard
-                writer = metrics.MetricsWriter(
-                    files, start_step=state.step, tensorboard=board, trackers=started, secs=secs
-                )
-                stack.enter_context(writer)
-                # They are logged with the first step that they affect, so that a repeated resume replaces the record.
-                if state.changes:
-                    writer.write({"step": min(state.step + 1, total), "changes": state.changes})
+            _update_folder(run, state, resume)
+            writer = _open_metrics(run, state, began, stack) if is_first() else metrics.NoWriter()
             loop = Loop(run, state, checkpoints, writer, began)
             streak = loop.steps()
             if streak is not None and loop.can_roll_back(streak):
@@ -204,5 +180,48 @@ def _attempt(
         except BrokenPipeError:  # raised by the output, not by the folder
             raise
         except OSError as error:
-            raise explain_save_error(folder, checkpoints.steps, error) from error
+            raise explain_save_error(run.folder, checkpoints.steps, error) from error
     return end if isinstance(end, Outcome) else (state, end)
+
+
+def _check_starting_point(run: Run, checkpoints: Checkpoints, resume: bool, rewind_to: int | None) -> None:
+    """Raises ValueError if a resumed run cannot start from the checkpoint that it asks for."""
+    if rewind_to is not None:
+        from_first(lambda: str(require_step(run.folder, rewind_to)))
+        _require_steps(run.setup.config.run.steps, rewind_to)
+    elif resume and run.held.disks.are_separate:
+        require_first_is_newest(checkpoints.folder, checkpoints.steps, run.held.disks)
+    if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
+        run.progress.note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
+        checkpoints.set_aside(-1, run.progress.note)  # another disk may have committed its part of the first
+
+
+def _update_folder(run: Run, state: State, resume: bool) -> None:
+    """Stores the tokenizer. In a resumed run, it also replaces the settings and removes the outdated results."""
+    config, files = run.setup.config, run.held.files
+    if is_first():
+        origin = trained.origin_in(config.checkpoint.parameters_from) if state.source else None
+        _run_tokenizer.keep(config, files, run.progress.note, origin)
+    copy_tokenizer(files, run.held.disks)
+    # Not before the state is restored: some settings may be new, and the checkpoint had to fit them.
+    if resume and run.held.disks.is_primary:
+        for outdated in (report.SUMMARY_FILE, report.REPORT_FILE):
+            run.held.remove(outdated)
+        runs.save_config(config, files)
+
+
+def _open_metrics(run: Run, state: State, began: float, stack: contextlib.ExitStack) -> metrics.MetricsWriter:
+    """Returns the writer of the metrics after `state.step`, which `stack` closes. The attempt started at `began`."""
+    config, files = run.setup.config, run.held.files
+    if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated
+        metrics.truncate_after(files / metrics.METRICS_FILE, -1)
+    started = trackers.start(config.log.trackers, files, dotted(config))
+    secs, board = time.perf_counter() - began + state.totals["secs"], config.log.tensorboard
+    writer = metrics.MetricsWriter(
+        files, start_step=state.step, tensorboard=board, trackers=started, secs=secs
+    )
+    stack.enter_context(writer)
+    # They are logged with the first step that they affect, so that a repeated resume replaces the record.
+    if state.changes:
+        writer.write({"step": min(state.step + 1, config.run.steps), "changes": state.changes})
+    return writer

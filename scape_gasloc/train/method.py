@@ -175,7 +175,16 @@ class DataParallel(Method):
     def advance(
         self, params: Params, opt_state: OptState, batch: Batch, steps: int
     ) -> tuple[Any, Any, dict[str, Any]]:
-        """Takes one step. The first calls also start the compilations, and until overlap starts each step is flushed."""
+        """Takes one step. Until overlap starts, its gradients are applied at once."""
+        self._prepare_programs(params, opt_state, batch)
+        params, opt_state, metrics = self._setup.step(params, opt_state, batch)
+        if self._steps_until_overlap > 0:
+            params, opt_state = self._setup.step.flush(params, opt_state)
+        self._steps_until_overlap -= 1
+        return params, opt_state, metrics
+
+    def _prepare_programs(self, params: Params, opt_state: OptState, batch: Batch) -> None:
+        """Announces a step that compiles. Starts the final density's program before the first step, or else the second."""
         left, self._steps_to_compile_for = self._steps_to_compile_for, 0
         if left and self._can_defer_compile(left):
             self._note("compiling the step ...")
@@ -188,11 +197,6 @@ class DataParallel(Method):
         elif self._setup.config.optimizer.overlap and self._steps_until_overlap == -1:
             # The first step with pending gradients may compile, for which a note extends the watchdog's deadline.
             self._note("starting to overlap ...")
-        params, opt_state, metrics = self._setup.step(params, opt_state, batch)
-        if self._steps_until_overlap > 0:
-            params, opt_state = self._setup.step.flush(params, opt_state)
-        self._steps_until_overlap -= 1
-        return params, opt_state, metrics
 
     def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
         has_two = self._precompile_final_step(params, opt_state, batch, left)

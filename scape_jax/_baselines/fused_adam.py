@@ -59,33 +59,16 @@ class FusedAdam:
         if any(map(jnp.ndim, (eta, self.weight_decay, self.b1, self.b2, self.eps))):
             return False
         arrays = jax.tree.leaves((grads, params)) + [x for x in jax.tree.leaves(state) if jnp.ndim(x)]
-        return all(getattr(x, "dtype", None) == jnp.float32 for x in arrays) and dense_pass.LIBRARY.takes(
-            *arrays
-        )
+        are_float32 = all(getattr(x, "dtype", None) == jnp.float32 for x in arrays)
+        return are_float32 and dense_pass.LIBRARY.takes(*arrays)
 
     def _fused_step(
         self, grads: Grads, state: OptState, params: Params, extra: dict[str, Any], *, change: bool
     ) -> tuple[Any, Any]:
         """Returns the updates if `change` is set, and else the new parameters, with the chain's new state."""
-        exchange = self.exchange
-        # A zero flag spares the pass that looks for non-finite entries, which show in the norm of the sum anyway.
-        local = exchange.gradients(
-            grads, state, self.chain.init, {"nonfinite": jnp.zeros((), jnp.float32)} | extra
-        )
+        sums, to_mean, stats, ok = self._all_reduce(grads, state, extra)
         # The states of the chain that `make_optimizer` builds. Without weight decay, `decay` is empty.
         (exchange_state, moments), *decay, rate_state = state
-        sent = (
-            [g.astype(self.payload_dtype) for g in local.float32],
-            jnp.stack(local.control).astype(jnp.float32),
-        )
-        axis_name = None if local.overlap.predicts else exchange.axis_name
-        sums, (nonfinite, loss) = collectives.all_reduce_sum(sent, axis_name)
-        # Sums become means inside the kernel, which spares a pass.
-        sums, to_mean = [x.astype(jnp.float32) for x in sums], 1 / collectives.axis_size(axis_name)
-        squares = to_mean**2 * sum_of_squares(sums, None if local.parts is None else local.parts.copies)
-        stats, ok = exchange.decide_step(
-            squares, Control(nonfinite, to_mean * loss), exchange_state.stats, local.parts
-        )
 
         def increment_count(state: OptState) -> Any:
             return state._replace(count=jnp.where(ok, optax.safe_increment(state.count), state.count))
@@ -95,19 +78,35 @@ class FusedAdam:
             eta, rate_state = eta(rate_state.count), increment_count(rate_state)
         rule = self._kernel_coefficients(optax.safe_increment(moments.count).astype(jnp.float32))
         decays = per_leaf_weight_decay(self.weight_decay, self.weight_decay_mask, params) or [0.0] * len(sums)
-        buffers = {name: x for name, x in moments._asdict().items() if name != "count"}
-        leaves = map(jax.tree.leaves, (params, *buffers.values()))
-        new = [
-            dense_pass.adam(
-                Numbers._make((ok, to_mean * stats.clip_factor, eta, lam, *rule, change)), *arrays
-            )
-            for lam, *arrays in zip(decays, sums, *leaves, strict=True)
-        ]
-        result, *new_buffers = (
-            local.treedef.unflatten([arrays[i] for arrays in new]) for i in range(1 + len(buffers))
-        )
-        moments = increment_count(moments._replace(**dict(zip(buffers, new_buffers, strict=True))))
+        names = [name for name in moments._fields if name != "count"]  # AdamS has one moment, and AdamW two
+        old_moments, results = [jax.tree.leaves(getattr(moments, name)) for name in names], []
+        for lam, total, theta, *own_moments in zip(
+            decays, sums, jax.tree.leaves(params), *old_moments, strict=True
+        ):
+            numbers = Numbers._make((ok, to_mean * stats.clip_factor, eta, lam, *rule, change))
+            results.append(dense_pass.adam(numbers, total, theta, *own_moments))
+        treedef = jax.tree.structure(params)
+        result, *new_moments = (treedef.unflatten([x[i] for x in results]) for i in range(1 + len(names)))
+        moments = increment_count(moments._replace(**dict(zip(names, new_moments, strict=True))))
         return result, ((exchange_state._replace(stats=stats), moments), *decay, rate_state)
+
+    def _all_reduce(
+        self, grads: Grads, state: OptState, extra: dict[str, Any]
+    ) -> tuple[list[Any], float, Any, Any]:
+        """Returns each leaf's sum over the workers, the factor to their means, the new statistics, and whether to step."""
+        exchange, ((exchange_state, _), *_) = self.exchange, state
+        # A zero flag spares the pass that looks for non-finite entries, which show in the norm of the sum anyway.
+        extra = {"nonfinite": jnp.zeros((), jnp.float32)} | extra
+        local = exchange.gradients(grads, state, self.chain.init, extra)
+        payload = [g.astype(self.payload_dtype) for g in local.float32]
+        axis_name = None if local.overlap.predicts else exchange.axis_name
+        control = jnp.stack(local.control).astype(jnp.float32)
+        sums, (nonfinite, loss) = collectives.all_reduce_sum((payload, control), axis_name)
+        # Sums become means inside the kernel, which spares a pass.
+        sums, to_mean = [x.astype(jnp.float32) for x in sums], 1 / collectives.axis_size(axis_name)
+        squares = to_mean**2 * sum_of_squares(sums, None if local.parts is None else local.parts.copies)
+        control = Control(nonfinite, to_mean * loss)
+        return sums, to_mean, *exchange.decide_step(squares, control, exchange_state.stats, local.parts)
 
     def _kernel_coefficients(self, t: jax.Array) -> tuple[Any, ...]:
         """Returns the kernel's (b1, 1 - b1, b2, 1 - b2, eps, m_scale, v_scale) for step `t`. The scales correct the bias."""

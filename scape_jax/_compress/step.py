@@ -15,7 +15,7 @@ from scape_jax._compress import subspace
 from scape_jax._compress.all_reduce import Payload, all_reduce
 from scape_jax._compress.codec import Codec, Local, Message, reduce_factors
 from scape_jax._compress.layout import Stack, group_by_shape
-from scape_jax._compress.series import find_series
+from scape_jax._compress.series import Series, find_series
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Gradients, Implementation, reduce_within_worker
 from scape_jax._core.norms import sum_of_squares
@@ -42,68 +42,84 @@ def exchange_leaves(
     implementation: Implementation,
     axis_name: AxisName,
 ) -> tuple[dict[int, jax.Array], Buffers, jax.Array]:
-    """Returns the mean of each leaf, the new state, and the means of (squared norm, non-finite flag, loss)."""
+    """Returns the mean of each leaf, the new state, and the means of (squared norm, non-finite flag, loss).
+
+    Leaves with a `stack` are quantized, in series of equal shapes. The others are averaged exactly.
+    """
     workers, grads = collectives.axis_size(axis_name), dict(enumerate(gradients.float32))
     stacks = stacks if workers > 1 else [None] * len(stacks)
-    series, exact = (find_series(group_by_shape(stacks)), [i for i, stack in enumerate(stacks) if not stack])
+    series, exact = find_series(group_by_shape(stacks)), [i for i, stack in enumerate(stacks) if not stack]
     copies = gradients.parts.copies if gradients.parts else [1] * len(grads)
-
     sketches = [subspace.unpack_sketches(x.joint_group.stack_memories(old.memories), x.stack) for x in series]
-    bases = iter(subspace.orthonormalize(jax.tree.leaves(sketches), implementation))
-    worker = collectives.worker_index(axis_name)
+    codecs = _make_codecs(series, sketches, bits, implementation, axis_name)
 
-    codecs, messages, local_flags, locals_by_series = [], [], [], []
+    # Each worker encodes its gradients plus its residuals.
+    messages, local_flags, local_parts = [], [], []
     squares = sum_of_squares([grads[i] for i in exact], [copies[i] for i in exact])
-    for x in series:
-        v, u = x.split((next(bases), next(bases)))
-        codecs.append(
-            Codec(x.stack.blocks(workers, bits), v, u, jnp.full(len(x.groups), worker), implementation)
-        )
-        matrices = [[*map(group.stack_matrices, (grads, old.residuals))] for group in x.groups]
-        local, (message, flags, squared_norms) = x.map(_encode, matrices, codecs[-1])
+    for x, codec in zip(series, codecs, strict=True):
+        matrices = [[group.stack_matrices(grads), group.stack_matrices(old.residuals)] for group in x.groups]
+        local, (message, flags, squared_norms) = x.map(_encode, matrices, codec)
         messages.append(_by_owner(message, workers))
         local_flags.append(flags)
-        locals_by_series.append(local)
-        replicas = np.repeat(
-            np.array([copies[i] for i in x.joint_group.members], np.float32), x.joint_group.counts
-        )
-        squares += jnp.sum(squared_norms.reshape(-1) / replicas)
+        local_parts.append(local)
+        replicas = np.array([copies[i] for i in x.joint_group.members], np.float32)
+        squares += jnp.sum(squared_norms.reshape(-1) / np.repeat(replicas, x.joint_group.counts))
     squares, control = reduce_within_worker(squares, gradients.control, gradients.parts)
 
-    def reduce(received: list[Message]) -> tuple[list[Message], list[Any]]:
-        factors, errors = reduce_factors([(x.a, x.b) for x in received])
-        pairs = [
-            x.map(_reduce, locals_by_series[n], codecs[n], _by_group(received[n].remainder), errors[n])
-            for n, x in enumerate(series)
-        ]
-        return [Message(a, b, x) for (a, b), (_, x) in zip(factors, pairs, strict=True)], [
-            x for x, _ in pairs
-        ]
-
+    # The owner of each shard averages it, and quantizes the mean for all.
     uncompressed = {i: grads[i] + old.residuals[i] for i in exact}
     payload = Payload(messages, uncompressed, local_flags, jnp.array([squares, *control], jnp.float32))
     if workers > 1:
-        result, locals_by_series = all_reduce(payload, reduce, axis_name, gradients.overlap)
+        reduce = functools.partial(_reduce_owned, series, codecs, local_parts)
+        result, local_parts = all_reduce(payload, reduce, axis_name, gradients.overlap)
     else:
         result = collectives.all_reduce_sum(payload, axis_name)
 
+    # Each worker decodes the means, and keeps what it has not sent.
     squares, nonfinite, _ = result.control
     keep, peak_norm = _detect_spike(jnp.where(nonfinite > 0, jnp.nan, jnp.sqrt(squares)), old.peak_norm)
     # If the caller flags a step whose gradients are finite, only NaN can tell the next transformation.
     all_nan = (nonfinite > 0) & jnp.isfinite(squares)
     means = {i: jnp.where(all_nan, jnp.nan, x) for i, x in result.exact.items()}
-    new = Buffers({i: jnp.zeros_like(old.residuals[i]) for i in exact}, dict(old.memories), peak_norm)
+    residuals, memories = {i: jnp.zeros_like(old.residuals[i]) for i in exact}, dict(old.memories)
     keep, line_flags = prevent_fusion((keep, [x.to_bytes(all_nan) for x in result.flags]))
     decode = functools.partial(_decode, keep, subspace.is_refresh_step(count))
     for n, x in enumerate(series):
-        small = codecs[n], _by_group(result.quantized[n]), line_flags[n], x.split(sketches[n])
-        large, refreshed = x.map(decode, locals_by_series[n], *small)
-        for group, (mean, residual) in zip(x.groups, large, strict=True):
+        message, own_sketches = _by_group(result.quantized[n]), x.split(sketches[n])
+        decoded, refreshed = x.map(decode, local_parts[n], codecs[n], message, line_flags[n], own_sketches)
+        for group, (mean, residual) in zip(x.groups, decoded, strict=True):
             means |= group.unstack_matrices(mean, grads)
-            new.residuals.update(group.unstack_matrices(residual, grads))
-        memories = subspace.pack_sketches([lax.collapse(y, 0, 2) for y in refreshed], x.stack)
-        new.memories.update(x.joint_group.unstack_memories(memories))
-    return means, new, result.control
+            residuals |= group.unstack_matrices(residual, grads)
+        packed = subspace.pack_sketches([lax.collapse(y, 0, 2) for y in refreshed], x.stack)
+        memories |= x.joint_group.unstack_memories(packed)
+    return means, Buffers(residuals, memories, peak_norm), result.control
+
+
+def _make_codecs(
+    series: list[Series], sketches: list[Any], bits: int, implementation: Implementation, axis_name: AxisName
+) -> list[Codec]:
+    """Returns the codec of each series, whose two bases are its orthonormalized sketches."""
+    bases = subspace.orthonormalize(jax.tree.leaves(sketches), implementation)
+    workers, worker, codecs = collectives.axis_size(axis_name), collectives.worker_index(axis_name), []
+    for x, short, long in zip(series, bases[::2], bases[1::2], strict=True):
+        v, u = x.split((short, long))
+        codecs.append(
+            Codec(x.stack.blocks(workers, bits), v, u, jnp.full(len(x.groups), worker), implementation)
+        )
+    return codecs
+
+
+def _reduce_owned(
+    series: list[Series], codecs: list[Codec], local_parts: list[Any], received: list[Message]
+) -> tuple[list[Message], list[Any]]:
+    """Returns for each series the message with the mean of this worker's shard, and its updated local part."""
+    factors, errors = reduce_factors([(x.a, x.b) for x in received])
+    messages, updated = [], []
+    for n, x in enumerate(series):
+        local, mean = x.map(_reduce, local_parts[n], codecs[n], _by_group(received[n].remainder), errors[n])
+        messages.append(Message(*factors[n], mean))
+        updated.append(local)
+    return messages, updated
 
 
 def _by_owner(message: Message, workers: int) -> Message:

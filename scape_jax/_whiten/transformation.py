@@ -136,22 +136,23 @@ def whiten(
         count = optax.safe_increment(state.count)
         refresh = (count <= FIRST_STEPS) | (count % every == 0)
         # Leaves in the order of the parameters, whatever boxes Flax has put around them.
-        buffers = [iter(jax.tree.leaves(tree)) for tree in state[1:]]
-        new: list[list[Any]] = [[], [], []]
+        factors, roots, columns = (
+            iter(jax.tree.leaves(x)) for x in (state.factor, state.root, state.columns)
+        )
+        new: dict[str, list[jax.Array]] = {"factor": [], "root": [], "columns": []}
         for i, kind in enumerate(leaf_matrices(updates)):
             if kind is None:
                 continue
-            # An embedding has a factor and a root, but no column statistics.
-            old = [next(arrays)[0] for arrays in buffers[: 3 - kind.is_embedding]]
-            arrays = old
+            # [0] drops the worker axis. An embedding has no column statistics.
+            arrays = [next(factors)[0], next(roots)[0]] + ([] if kind.is_embedding else [next(columns)[0]])
             if not kind.is_unclear:
                 stack = grads[i].reshape(kind.count, kind.rows, kind.columns)
-                whitened, *arrays = _whiten_stack(stack, refresh, decay, eps, *old)
+                whitened, *arrays = _whiten_stack(stack, refresh, decay, eps, *arrays)
                 grads[i] = whitened.reshape(grads[i].shape).astype(grads[i].dtype)
-            for field, x in zip(new, arrays, strict=False):
-                field.append(x[None])
-        fields = [jax.tree.structure(tree).unflatten(x) for tree, x in zip(state[1:], new, strict=True)]
-        return treedef.unflatten(grads), WhitenState(count, *fields)
+            for leaves, x in zip(new.values(), arrays, strict=False):
+                leaves.append(x[None])
+        fields = {name: jax.tree.structure(getattr(state, name)).unflatten(x) for name, x in new.items()}
+        return treedef.unflatten(grads), WhitenState(count=count, **fields)
 
     return make_preprocessor(optax.GradientTransformationExtraArgs(_init, update), axis_name, "whiten")
 
@@ -189,9 +190,8 @@ def _whiten_stack(
 ) -> tuple[jax.Array, ...]:
     """Whitens a stack of matrices, and returns them with the new factor, inverse root and column statistics."""
     arguments = grads.astype(jnp.float32), refresh, decay, eps, *state
-    has_default_dtypes = all(
-        x.dtype == y for x, y in zip(state, (jnp.float32, ROOT_DTYPE, jnp.float32), strict=False)
-    )
+    default_dtypes = [jnp.float32, ROOT_DTYPE, jnp.float32]
+    has_default_dtypes = [x.dtype for x in state] == default_dtypes[: len(state)]
     if has_default_dtypes and min(grads.shape[1:]) <= NARROW and kernel.is_supported(grads):
         return run_on_own_device(_whiten_by_kernel, _whiten_by_xla, *map(jnp.asarray, arguments))
     return _whiten_by_xla(*arguments)

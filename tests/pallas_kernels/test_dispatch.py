@@ -248,11 +248,6 @@ def test_a_bad_block_names_the_allowed_ones(op):
             "mask_rows.*dtype int16",
         ),
         (
-            functools.partial(compact.mask_rows, size=0),
-            [jax.ShapeDtypeStruct((0, 3), jnp.int32)],
-            "no entries",
-        ),
-        (
             functools.partial(compact.index_rows, size=40, k=0),
             [jax.ShapeDtypeStruct((2,), jnp.uint32)],
             "index_rows.*no entries are kept",

@@ -187,6 +187,10 @@ def test_columns_and_back_against_numpy(data, rows):
     assert_bit_equal(back, numpy_first(mask, rows))
 
 
+def cut_of(rows):
+    return {"k": rows.k, "k_last": rows.k_last, "block": rows.block}
+
+
 def numpy_first(mask, rows):
     """The packed mask of the first k set bits of each row."""
     ones = np.ones(rows.count * rows.k, bool)
