@@ -95,13 +95,11 @@ def compaction(name: str, x: jax.Array, *, rows: Rows) -> Sample:
     return Sample([array], {"rows": rows})
 
 
-def select_rows(x: jax.Array, *_: jax.Array, rows: Rows, num_rows: int | None, given_k: bool) -> Sample:
+def select_rows(x: jax.Array, *, rows: Rows) -> Sample:
     """Samples `select_rows`. Its variant has ties and entries that are not finite."""
     draw, rows = _Draw(), _few_rows(rows)
-    window = [np.int32(1)] * bool(num_rows) + [rows.k + np.arange(3, dtype=np.int32)] * given_k
-    options = {"rows": rows, "num_rows": num_rows and 3, "given_k": given_k}
     values = draw.values(rows.size, x.dtype)
-    return Sample([values, *window], options, variants=[{0: _with_nonfinite(draw.awkward(values))}])
+    return Sample([values], {"rows": rows}, variants=[{0: _with_nonfinite(draw.awkward(values))}])
 
 
 def moment_pass(h: jax.Array, g: jax.Array, *others: jax.Array, rows: Rows, **options: Any) -> Sample:

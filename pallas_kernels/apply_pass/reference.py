@@ -145,7 +145,7 @@ def update(
     out = new_parameters(x, u, kept, s, settings, dtype)
     if settings.select:
         k = packed[NUM_SCALARS + (jnp.arange(rows.count) == rows.count - 1)].astype(jnp.int32)
-        new_last = jnp.where(s.ok, select_words(residual, k, rows=rows, given_k=True), pack(mask))
+        new_last = jnp.where(s.ok, select_words(residual, k, rows=rows), pack(mask))
     else:
         new_last = pack(jnp.where(s.ok, mask, holds_m))
     new_age = [] if age is None else [older(age, kept, s.ok).astype(jnp.uint8)]

@@ -54,10 +54,6 @@ def ones_mask(size: int) -> jax.Array:
     return words.at[-1].set((1 << size % WORD_BITS) - 1) if size % WORD_BITS else words
 
 
-def popcount(words: jax.Array, size: int | None = None) -> jax.Array:
-    """Counts the set bits among the first `size` entries of a packed mask, or among all by default."""
-    if size is not None:
-        words = words[: num_words(size)]
-        if size % WORD_BITS:
-            words = words & ones_mask(size)
+def popcount(words: jax.Array) -> jax.Array:
+    """Counts the set bits of a packed mask."""
     return jnp.sum(lax.population_count(words).astype(jnp.int32), dtype=jnp.int32)

@@ -38,9 +38,7 @@ def select(
     h: Array, g: Array, last: Array, numbers: Array, k: Array, first_row: Array, *, rows: Rows
 ) -> Array:
     """Returns the packed mask of the k[i] largest |mt| in row first_row + i."""
-    return select_words(
-        _semi_updated_moment(h, g, last, *numbers), first_row, k, rows=rows, num_rows=len(k), given_k=True
-    )
+    return select_words(_semi_updated_moment(h, g, last, *numbers), k, first_row, rows=rows)
 
 
 def put(h: Array, g: Array, last: Array, words: Array, m: Array, numbers: Array, *, rows: Rows) -> Array:

@@ -71,4 +71,4 @@ def select(
 ) -> jax.Array:
     """Returns the packed mask of the largest |mt| in a window of rows, like `pallas.select`."""
     score = semi_updated(h, g.astype(jnp.float32), unpack(last, rows.size), rates[0], rates[1], finite)
-    return select_words(score, first_row, k, rows=rows, num_rows=num_rows, given_k=True)
+    return select_words(score, k, first_row, rows=rows)

@@ -145,45 +145,17 @@ def largest(x: jax.Array, candidate: jax.Array, k: jax.Array) -> jax.Array:
     return lax.cond(reached == k, lambda: key >= threshold, settle_ties)
 
 
-def select(
-    x: jax.Array,
-    *window: jax.Array,
-    rows: Rows,
-    num_rows: int | None = None,
-    given_k: bool = False,
-    into: jax.Array | None = None,
-    interpret: bool = False,
-) -> jax.Array:
-    """Returns the packed top-k mask of all rows, or of a window of them.
+def select(x: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False) -> jax.Array:
+    """Returns the packed top-k mask of a flat leaf's rows, uint32 (rows.words,), optionally written over `into`."""
 
-    Args:
-      x: float (size,).
-      *window: first_row, int32 (), where num_rows is given; then k, int32 (R,) or (num_rows,), where given_k.
-      rows: how x is cut, and what is kept where k is not given.
-      num_rows: rows of the window; None takes all.
-      given_k: k comes as an array.
-      into: as in `_pallas.call`.
-      interpret: as in `_pallas.call`.
-
-    Returns:
-      uint32 (rows.words,), or (num_rows * B / 32,) for a window.
-    """
-    windowed = num_rows is not None
-    programs = rows.count if num_rows is None else num_rows
-    num_words = rows.words if num_rows is None else num_rows * rows.row_words
-
-    def kernel(x_ref, *refs):
-        *refs, words_ref = refs
-        program = pl.program_id(0)
-        row = refs[0][0] + program if windowed else program
-        keep = refs[-1][program] if given_k else _pallas.keeps(row, rows)
+    def kernel(x_ref, words_ref):
+        row = pl.program_id(0)
+        keep = _pallas.keeps(row, rows)
         at, inside = _pallas.row_positions(row, rows)
         values = plt.load(x_ref.at[at], mask=inside, other=jnp.zeros((), x_ref.dtype))
         words = _pallas.pack_bits(largest(values, inside, keep).reshape(-1, 32))
-        word = program * rows.row_words + lax.iota(jnp.int32, rows.row_words)
-        plt.store(words_ref.at[word], words, mask=word < num_words)
+        word = row * rows.row_words + lax.iota(jnp.int32, rows.row_words)
+        plt.store(words_ref.at[word], words, mask=word < rows.words)
 
-    out, warps = (num_words, jnp.uint32), _pallas.warps(rows.block, ENTRIES_A_THREAD)
-    return _pallas.call_single_output(
-        kernel, "select_rows", programs, [x, *window], out, into, warps, interpret
-    )
+    out, warps = (rows.words, jnp.uint32), _pallas.warps(rows.block, ENTRIES_A_THREAD)
+    return _pallas.call_single_output(kernel, "select_rows", rows.count, [x], out, into, warps, interpret)

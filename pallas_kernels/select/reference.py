@@ -180,24 +180,18 @@ def _finish_search(
 
 
 def select_words(
-    x: jax.Array, *window: jax.Array, rows: Rows, num_rows: int | None = None, given_k: bool = False
+    x: jax.Array, k: jax.Array | None = None, first_row: jax.Array | None = None, *, rows: Rows
 ) -> jax.Array:
-    """Returns the packed top-k mask of a flat leaf's rows, or of a window of them, like `pallas.select`.
+    """Returns the packed top-k mask of a flat leaf's rows. `k` may have each row's count in place of those of `rows`.
 
-    Returns:
-      uint32 (rows.words,), or (num_rows * B / 32,) for a window.
+    With `first_row`, the mask is that of a window of len(k) full rows. Rows beyond the leaf's last are empty.
     """
+    count = rows.count if k is None else len(k)
     if not rows.count:
-        return jnp.zeros(((num_rows or 0) * rows.row_words,), jnp.uint32)
-    padding = rows.block - rows.last
-    grid = jnp.pad(x, (0, padding), constant_values=jnp.nan).reshape(rows.count, rows.block)
-    row = jnp.arange(rows.count if num_rows is None else num_rows, dtype=jnp.int32)
-    if num_rows is not None:
-        row = row + window[0]
-        grid = grid.at[row].get(mode="fill", fill_value=jnp.nan)
-    if given_k:
-        k = window[-1]
-    else:
-        k = jnp.where(row == rows.count - 1, rows.keeps_last, rows.k)
-    words = pack(select(grid, k)).reshape(-1)
-    return words[: rows.words] if num_rows is None else words
+        return jnp.zeros((count * rows.row_words,), jnp.uint32)
+    grid = jnp.pad(x, (0, rows.block - rows.last), constant_values=jnp.nan).reshape(rows.count, rows.block)
+    row = jnp.arange(count, dtype=jnp.int32)
+    if first_row is not None:
+        return pack(select(grid.at[row + first_row].get(mode="fill", fill_value=jnp.nan), k)).reshape(-1)
+    k = jnp.where(row == rows.count - 1, rows.keeps_last, rows.k) if k is None else k
+    return pack(select(grid, k)).reshape(-1)[: rows.words]

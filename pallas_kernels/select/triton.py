@@ -108,11 +108,7 @@ def largest(x, candidate, k, key_bits: tl.constexpr):
 @triton.jit
 def select_rows(
     x_ptr,
-    first_row_ptr,
-    k_ptr,
     words_ptr,
-    windowed: tl.constexpr,
-    given_k: tl.constexpr,
     num_words: tl.constexpr,
     size: tl.constexpr,
     count: tl.constexpr,
@@ -122,37 +118,19 @@ def select_rows(
     key_bits: tl.constexpr,
 ):
     # One program selects in one row. `pallas.select` describes the buffers.
-    program = tl.program_id(0)
-    row = program
-    if windowed:
-        row += tl.load(first_row_ptr)
-    if given_k:
-        keep = tl.load(k_ptr + program)
-    else:
-        keep = keeps(row, count, k, k_last)
+    row = tl.program_id(0)
+    keep = keeps(row, count, k, k_last)
     at = tile(row * block, block // 32)
     x = tl.load(x_ptr + at, mask=at < size, other=0.0)
     words = largest(x, at < size, keep, key_bits)
-    word = program * (block // 32) + tl.arange(0, block // 32)
+    word = row * (block // 32) + tl.arange(0, block // 32)
     tl.store(words_ptr + word, words, mask=word < num_words)
 
 
-def select(
-    x: jax.Array,
-    *window: jax.Array,
-    rows: Rows,
-    num_rows: int | None = None,
-    given_k: bool = False,
-    into: jax.Array | None = None,
-    interpret: bool = False,
-) -> jax.Array:
+def select(x: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False) -> jax.Array:
     """Selects each row's top k like `pallas.select`, by the Triton kernel."""
-    windowed = num_rows is not None
-    num_words = rows.words if num_rows is None else num_rows * rows.row_words
     constants: dict[str, Any] = {
-        "windowed": windowed,
-        "given_k": given_k,
-        "num_words": num_words,
+        "num_words": rows.words,
         "size": rows.size,
         "count": rows.count,
         "k": rows.k,
@@ -163,9 +141,9 @@ def select(
     (out,) = _triton.call(
         select_rows,
         "select_rows",
-        rows.count if num_rows is None else num_rows,
-        [x, window[0] if windowed else None, window[-1] if given_k else None],
-        [(num_words, jnp.uint32)],
+        rows.count,
+        [x],
+        [(rows.words, jnp.uint32)],
         constants=constants,
         into=None if into is None else {0: into},
         num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),

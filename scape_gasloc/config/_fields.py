@@ -73,58 +73,57 @@ def did_you_mean(name: str, known: Sequence[str]) -> str:
 
 def coerce(value: Any, annotation: Any, name: str) -> Any:
     """Returns `value` as the annotated type, or raises a ValueError that names the setting."""
-    origin = typing.get_origin(annotation)
+    origin, options = typing.get_origin(annotation), typing.get_args(annotation)
     if origin in (Union, types.UnionType):
-        options = typing.get_args(annotation)
-        if value is None or (isinstance(value, str) and value.lower() in ("none", "null")):
-            if type(None) in options:
-                return None
-        inner = [option for option in options if option is not type(None)]
-        if len(inner) > 1:  # a single value or a list
-            is_list = isinstance(value, Sequence) and not isinstance(value, str)
-            inner = [option for option in inner if (typing.get_origin(option) is tuple) is is_list]
-        return coerce(value, inner[0], name)
+        return _coerce_union(value, options, name)
     if value is None:  # YAML's form of an empty value
         raise ValueError(f"{name} must have a value, got none. Write one, or leave {name} out.")
     if origin is Literal:
-        allowed = typing.get_args(annotation)
-        if isinstance(value, bool) and {"on", "off"} <= set(allowed):  # YAML turns these words into booleans
-            value = "on" if value else "off"
-        if value in allowed:
-            return value
-        hint = did_you_mean(value, allowed) or " Use one of these."
-        raise ValueError(f"{name} must be one of {', '.join(map(str, allowed))}, got {_brief(value)}.{hint}")
+        return _coerce_choice(value, options, name)
     if origin is tuple:
-        item_type = typing.get_args(annotation)[0]
-        if isinstance(value, str) or not isinstance(value, Sequence):
-            raise ValueError(
-                f"{name} must be a list of {item_type.__name__}, got {_brief(value)}. Write it as [a, b]."
-            )
-        return tuple(coerce(item, item_type, f"{name}[{i}]") for i, item in enumerate(value))
-    if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
-        if isinstance(value, annotation):
-            return value
-        raise ValueError(
-            f"{name} must be a section of settings, got {_brief(value)}. Write its keys under it."
-        )
-    if annotation is bool:
-        return _coerce_bool(value, name)
-    if annotation is int:
-        return _coerce_int(value, name)
-    if annotation is float:
-        if isinstance(value, bool) or not isinstance(value, (int, float, str)):
-            raise ValueError(f"{name} must be a number, got {_brief(value)}. Write one such as 3e-4.")
-        try:
-            return float(value)
-        except (ValueError, OverflowError):
-            raise ValueError(
-                f"{name} must be a number such as 3e-4, got the text {_brief(value)}. Write digits."
-            ) from None
+        if not _is_list(value):
+            kind = options[0].__name__
+            raise ValueError(f"{name} must be a list of {kind}, got {_brief(value)}. Write it as [a, b].")
+        return tuple(coerce(item, options[0], f"{name}[{i}]") for i, item in enumerate(value))
+    if convert := {bool: _coerce_bool, int: _coerce_int, float: _coerce_float}.get(annotation):
+        return convert(value, name)
+    if isinstance(value, annotation):
+        return value
     if annotation is str:
-        if isinstance(value, str):
-            return value
         raise ValueError(f"{name} must be text, got {_brief(value)}. Put it in quotes.")
-    raise TypeError(f"{name} is annotated {annotation}, which settings do not support.")
+    raise ValueError(f"{name} must be a section of settings, got {_brief(value)}. Write its keys under it.")
+
+
+def _is_list(value: Any) -> bool:
+    return isinstance(value, Sequence) and not isinstance(value, str)
+
+
+def _coerce_union(value: Any, options: Sequence[Any], name: str) -> Any:
+    """Coerces to `X | None`, or to `X | tuple[X, ...]` by whether the value is a list."""
+    is_none = value is None or (isinstance(value, str) and value.lower() in ("none", "null"))
+    if is_none and type(None) in options:
+        return None
+    kinds = [option for option in options if option is not type(None)]
+    if len(kinds) > 1:
+        kinds = [option for option in kinds if (typing.get_origin(option) is tuple) == _is_list(value)]
+    return coerce(value, kinds[0], name)
+
+
+def _coerce_choice(value: Any, allowed: Sequence[Any], name: str) -> Any:
+    if isinstance(value, bool) and {"on", "off"} <= set(allowed):  # YAML turns these words into booleans
+        value = "on" if value else "off"
+    if value in allowed:
+        return value
+    hint = did_you_mean(value, allowed) or " Use one of these."
+    raise ValueError(f"{name} must be one of {', '.join(map(str, allowed))}, got {_brief(value)}.{hint}")
+
+
+def _coerce_float(value: Any, name: str) -> float:
+    if isinstance(value, bool) or not isinstance(value, (int, float, str)):
+        raise ValueError(f"{name} must be a number, got {_brief(value)}. Write one such as 3e-4.")
+    with contextlib.suppress(ValueError, OverflowError):
+        return float(value)
+    raise ValueError(f"{name} must be a number such as 3e-4, got the text {_brief(value)}. Write digits.")
 
 
 def _brief(value: Any) -> str:
@@ -144,15 +143,12 @@ def _coerce_bool(value: Any, name: str) -> bool:
 
 def _coerce_int(value: Any, name: str) -> int:
     if isinstance(value, str):
-        try:
+        with contextlib.suppress(ValueError):
             return int(value.replace("_", ""))
-        except ValueError:
-            try:
-                value = float(value)
-            except ValueError:
-                raise ValueError(
-                    f"{name} must be a whole number, got the text {_brief(value)}. Write digits."
-                ) from None
+        with contextlib.suppress(ValueError):
+            value = float(value)  # such as 1e3
+    if isinstance(value, str):
+        raise ValueError(f"{name} must be a whole number, got the text {_brief(value)}. Write digits.")
     if isinstance(value, bool) or not isinstance(value, (int, float)) or value % 1 != 0:  # inf % 1 is NaN
         raise ValueError(f"{name} must be a whole number, got {_brief(value)}. Write one without a fraction.")
     return int(value)
@@ -167,6 +163,7 @@ class Settings:
     sound: ClassVar[bool] = True  # set at construction: whether all values have their types, for other checks
 
     def __post_init__(self) -> None:
+        """Gives each field its annotated type, and checks the ranges if all fields could be converted."""
         hints = _type_hints(type(self))
         with gather_problems():
             sound = True
@@ -175,14 +172,11 @@ class Settings:
                     value = coerce(getattr(self, field.name), hints[field.name], self._full_name(field.name))
                 except ValueError as error:
                     sound = require(False, str(error))
-                else:
-                    if field.name in self.paths:
-                        value = (
-                            os.path.expanduser(value)
-                            if isinstance(value, str)
-                            else tuple(map(os.path.expanduser, value))
-                        )
-                    object.__setattr__(self, field.name, value)
+                    continue
+                if field.name in self.paths:
+                    expand = os.path.expanduser
+                    value = expand(value) if isinstance(value, str) else tuple(map(expand, value))
+                object.__setattr__(self, field.name, value)
             object.__setattr__(self, "sound", sound)
             if sound:
                 self.check()
@@ -264,24 +258,16 @@ def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: S
             head, _, tail = str(key).partition(".")
             if f"{prefix}{key}" == ABOUT and isinstance(value, Mapping):  # which a saved config has
                 continue
+            unknown, name = f"unknown setting {prefix + str(key)!r}.", f"{prefix}{head}"
+            is_section = head in names and isinstance(getattr(settings, head), Settings)
             if head not in names:
-                hint = _suggest_key(f"{prefix}{key}", known)
-                record_problem(f"unknown setting {prefix + str(key)!r}. {hint}")
-            elif isinstance(getattr(settings, head), Settings):
-                entries = {tail: value} if tail else value
-                if entries is None:  # a section whose lines are all comments
-                    continue
-                if isinstance(entries, Mapping):
-                    sections.setdefault(head, {}).update(entries)
-                else:
-                    record_problem(
-                        f"{prefix}{head} is a section, got {_brief(entries)}. Write its keys under it."
-                    )
+                record_problem(f"{unknown} {_suggest_key(f'{prefix}{key}', known)}")
+            elif is_section and (tail or isinstance(value, Mapping)):
+                sections.setdefault(head, {}).update({tail: value} if tail else value)
+            elif is_section:  # None is a section whose lines are all comments.
+                require(value is None, f"{name} is a section, got {_brief(value)}. Write its keys under it.")
             elif tail:
-                full = f"{prefix}{head}"
-                record_problem(
-                    f"unknown setting {prefix + str(key)!r}. {full} has no keys of its own; write {full}: value."
-                )
+                record_problem(f"{unknown} {name} has no keys of its own; write {name}: value.")
             else:
                 replaced[head] = value
         for head, entries in sections.items():

@@ -7,7 +7,6 @@ gpt345m, llama500m and llama1p8b are the runs of SCAPE (arXiv 2607.01678), gaslo
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
 
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._fields import did_you_mean, update
@@ -62,11 +61,9 @@ def gasloc_demo() -> Config:
     )
 
 
-def tune_with_whitening(config: Config, chosen: Collection[str] = ()) -> Config:
-    """Returns `config` with whitening and matching hyperparameters, keeping the dotted settings in `chosen`."""
-    return update(
-        config, {key: x for key, x in whitened_defaults(config, chosen).items() if key not in chosen}
-    )
+def tune_with_whitening(config: Config) -> Config:
+    """Returns `config` with whitening and matching hyperparameters."""
+    return update(config, whitened_defaults(config, ()))
 
 
 def _untuned_demo() -> Config:

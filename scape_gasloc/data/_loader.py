@@ -4,12 +4,11 @@ A token file of N tokens is cut into (N - 1) // L windows of L + 1 tokens. Neigh
 and the first input of the next, so every token but the first is a target once per epoch. Each epoch reads the windows in a
 new order and leaves out the remainder that does not fill a global batch, which is a different one each time.
 
-The order depends only on the file, the length, the global batch and the seed. Workers, processes, threads and prefetching
+The order depends only on the file, the length, the global batch and the seed. Workers, processes and prefetching
 decide where and when a window is read, not which. Worker w reads the w-th block of rows of each global batch.
 """
 
 import dataclasses
-import logging
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -22,7 +21,7 @@ from scape_gasloc.data._packing import RowLayout
 from scape_gasloc.data._shuffle import Cursor, Order, new_cursors
 from scape_gasloc.data.token_file import TokenFile
 
-_log = logging.getLogger(__name__)
+_PREFETCH_BATCHES = 4
 _ENDLESS = 2**62
 
 Batch = dict[str, np.ndarray]
@@ -41,8 +40,6 @@ def make_loader(
     process_count: int = 1,
     shuffle_near: int = 0,
     end_of_text: int | None = None,
-    prefetch_batches: int = 4,
-    num_threads: int = 1,
 ) -> "BatchLoader":
     """Returns an endless iterator of `{"tokens": int32 (global_batch, length + 1)}`.
 
@@ -65,19 +62,12 @@ def make_loader(
       end_of_text: the token between documents. If given, batches have "documents", int32 (global_batch, length): the number
         of the document in its row to which each input token belongs. An end-of-text token belongs to the document after it,
         as it stands before a prompt.
-      prefetch_batches: the number of batches to read ahead. 0 reads on demand.
-      num_threads: the number of threads that read ahead. 0 reads on demand.
     """
     rows = _process_rows(global_batch, length, num_workers, process_index, process_count)
     text = _validate_mixture(tokens, vocab_size)
     if seed < 0 or start_step < 0:
         raise ValueError(
             f"seed and start_step must be >= 0, got seed={seed} and start_step={start_step}. Use 0."
-        )
-    if prefetch_batches < 0 or num_threads < 0:
-        raise ValueError(
-            f"prefetch_batches and num_threads must be >= 0, got {prefetch_batches} and {num_threads}. "
-            "Use 0 to read on demand."
         )
     if shuffle_near < 0 or shuffle_near == 1:
         raise ValueError(
@@ -104,7 +94,7 @@ def make_loader(
         identity["shares"] = list(text.shares)
     if shuffle_near:
         identity["shuffle_near"] = shuffle_near
-    return BatchLoader(text, order, identity, rows, end_of_text, start_step, prefetch_batches, num_threads)
+    return BatchLoader(text, order, identity, rows, end_of_text, start_step)
 
 
 class BatchLoader(Iterator[Batch]):
@@ -118,16 +108,13 @@ class BatchLoader(Iterator[Batch]):
         rows: slice,
         end_of_text: int | None,
         start_step: int,
-        prefetch_batches: int,
-        num_threads: int,
     ):
-        length, global_batch = identity["length"], identity["global_batch"]
+        """`identity` has the settings on which the order depends, and `rows` are this process's of each batch."""
+        length = identity["length"]
         layout = RowLayout(text.files, length, end_of_text)
-        self.sequences = sum(layout.sizes(short_rows=False))
-        self.batches_per_epoch = self.sequences // global_batch
-        self.unused_per_epoch = self.sequences % global_batch if len(text.files) == 1 else 0
-        self._identity, self._order, self._sizes = identity, order, layout.sizes(short_rows=False)
-        self._shares = text.shares
+        self._identity, self._order, self._shares = identity, order, text.shares
+        self._sizes = layout.sizes(short_rows=False)
+        self.batches_per_epoch = sum(self._sizes) // identity["global_batch"]
         self._dropped: dict[str, Cursor] = {}  # of files that the run read before, which may come back
 
         def read(batch: int) -> Batch:
@@ -138,24 +125,15 @@ class BatchLoader(Iterator[Batch]):
 
         # grain reads ahead. It only sees the numbers of the batches.
         dataset = grain.MapDataset.range(_ENDLESS).map(read)
-        options = grain.ReadOptions(num_threads=num_threads, prefetch_buffer_size=prefetch_batches)
+        options = grain.ReadOptions(num_threads=1, prefetch_buffer_size=_PREFETCH_BATCHES)
         self._batches = iter(dataset.to_iter_dataset(options))
         self._step = 0
         self._seek(start_step)
-        _log.info(
-            "%s: %d sequences, %d batches an epoch, %d sequences left out of each epoch",
-            text, self.sequences, self.batches_per_epoch, self.unused_per_epoch,
-        )  # fmt: skip
 
     @property
     def step(self) -> int:
         """Returns the number of batches consumed so far, including those before `start_step`."""
         return self._step
-
-    @property
-    def epoch(self) -> int:
-        """Returns the epoch of the next batch. A mixture's epoch has as many sequences as all its files together."""
-        return self._step // max(1, self.batches_per_epoch)
 
     def __next__(self) -> Batch:
         try:
@@ -177,7 +155,7 @@ class BatchLoader(Iterator[Batch]):
     def set_state(self, state: dict[str, Any]) -> None:
         """Continues from a position that `get_state` returned, in this or another process.
 
-        Workers, processes, threads and prefetching may differ. Data, length, global batch and seed must not.
+        Workers and processes may differ. Data, length, global batch and seed must not.
         """
         self._go_on_from(state)
 
@@ -201,17 +179,14 @@ class BatchLoader(Iterator[Batch]):
             )
         keys, since = _file_keys(now), state["order"]["since"]
         cursors = {key: Cursor(*x) for key, x in state["order"]["files"].items()}
-        if saved != now:
-            old = [cursors[key] for key in _file_keys(saved)]
-            before = Order(
-                [0] * len(old), saved.get("shares", [1.0]), saved["global_batch"], 0, 0, old, since
-            )
-            cursors.update(zip(_file_keys(saved), before.cursors_before(step), strict=True))
+        if saved != now:  # The new order starts where the old one has got to in each file.
+            old, shares = [cursors[key] for key in _file_keys(saved)], saved.get("shares", [1.0])
+            old_order = Order([0] * len(old), shares, saved["global_batch"], 0, 0, old, since)
+            cursors.update(zip(_file_keys(saved), old_order.cursors_before(step), strict=True))
             since = step
         fresh = new_cursors(self._sizes, now["global_batch"], now["seed"] + since)
-        kept = [
-            cursors.pop(key, x).with_size(size) for key, x, size in zip(keys, fresh, self._sizes, strict=True)
-        ]
+        files = zip(keys, fresh, self._sizes, strict=True)
+        kept = [cursors.pop(key, cursor).with_size(size) for key, cursor, size in files]
         near, self._dropped = now.get("shuffle_near", 0), cursors
         self._order = Order(self._sizes, self._shares, now["global_batch"], now["seed"], near, kept, since)
         self._seek(step + skip)
@@ -298,6 +273,7 @@ class EvalBatches:
         return -(-len(self._windows()[0]) // self.global_batch)
 
     def __iter__(self) -> Iterator[Batch]:
+        """Yields this process's rows of each batch. A file's last window and the last batch are padded with weight 0."""
         all_files, all_windows = self._windows()
         layout = RowLayout(self.text.files, self.length, self.end_of_text)
         all_starts = layout.starts(all_files, all_windows)

@@ -53,63 +53,79 @@ def find_dropped(
     source: str,
 ) -> list[DroppedContent]:
     """Returns the first dropped content of each kind. `values` are the other variables of the template `source`."""
-    expected: list[tuple[DroppedContent, str]] = []
-    keys = []
-
-    def tag(value: Any, kind: Kind, name: str = "", thought: Kind | None = None) -> Any:
-        if isinstance(value, dict):
-            return {key: x if key in _STRUCTURAL_KEYS else tag(x, kind, name) for key, x in value.items()}
-        if isinstance(value, list):
-            return [tag(x, kind, name) for x in value]
-        pieces = _outer_pieces(value) if isinstance(value, str) else []
-        for number, (start, end) in reversed([*enumerate(pieces)]):
-            is_thought = thought and _END_OF_THOUGHT.search(value, end)
-            piece_kind = thought if thought and is_thought else "text" if number + 1 < len(pieces) else kind
-            piece = value[start : min(end, start + 60)]
-            expected.append((DroppedContent(piece_kind, name if piece_kind == "turn" else piece), piece))
-            value = f"{value[:end]}{SENTINEL}{len(expected) - 1:09}{value[end:]}"
-        return value
-
-    def tag_call(call: Any) -> Any:
-        """Tags a tool call. It counts as dropped without its name, and as incomplete without an argument."""
-        if isinstance(call.get("function"), dict):
-            return call | {"function": tag_call(call["function"])}
-        kinds: dict[str, Kind] = {"name": "turn", "arguments": "text"}
-        if "name" not in call:  # so that it has something to trace
-            return call | {"arguments": {"": tag("?", "turn", "tool calls")}}
-        return {key: tag(x, kinds[key], "tool calls") if key in kinds else x for key, x in call.items()}
-
+    tracer = _Tracer()
     last_question = max((i for i, x in enumerate(messages) if x["role"] == "user"), default=0)
-    turns = []
-    for i, message in enumerate(messages):
-        turn, role = dict(message), message["role"]
-        thought: Kind = "reasoning" if i > last_question else "earlier reasoning"
-        if turn.get("tool_calls"):
-            turn["tool_calls"] = [*map(tag_call, turn["tool_calls"])]
-        kind: Kind = "text" if turn.get("tool_calls") else "turn"
-        turn["content"] = tag(
-            turn.get("content"), kind, f"{role} turns", thought if role == "assistant" else None
-        )
-        if reasoning := with_reasoning(message).get("reasoning_content"):
-            turn |= dict.fromkeys(turn.keys() & REASONING, tag(reasoning, thought))
-        known = {"content", "tool_calls", *REASONING, *_STRUCTURAL_KEYS}
-        known |= {"name"} if role == "tool" else set()  # It repeats that of the call.
-        others = (key for key in message if key not in known and not is_effective_flag(message, key))
-        keys += [key for key in others if message[key] not in ("", [], {}) and not _reads_key(key, source)]
-        turns.append(turn)
-    probe = {key: tag(values[key], kind) for key, kind in _BESIDE if values.get(key)}
+    turns = [
+        tracer.tag_message(x, "reasoning" if i > last_question else "earlier reasoning")
+        for i, x in enumerate(messages)
+    ]
+    probe = {key: tracer.tag(values[key], kind) for key, kind in _BESIDE if values.get(key)}
     try:
-        text = render({**values, **probe}, turns)
-        seen = {int(x[1]) for x in _TRACER.finditer(text)}
+        seen = {int(number) for number in _TRACER.findall(render({**values, **probe}, turns))}
     except ChatRejected:  # It checks a text that has a tracer, so the texts themselves are looked for.
         text = render(values, messages)
-        escaped = ((x, json.dumps(x, ensure_ascii=False)[1:-1]) for _, x in expected)
+        escaped = ((x, json.dumps(x, ensure_ascii=False)[1:-1]) for _, x in tracer.expected)
         seen = {i for i, (plain, in_json) in enumerate(escaped) if plain in text or in_json in text}
     dropped = dict[Kind, DroppedContent]()
-    for i, (content, _) in enumerate(expected):
+    for i, (content, _) in enumerate(tracer.expected):
         if i not in seen:
             dropped.setdefault(content.kind, content)
+    keys = [key for message in messages for key in _ignored_keys(message, source)]
     return [*dropped.values(), *(DroppedContent("key", key) for key in keys[:1])]
+
+
+class _Tracer:
+    """Puts a numbered sentinel after each text. `expected` has, by number, what its absence means and the text's start."""
+
+    def __init__(self) -> None:
+        self.expected: list[tuple[DroppedContent, str]] = []
+
+    def tag_message(self, message: Message, thought: Kind) -> Message:
+        """Returns a message with sentinels in its calls, its content and its reasoning, which is of the kind `thought`."""
+        turn, role = dict(message), message["role"]
+        if turn.get("tool_calls"):
+            turn["tool_calls"] = [*map(self._tag_call, turn["tool_calls"])]
+        kind: Kind = "text" if turn.get("tool_calls") else "turn"
+        inline_thought = thought if role == "assistant" else None
+        turn["content"] = self.tag(turn.get("content"), kind, f"{role} turns", inline_thought)
+        if reasoning := with_reasoning(message).get("reasoning_content"):
+            turn |= dict.fromkeys(turn.keys() & REASONING, self.tag(reasoning, thought))
+        return turn
+
+    def tag(self, value: Any, kind: Kind, name: str = "", thought: Kind | None = None) -> Any:
+        """Returns a JSON value with sentinels in its texts. A piece before </think> is of the kind `thought`, if given."""
+        if isinstance(value, dict):
+            return {
+                key: x if key in _STRUCTURAL_KEYS else self.tag(x, kind, name) for key, x in value.items()
+            }
+        if isinstance(value, list):
+            return [self.tag(x, kind, name) for x in value]
+        pieces = _outer_pieces(value) if isinstance(value, str) else []
+        for start, end in reversed(pieces):  # so that a sentinel shifts no piece that is still to come
+            piece_kind: Kind = kind if (start, end) == pieces[-1] else "text"
+            if thought and _END_OF_THOUGHT.search(value, end):
+                piece_kind = thought
+            piece = value[start : min(end, start + 60)]
+            value = f"{value[:end]}{SENTINEL}{len(self.expected):09}{value[end:]}"
+            self.expected.append((DroppedContent(piece_kind, name if piece_kind == "turn" else piece), piece))
+        return value
+
+    def _tag_call(self, call: Any) -> Any:
+        """Tags a tool call. It counts as dropped without its name, and as incomplete without an argument."""
+        if isinstance(call.get("function"), dict):
+            return call | {"function": self._tag_call(call["function"])}
+        kinds: dict[str, Kind] = {"name": "turn", "arguments": "text"}
+        if "name" not in call:  # so that it has something to trace
+            return call | {"arguments": {"": self.tag("?", "turn", "tool calls")}}
+        return {key: self.tag(x, kinds[key], "tool calls") if key in kinds else x for key, x in call.items()}
+
+
+def _ignored_keys(message: Message, source: str) -> list[str]:
+    """Returns the keys of a message that have a value, but that neither we nor the template's source read."""
+    known = {"content", "tool_calls", *REASONING, *_STRUCTURAL_KEYS}
+    known |= {"name"} if message["role"] == "tool" else set()  # It repeats that of the call.
+    others = (key for key in message if key not in known and not is_effective_flag(message, key))
+    return [key for key in others if message[key] not in ("", [], {}) and not _reads_key(key, source)]
 
 
 def _reads_key(key: str, source: str) -> bool:

@@ -16,16 +16,15 @@ import platform
 import sys
 import sysconfig
 import tokenize
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
-from scape_gasloc._files import on_disk, replace_atomically
+from scape_gasloc._files import on_disk
 from scape_gasloc.data._downloads import default_cache_folder
 from scape_gasloc.data.token_file import TokenFile, open_tokens, write_tokens
-from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer
+from scape_gasloc.data.tokenizer import ByteTokenizer
 
 _log = logging.getLogger(__name__)
 
@@ -33,7 +32,7 @@ Split = Literal["train", "validation"]
 SPLITS: tuple[Split, ...] = ("train", "validation")
 VALIDATION_FRACTION = 0.05
 
-# This is part of the cache key. Increase it whenever the same Python and tokenizer would give other tokens than before.
+# This is part of the cache key. Increase it whenever the same Python would give other tokens than before.
 _FORMAT_VERSION = 1
 
 _SKIPPED_FOLDERS = frozenset({"site-packages", "dist-packages", "__pycache__"})
@@ -41,24 +40,12 @@ _SKIPPED_FOLDERS = frozenset({"site-packages", "dist-packages", "__pycache__"})
 _SKIPPED_PREFIXES = ("_sysconfigdata", "sitecustomize", "usercustomize")
 
 
-@dataclasses.dataclass
-class CorpusCounts:
-    """Counts what `stdlib_documents` has read and skipped so far."""
-
-    documents: int = 0
-    characters: int = 0
-    empty: int = 0
-    duplicates: int = 0
-    broken_encoding: int = 0
-
-
 @dataclasses.dataclass(frozen=True)
 class Corpus:
-    """Holds the two token files of a prepared corpus, and the `CorpusCounts` of its preparation."""
+    """Holds the two token files of a prepared corpus."""
 
     train: TokenFile
     validation: TokenFile
-    counts: dict[str, int]
 
 
 def split_of(relative_path: str) -> Split:
@@ -84,34 +71,22 @@ def decode_source(data: bytes) -> tuple[str, bool]:
     return text.replace("\r\n", "\n").replace("\r", "\n"), broken
 
 
-def stdlib_documents(
-    folder: str | os.PathLike[str] | None = None, counts: CorpusCounts | None = None
-) -> Iterator[tuple[str, str]]:
-    """Yields (relative path, text) of the Python source files of the standard library, sorted by path.
+def stdlib_documents() -> Iterator[tuple[str, str]]:
+    """Yields (relative path, text) of the source files of the running Python's library, sorted by path.
 
-    Empty files and exact copies of an earlier document are skipped and counted, so that no text is in both splits.
-
-    Args:
-      folder: the folder of the sources. By default, the standard library of the running Python.
-      counts: is updated with each document, if given.
+    Empty files and exact copies of an earlier document are skipped, so that no text is in both splits.
     """
-    folder = pathlib.Path(sysconfig.get_path("stdlib") if folder is None else folder)
-    counts = CorpusCounts() if counts is None else counts
     seen: set[bytes] = set()
-    for relative, path in source_files(folder):
-        text, broken = decode_source(path.read_bytes())
-        counts.broken_encoding += broken
-        if not text.strip():
-            counts.empty += 1
-            continue
+    for relative, path in source_files(stdlib_folder()):
+        text, _ = decode_source(path.read_bytes())
         digest = hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=16).digest()
-        if digest in seen:
-            counts.duplicates += 1
-            continue
-        seen.add(digest)
-        counts.documents += 1
-        counts.characters += len(text)
-        yield relative, text
+        if text.strip() and digest not in seen:
+            seen.add(digest)
+            yield relative, text
+
+
+def stdlib_folder() -> pathlib.Path:
+    return pathlib.Path(sysconfig.get_path("stdlib"))
 
 
 def source_files(folder: pathlib.Path) -> list[tuple[str, pathlib.Path]]:
@@ -132,63 +107,36 @@ def source_files(folder: pathlib.Path) -> list[tuple[str, pathlib.Path]]:
     return sorted(sources)
 
 
-def encode_documents(documents: Iterable[str], tokenizer: Tokenizer) -> Iterator[NDArray[np.integer]]:
-    """Yields the ids of each document, ended by the tokenizer's end-of-text token."""
-    for text in documents:
-        ids = tokenizer.encode(text)
-        yield np.append(ids, np.asarray([tokenizer.end_of_text], ids.dtype))
-
-
-def prepare_stdlib(
-    cache_folder: str | os.PathLike[str] | None = None,
-    tokenizer: Tokenizer | None = None,
-    *,
-    folder: str | os.PathLike[str] | None = None,
-) -> Corpus:
-    """Opens the token files of the corpus. If they are missing or damaged, it makes them first.
+def prepare_stdlib(cache_folder: str | os.PathLike[str] | None = None) -> Corpus:
+    """Opens the corpus as bytes, below `cache_folder` or the default one. Missing or damaged files are made first.
 
     Several processes may do so at once: each writes its own copy of the same bytes and renames it into place, so no reader
     ever sees an incomplete file.
-
-    Args:
-      cache_folder: the folder for the token files. By default, `default_cache_folder()`.
-      tokenizer: by default, the byte tokenizer.
-      folder: the folder of the sources. By default, the standard library of the running Python.
     """
-    tokenizer = ByteTokenizer() if tokenizer is None else tokenizer
-    source = pathlib.Path(sysconfig.get_path("stdlib") if folder is None else folder)
     root = on_disk(default_cache_folder() if cache_folder is None else cache_folder, "data.cache")
-    cache = root / _cache_key(source, tokenizer)
+    cache, tokenizer = root / _cache_key(), ByteTokenizer()
     try:
         return _open_corpus(cache)
     except FileNotFoundError:
-        _log.info("preparing the standard-library corpus in %s", cache)
+        pass
     except ValueError as error:
         _log.warning("preparing the corpus again, because a cached file is damaged: %s", error)
-
-    sizes: dict[str, int] = {}
     for split in SPLITS:  # The text is small, so reading it once for each split is fast enough.
-        counts = CorpusCounts()
-        documents = (text for path, text in stdlib_documents(source, counts) if split_of(path) == split)
-        ids = encode_documents(documents, tokenizer)
-        header = write_tokens(cache / f"{split}.tokens", ids, tokenizer.vocab_size, tokenizer.name)
-        sizes[f"{split}_tokens"] = header.count
-    with replace_atomically(cache / "counts.json") as file:
-        file.write(json.dumps(dataclasses.asdict(counts) | sizes, indent=1).encode())
-    corpus = _open_corpus(cache)
-    _log.info("corpus ready: %s", corpus.counts)
-    return corpus
+        documents = (text for path, text in stdlib_documents() if split_of(path) == split)
+        ids = (np.append(tokenizer.encode(text), tokenizer.end_of_text) for text in documents)
+        write_tokens(cache / f"{split}.tokens", ids, tokenizer.vocab_size, tokenizer.name)
+    return _open_corpus(cache)
 
 
-def _cache_key(source: pathlib.Path, tokenizer: Tokenizer) -> str:
+def _cache_key() -> str:
     """Names a corpus's cache folder. It hashes the file list, since some distributions omit Python's test suite."""
-    files = [(relative, path.stat().st_size) for relative, path in source_files(source)]
+    files = [(relative, path.stat().st_size) for relative, path in source_files(stdlib_folder())]
     digest = hashlib.blake2b(json.dumps(files).encode(), digest_size=4).hexdigest()
-    name = "".join(c if c.isalnum() or c in "-_." else "_" for c in f"{tokenizer.name}{tokenizer.vocab_size}")
     version = f"{platform.python_implementation().lower()}{'.'.join(map(str, sys.version_info[:3]))}"
-    return f"stdlib-{version}-{digest}-{name}-v{_FORMAT_VERSION}"
+    return f"stdlib-{version}-{digest}-byte257-v{_FORMAT_VERSION}"
 
 
 def _open_corpus(cache: pathlib.Path) -> Corpus:
-    train, validation = (open_tokens(cache / f"{split}.tokens") for split in SPLITS)
-    return Corpus(train, validation, json.loads((cache / "counts.json").read_text()))
+    return Corpus(
+        train=open_tokens(cache / "train.tokens"), validation=open_tokens(cache / "validation.tokens")
+    )

@@ -6,30 +6,26 @@ Nothing in the file is ever executed or unpickled. Ids have 2 bytes if `vocab_si
 Checks, by cost:
   every open    magic, version, header CRC, file length: constant time;
   verify=True   the payload's BLAKE2b checksum and every id against the vocabulary: one streaming pass in
-                constant memory. verify="auto", the default, does it for files up to `AUTO_VERIFY_BYTES` only;
+                constant memory, for files up to `AUTO_VERIFY_BYTES` only;
   every batch   the ids of the batch against the vocabulary: one vectorised maximum.
 """
 
 import dataclasses
 import hashlib
-import logging
 import os
 import pathlib
 import struct
 import zlib
 from collections.abc import Iterable
-from typing import Literal
 
 import numpy as np
-from numpy.typing import ArrayLike, DTypeLike, NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from scape_gasloc._files import replace_atomically
 from scape_gasloc._shell_commands import here
 
-_log = logging.getLogger(__name__)
-
 AUTO_VERIFY_BYTES = 2**30
-"""The largest payload that `open_tokens(verify="auto")` checks, which takes a second or two."""
+"""The largest payload that `open_tokens` checks, which takes a second or two."""
 
 _MAGIC = b"SGTOKENS"
 _VERSION = 1
@@ -93,12 +89,7 @@ def check_ids(ids: NDArray[np.integer], vocab_size: int, first_position: int, so
 
 
 def write_tokens(
-    path: str | os.PathLike[str],
-    chunks: Iterable[ArrayLike],
-    vocab_size: int,
-    tokenizer_name: str,
-    *,
-    dtype: DTypeLike | None = None,
+    path: str | os.PathLike[str], chunks: Iterable[ArrayLike], vocab_size: int, tokenizer_name: str
 ) -> TokenHeader:
     """Writes the concatenation of `chunks` to a token file, in constant memory.
 
@@ -110,20 +101,8 @@ def write_tokens(
       chunks: 1-D integer arrays or lists of ids. Some may be empty, but not all.
       vocab_size: the tokenizer's number of ids. Every id must be below it.
       tokenizer_name: is recorded in the header and has at most 64 bytes.
-      dtype: uint16 or uint32. By default it follows `vocab_size`; one that is too small for it is an error.
     """
-    path = pathlib.Path(path)
-    smallest = token_dtype(vocab_size)
-    stored = smallest if dtype is None else np.dtype(dtype).newbyteorder("<")
-    if stored not in (np.dtype("<u2"), np.dtype("<u4")):
-        raise ValueError(
-            f"dtype must be uint16 or uint32, got {np.dtype(dtype)}. Leave it out to have it chosen."
-        )
-    if stored.itemsize < smallest.itemsize:
-        raise ValueError(
-            f"dtype {stored.name} holds ids up to {2**16 - 1}, but the vocabulary of {tokenizer_name!r} has "
-            f"{vocab_size} ids. Use uint32, or leave dtype out to have it chosen."
-        )
+    path, stored = pathlib.Path(path), token_dtype(vocab_size)
     name_bytes = len(tokenizer_name.encode())
     if not 0 < name_bytes <= _NAME_BYTES or "\0" in tokenizer_name:
         raise ValueError(
@@ -194,7 +173,7 @@ class TokenFile:
         return windows.astype(np.int32)
 
 
-def open_tokens(path: str | os.PathLike[str], *, verify: bool | Literal["auto"] = "auto") -> TokenFile:
+def open_tokens(path: str | os.PathLike[str], *, verify: bool = True) -> TokenFile:
     """Opens a token file. The module's docstring says what `verify` checks.
 
     Raises FileNotFoundError if the file does not exist, and ValueError if it is damaged or not a token file.
@@ -206,14 +185,7 @@ def open_tokens(path: str | os.PathLike[str], *, verify: bool | Literal["auto"] 
         raise ValueError(f"a token file must be a regular file, got {path}. Name the file itself.")
     header = _read_token_file_header(path)
     tokens = np.asarray(np.memmap(path, header.dtype, "r", offset=TOKENS_OFFSET, shape=(header.count,)))
-    if verify == "auto":
-        verify = tokens.nbytes <= AUTO_VERIFY_BYTES
-        if not verify:
-            _log.info(
-                "%s: payload of %d bytes is over %d, checksum not read; open with verify=True to check it.",
-                path, tokens.nbytes, AUTO_VERIFY_BYTES,
-            )  # fmt: skip
-    if verify:
+    if verify and tokens.nbytes <= AUTO_VERIFY_BYTES:
         _verify_tokens(path, header, tokens)
     return TokenFile(path, header, tokens)
 
@@ -225,6 +197,7 @@ def bytes_of_file(block: bytes, path: str) -> int:
 
 
 def _read_token_file_header(path: pathlib.Path) -> TokenHeader:
+    """Returns a file's header. Raises ValueError if the file's size does not fit it."""
     with open(path, "rb") as file:
         block = file.read(TOKENS_OFFSET)
     header = _parse_header(block, str(path))
@@ -237,12 +210,14 @@ def _read_token_file_header(path: pathlib.Path) -> TokenHeader:
 
 
 def _parse_header(block: bytes, path: str) -> TokenHeader:
+    """Returns the header in a file's first bytes, or raises ValueError that says what is wrong with it."""
     if block[: len(_MAGIC)] != _MAGIC:
+        advice = here(
+            "Make token files with scape-gasloc prepare, or scape_gasloc.data.token_file.write_tokens."
+        )
         raise ValueError(
             f"a token file must start with {_MAGIC!r}, got {block[: len(_MAGIC)]!r} in {path}, which is another kind of "
-            + here(
-                "file. Make token files with scape-gasloc prepare, or scape_gasloc.data.token_file.write_tokens."
-            )
+            f"file. {advice}"
         )
     again = "Write the file again."
     if len(block) < TOKENS_OFFSET:
@@ -269,6 +244,7 @@ def _parse_header(block: bytes, path: str) -> TokenHeader:
 
 
 def _verify_tokens(path: pathlib.Path, header: TokenHeader, tokens: NDArray[np.unsignedinteger]) -> None:
+    """Raises ValueError unless the tokens have the header's checksum, and all are in its vocabulary."""
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     step = _CHUNK_BYTES // header.dtype.itemsize
     for start in range(0, header.count, step):

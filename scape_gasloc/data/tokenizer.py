@@ -7,7 +7,7 @@ import dataclasses
 import json
 import os
 import pathlib
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -27,7 +27,6 @@ _MARKER = "scape_gasloc_tokenizer"
 """The key of tokenizer_config.json that marks the files of `ByteTokenizer.save`."""
 
 
-@runtime_checkable
 class Tokenizer(Protocol):
     """Defines the interface of a tokenizer."""
 
@@ -55,17 +54,9 @@ class ByteTokenizer:
     [110, 195, 169]
     """
 
-    @property
-    def name(self) -> str:
-        return "byte"
-
-    @property
-    def vocab_size(self) -> int:
-        return 257
-
-    @property
-    def end_of_text(self) -> int:
-        return 256
+    name: str = "byte"
+    vocab_size: int = 257
+    end_of_text: int = 256
 
     def encode(self, text: str) -> NDArray[np.uint16]:
         """Returns the ids of `text`, without an end-of-text token."""

@@ -59,11 +59,23 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
                 f"the Job, or {COUNT}=1 to let each pod train alone."
             )
         return Group()
+    chosen = _read_sources(flags, environment, launcher)
+    address, count_of, index_of = chosen
+    if address is None or count_of is None or index_of is None:
+        raise ValueError(_incomplete_group_message(chosen, [*by_flags, *variables], launcher))
+    _validate_process_group(address, count_of, index_of)
+    sources = [name for name, given in (("flags", by_flags), ("JAX's variables", variables)) if given]
+    group = Group(source=" and ".join(sources)) if launcher is None else launcher.group
+    return dataclasses.replace(group, count=count_of[1], index=index_of[1], coordinator=address[1])
 
-    # What each source says, as (name of the source, value).
-    addresses = [("--coordinator", flags.coordinator), (ADDRESS, variables.get(ADDRESS))]
-    counts = [("--processes", flags.processes), (COUNT, parse_int(COUNT, variables.get(COUNT)))]
-    indices = [("--process", flags.process), (INDEX, parse_int(INDEX, variables.get(INDEX)))]
+
+def _read_sources(
+    flags: Flags, environment: Mapping[str, str], launcher: Launcher | None
+) -> list[tuple[str, Any] | None]:
+    """Returns the address, the count and the index, each as (name of its source, value), or None if no source has it."""
+    addresses = [("--coordinator", flags.coordinator), (ADDRESS, environment.get(ADDRESS) or None)]
+    counts = [("--processes", flags.processes), (COUNT, parse_int(COUNT, environment.get(COUNT) or None))]
+    indices = [("--process", flags.process), (INDEX, parse_int(INDEX, environment.get(INDEX) or None))]
     if launcher is not None:
         counts.append(launcher.count)
         indices.append(launcher.index)
@@ -71,14 +83,7 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
             addresses.append(("the address", launcher.address))
     elif all(value is None for _, value in indices):
         indices.append((_POD_INDEX, parse_int(_POD_INDEX, environment.get(_POD_INDEX))))
-    chosen = _consistent_value(addresses), _consistent_value(counts), _consistent_value(indices)
-    address, count_of, index_of = chosen
-    if address is None or count_of is None or index_of is None:
-        raise ValueError(_incomplete_group_message(chosen, [*by_flags, *variables], launcher))
-    _validate_process_group(address, count_of, index_of)
-    sources = ["flags"] * bool(by_flags) + ["JAX's variables"] * bool(variables)
-    group = Group(source=" and ".join(sources)) if launcher is None else launcher.group
-    return dataclasses.replace(group, count=count_of[1], index=index_of[1], coordinator=address[1])
+    return [_consistent_value(addresses), _consistent_value(counts), _consistent_value(indices)]
 
 
 def _try_detect_launcher(environment: Mapping[str, str], is_needed: bool) -> Launcher | None:
@@ -120,6 +125,7 @@ def _incomplete_group_message(found: Sequence[Any], given: Sequence[str], launch
 
 
 def _validate_process_group(address: tuple[str, str], count: tuple[str, int], index: tuple[str, int]) -> None:
+    """Raises ValueError for a malformed address or an index out of range. Each argument is (its source, its value)."""
     host, _, port = address[1].rpartition(":")
     if not _HOST.fullmatch(host) or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(

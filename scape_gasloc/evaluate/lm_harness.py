@@ -45,12 +45,11 @@ class Harness(TemplateLM):
       model: a model whose parameters are replicated over `mesh`.
       mesh: a mesh with one axis, over which the rows of a batch are spread.
       batch_tokens: the number of tokens in a batch for each device.
-      quiet: hides the progress bars.
     """
 
-    def __init__(self, model: Trained, mesh: Mesh, *, batch_tokens: int = 8192, quiet: bool = False):
+    def __init__(self, model: Trained, mesh: Mesh, *, batch_tokens: int = 8192):
         super().__init__()
-        self.model, self.mesh, self.batch_tokens, self.quiet = model, mesh, batch_tokens, quiet
+        self.model, self.mesh, self.batch_tokens = model, mesh, batch_tokens
         self.sharding = NamedSharding(mesh, PartitionSpec(mesh.axis_names))
         self.score = jax.jit(models.score_fn(model.config))
 
@@ -190,7 +189,7 @@ class Harness(TemplateLM):
         """Yields the indices of the requests in each batch, and their padded length. Long ones come first."""
         order = sorted(range(len(lengths)), key=lambda index: -lengths[index])
         columns = TextColumn(name), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
-        with Progress(*columns, console=console_on(sys.stderr), disable=silent or self.quiet) as progress:
+        with Progress(*columns, console=console_on(sys.stderr), disable=silent) as progress:
             task = progress.add_task(name, total=len(order))
             while order:
                 length = padded_length(lengths[order[0]], self.max_length)

@@ -144,12 +144,8 @@ def load(
         run = run_config(folder)
         text_tokenizer = get_tokenizer(tokenizer) if tokenizer else of_run(run, folder)
         config, origin = run.model.build(), origin_in(folder)
-        start = place(run.checkpoint.parameters_from)
-        if origin is None and run.checkpoint.parameters_from and isinstance(start, Path) and start.is_dir():
-            # A run of an earlier version kept only the tokenizer of its data.
-            with contextlib.suppress(ValueError):
-                if (found := origin_in(start)) and (base := get_tokenizer(found)).name == text_tokenizer.name:
-                    origin, text_tokenizer = found, base
+        if origin is None:
+            origin, text_tokenizer = _origin_of_start(run, text_tokenizer)
         if worker is not None:
             changes = {"checkpoint.parameters_from": str(folder), "checkpoint.parameters_worker": worker}
             run = update(run, changes)
@@ -166,6 +162,16 @@ def load(
     config = dataclasses.replace(config, dtype=dtype) if dtype else config
     beginning = _hf_metadata.bos_tokens(origin, text_tokenizer) if origin else ()
     return Trained(config, params, text_tokenizer, source, beginning, origin)
+
+
+def _origin_of_start(run: Config, tokenizer: Tokenizer) -> tuple[Path | None, Tokenizer]:
+    """Returns the folder and tokenizer of the model that a run started from. Earlier versions kept only the data's."""
+    start = place(run.checkpoint.parameters_from)
+    if run.checkpoint.parameters_from and isinstance(start, Path) and start.is_dir():
+        with contextlib.suppress(ValueError):
+            if (origin := origin_in(start)) and (base := get_tokenizer(origin)).name == tokenizer.name:
+                return origin, base
+    return None, tokenizer
 
 
 def _run_and_step(source: str | Place) -> tuple[Place, int | None]:

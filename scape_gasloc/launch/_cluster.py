@@ -169,12 +169,9 @@ class Cluster:
         if not self._running and self._code is None and self._problem is None:
             raise ValueError("there is no command to wait for. Call start first.")
         with self._ended:
-            if not self._ended.wait_for(
-                lambda: self._problem is not None or self._code is not None, timeout_secs
-            ):
-                raise TimeoutError(
-                    f"the workers still run after {timeout_secs} s. Wait longer, or close the cluster."
-                )
+            has_ended = self._ended.wait_for(lambda: self._problem or self._code is not None, timeout_secs)
+        if not has_ended:
+            raise TimeoutError(f"the workers still run after {timeout_secs} s. Wait longer, or close them.")
         if self._problem is not None:
             raise self._problem
         assert self._code is not None
@@ -222,9 +219,8 @@ class Cluster:
                         self._emit_line(message["worker"], message["stream"], message["text"])
                     case "failed":
                         self._failed_status = message["status"]
-                        self.failure = (
-                            f"worker {message['worker']} {_describe_exit_status(message['status'])}"
-                        )
+                        how = _describe_exit_status(self._failed_status)
+                        self.failure = f"worker {message['worker']} {how}"
                         if self._on_line is None:
                             print(f"{self.failure}; ending the others", file=sys.stderr, flush=True)
                     case "exit":

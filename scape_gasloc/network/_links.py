@@ -7,7 +7,7 @@ ended. So the times of each phase follow from those of the phase before, for all
 
 import dataclasses
 import math
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 
@@ -45,53 +45,26 @@ class Network:
     """Describes the workers' links. A number applies to all workers, and a tuple has one number for each.
 
     Attributes:
-      upload_bits: bit/s of a worker's link to the others.
-      download_bits: bit/s of its link from the others, by default `upload_bits`. A message travels at the rate of the slower
-        of its two links. A worker can send and receive at the same time.
-      upload_latency_secs, download_latency_secs: added to the arrival of each message, without occupying a link.
-      duplex: if False, two workers that send to each other in the same phase do so one after the other, the one with the
-        lower number first. gloo's exchange of a pair over one socket mostly behaves like this: 8 MB over 100 Mbit/s took
-        1.27 s, and 0.64 s in the good case.
+      upload_bits: bit/s of a worker's link, in each direction and in both at once. A message travels at the rate of the
+        slower of its two links.
+      upload_latency_secs: added to the arrival of each message that a worker sends, without occupying a link.
       payload_fraction: share of the bits that is payload; `tcp_share()` for TCP over Ethernet.
-      algorithm: an all-reduce goes around a ring, or up and down a tree.
 
     Raises:
-      ValueError: a number is out of range, or the algorithm is unknown.
+      ValueError: a number is out of range.
     """
 
     upload_bits: PerWorker
-    download_bits: PerWorker | None = None
     upload_latency_secs: PerWorker = 0.0
-    download_latency_secs: PerWorker = 0.0
-    duplex: bool = True
     payload_fraction: float = 1.0
-    algorithm: Literal["ring", "tree"] = "ring"
 
     def __post_init__(self) -> None:
         _check_nonnegative(self, ("upload_bits", "payload_fraction"), positive=True)
-        if self.download_bits is not None:
-            _check_nonnegative(self, ("download_bits",), positive=True)
-        _check_nonnegative(self, ("upload_latency_secs", "download_latency_secs"))
+        _check_nonnegative(self, ("upload_latency_secs",))
         if self.payload_fraction > 1:
             raise ValueError(
                 f"payload_fraction must be in (0, 1], got {self.payload_fraction}. 1 means no headers."
             )
-        if self.algorithm not in ("ring", "tree"):
-            raise ValueError(f"algorithm must be 'ring' or 'tree', got {self.algorithm!r}. Use one of these.")
-
-    def bytes_per_sec(self, workers: int) -> tuple[np.ndarray, np.ndarray]:
-        """Returns the upload and download payload rates, as float64 (W,) each."""
-        scale = self.payload_fraction / 8
-        up = _per_worker("upload_bits", self.upload_bits, workers)
-        down = up if self.download_bits is None else _per_worker("download_bits", self.download_bits, workers)
-        return up * scale, down * scale
-
-    def latency_secs(self, workers: int) -> tuple[np.ndarray, np.ndarray]:
-        """Returns the upload and download latencies, as float64 (W,) each."""
-        return (
-            _per_worker("upload_latency_secs", self.upload_latency_secs, workers),
-            _per_worker("download_latency_secs", self.download_latency_secs, workers),
-        )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -102,8 +75,6 @@ class Machine:
       forward_secs, backward_secs: for one step on the worker's shard of the batch.
       update_secs: for the optimizer in a step.
       outer_secs: for the outer optimizer in a round.
-      message_secs: before each message leaves.
-      byte_secs: for each received byte, to sum and copy it.
       overlap: gather the masks during forward and backward pass, instead of before them.
 
     Raises:
@@ -114,8 +85,6 @@ class Machine:
     backward_secs: PerWorker = 0.0
     update_secs: PerWorker = 0.0
     outer_secs: PerWorker = 0.0
-    message_secs: float = 0.0
-    byte_secs: float = 0.0
     overlap: bool = True
 
     def __post_init__(self) -> None:
@@ -134,20 +103,17 @@ class Links:
     """Simulates the links of W workers, and counts the traffic on each.
 
     Attributes:
+      rate, latency: each link's payload bytes per second and its seconds, float64 (W,).
       sent_bytes, received_bytes: bytes over each upload and each download link, float64 (W,).
       own_secs: the time that each worker's messages would have taken if only its own links limited them, float64 (W,).
     """
 
-    def __init__(self, network: Network, workers: int, machine: Machine | None = None):
-        if workers < 1:
-            raise ValueError(f"workers must be at least 1, got {workers}. One worker has nobody to send to.")
-        machine = machine or Machine()
-        self.network, self.workers = network, workers
-        self.up, self.down = network.bytes_per_sec(workers)
-        self.leaving, self.arriving = network.latency_secs(workers)
-        self.message_secs, self.byte_secs = machine.message_secs, machine.byte_secs
+    def __init__(self, network: Network, workers: int):
+        self.workers = workers
+        self.rate = _per_worker("upload_bits", network.upload_bits, workers) * (network.payload_fraction / 8)
+        self.latency = _per_worker("upload_latency_secs", network.upload_latency_secs, workers)
         self.sent_bytes, self.received_bytes, self.own_secs = np.zeros((3, workers))
-        self.alike = all(np.ptp(x) == 0 for x in (self.up, self.down, self.leaving, self.arriving))
+        self.alike = np.ptp(self.rate) == np.ptp(self.latency) == 0
 
     def phases(
         self, ready: np.ndarray, source: np.ndarray, destination: np.ndarray, message_bytes: float, count: int
@@ -177,28 +143,19 @@ class Links:
           source, destination: workers of each message, int (M,); no worker occurs twice in either.
           message_bytes: size of each message.
         """
-        secs = message_bytes / np.minimum(self.up[source], self.down[destination]) + self.message_secs
         start = np.maximum(ready[source], ready[destination])
-        mutual = np.zeros(len(source), bool)
-        if not self.network.duplex:
-            message_of = np.full(self.workers, -1)  # number of the message that a worker sends
-            message_of[source] = np.arange(len(source))
-            reply = message_of[destination]
-            mutual = (reply >= 0) & (destination[reply] == source)
-            start = np.where(mutual & (source > destination), start + secs[reply], start)
-        sent = start + secs
-        arrived = sent + self.leaving[source] + self.arriving[destination] + self.byte_secs * message_bytes
+        sent = start + message_bytes / np.minimum(self.rate[source], self.rate[destination])
+        arrived = sent + self.latency[source]
         end = ready.copy()
         end[source] = np.maximum(end[source], sent)
         end[destination] = np.maximum(end[destination], arrived)
 
         self.sent_bytes[source] += message_bytes
         self.received_bytes[destination] += message_bytes
-        # What the worker's own links alone would have taken: both directions at once, or in turns for a mutual pair.
+        # What the worker's own link alone would have taken, in both directions at once.
         local = np.zeros(self.workers)
-        local[source] = message_bytes / self.up[source] + self.message_secs
-        incoming = message_bytes / self.down[destination] + (arrived - sent)
-        outgoing = local[destination]
-        local[destination] = np.where(mutual, outgoing + incoming, np.maximum(outgoing, incoming))
+        local[source] = message_bytes / self.rate[source]
+        incoming = message_bytes / self.rate[destination] + (arrived - sent)
+        local[destination] = np.maximum(local[destination], incoming)
         self.own_secs += local
         return end

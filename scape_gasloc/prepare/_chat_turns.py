@@ -10,16 +10,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from scape_gasloc.data._chat_messages import REASONING
-from scape_gasloc.text._chats import (
-    COLUMNS,
-    CONTEXTS,
-    METADATA,
-    bare_name,
-    chat_columns,
-    is_chat,
-    qa_columns,
-    without_none,
-)
+from scape_gasloc.text import _chats
+from scape_gasloc.text._chats import bare_name, chat_columns, is_chat, qa_columns, without_none
 
 _KNOWN_ROLES = ("system", "user", "assistant", "tool", "ipython")
 _ROLES = {
@@ -81,10 +73,14 @@ def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
         )
     if isinstance(rest.get("documents"), list):
         variables["documents"] = rest.pop("documents")
-    unread = {key: x for key, x in rest.items() if x not in ("", [], {}) and not METADATA.fullmatch(key)}
+    unread = {
+        key: x for key, x in rest.items() if x not in ("", [], {}) and not _chats.METADATA.fullmatch(key)
+    }
     roles = [x["role"] for x in messages if x["role"] != "system"]
     is_pair = as_answer and not tools and roles == ["user", "assistant"]
-    written = value if isinstance(value, str) and not as_answer and bare_name(name) not in COLUMNS else ""
+    written = (
+        value if isinstance(value, str) and not as_answer and bare_name(name) not in _chats.COLUMNS else ""
+    )
     return Chat(messages, tools, variables, is_pair, written, unread)
 
 
@@ -110,8 +106,9 @@ def _qa_to_turns(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
         prompt = map(_normalize_turn, _parse_literal(question, "the prompt"))
         return turns + [x | {"weight": 0} if x["role"] == "assistant" else x for x in prompt] + answers
     asked = "" if question is None else _to_text(question)
-    for more in (_to_text(left.pop(key)) for key in CONTEXTS if left.get(key) not in (None, "", [])):
-        asked += "\n\n" * bool(asked) + more if len(more) < 20 or more not in asked else ""
+    for more in (_to_text(left.pop(key)) for key in _chats.CONTEXTS if left.get(key) not in (None, "", [])):
+        if len(more) < 20 or more not in asked:  # Some data sets repeat the context in the question.
+            asked = f"{asked}\n\n{more}" if asked else more
     if not asked:
         raise InvalidChat("it has no question")
     return [*turns, {"role": "user", "content": asked}, *answers]
@@ -143,28 +140,19 @@ def _normalize_turn(turn: Any) -> dict[str, Any]:
     given = turn.pop("role", None) or turn.pop("from", None)
     name, content = str(given).strip().lower(), turn.pop("content", turn.pop("value", None))
     if (role := _ROLES.get(name, name)) not in _KNOWN_ROLES:
-        raise InvalidChat(
-            f"the role {given!r:.40} is none of {', '.join(_KNOWN_ROLES)}" if given else "a turn has no role"
-        )
+        unknown = f"the role {given!r:.40} is none of {', '.join(_KNOWN_ROLES)}"
+        raise InvalidChat(unknown if given else "a turn has no role")
     if name == "function_call":  # as in ShareGPT
         turn["function_call"], content = content, None
     if calls := _parse_literal(turn.pop("function_call", None), "a function_call"):
-        turn["tool_calls"] = [
-            {"type": "function", "function": x} for x in (calls if isinstance(calls, list) else [calls])
-        ]
+        turn["tool_calls"] = [{"type": "function", "function": x} for x in _as_list(calls)]
     if calls := _parse_literal(turn.pop("tool_calls", None), "tool_calls"):
-        turn["tool_calls"] = [*map(_normalize_tool_call, calls if isinstance(calls, list) else [calls])]
+        turn["tool_calls"] = [*map(_normalize_tool_call, _as_list(calls))]
     if content is None and (calls or turn.keys() & REASONING):
         content = ""
-    if isinstance(content, list) and all(
-        isinstance(x, dict) and isinstance(_part_text(x), str) for x in content
-    ):
-        if thoughts := [x for x in content if x.get("type") in ("thinking", "reasoning")]:
-            turn["reasoning_content"] = "".join(map(_part_text, thoughts))
-        # Nothing reads these keys, so they are reported.
-        unread = (key for x in content for key in without_none(x).keys() - {"type", "text", "thinking"})
-        turn |= {f"{key} of a part": True for key in unread}
-        content = "".join(_part_text(x) for x in content if x not in thoughts)
+    if isinstance(content, list) and all(isinstance(_part_text(x), str) for x in content):
+        content, more_keys = _join_parts(content)
+        turn |= more_keys
     if isinstance(content, int | float):
         content = _to_text(content)
     if content is None:
@@ -174,11 +162,26 @@ def _normalize_turn(turn: Any) -> dict[str, Any]:
     return {"role": role, "content": content, **turn}
 
 
-def _part_text(part: dict[str, Any]) -> Any:
-    return part.get("thinking") or part.get("text")
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def _part_text(part: Any) -> Any:
+    return (part.get("thinking") or part.get("text")) if isinstance(part, dict) else None
+
+
+def _join_parts(parts: list[dict[str, Any]]) -> tuple[str, dict[str, Any]]:
+    """Returns the text of a content like [{"type": "text", "text": "Hi"}], and the keys that its turn gets from it."""
+    thoughts = [x for x in parts if x.get("type") in ("thinking", "reasoning")]
+    keys: dict[str, Any] = {"reasoning_content": "".join(map(_part_text, thoughts))} if thoughts else {}
+    # Nothing reads these keys, so they are reported.
+    unread = (key for x in parts for key in without_none(x).keys() - {"type", "text", "thinking"})
+    keys |= {f"{key} of a part": True for key in unread}
+    return "".join(_part_text(x) for x in parts if x not in thoughts), keys
 
 
 def _normalize_tool_call(call: Any) -> dict[str, Any]:
+    """Returns a tool call whose arguments are an object. Raises InvalidChat."""
     function = call.get("function", call) if isinstance(call, dict) else None
     if not isinstance(function, dict):
         raise InvalidChat(f"a tool call is no object with a name and arguments, but {call!r:.40}")

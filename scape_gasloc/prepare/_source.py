@@ -4,13 +4,12 @@ import difflib
 import os
 import pathlib
 import re
-import sysconfig
 from collections.abc import Iterator
 from typing import Any
 
 from scape_gasloc._files import on_disk
 from scape_gasloc.data._hub import is_hub_name, similar_local_names
-from scape_gasloc.data.corpus import source_files
+from scape_gasloc.data.corpus import source_files, stdlib_folder
 from scape_gasloc.prepare._bin_conversion import TokenFiles
 from scape_gasloc.prepare._bin_discovery import list_names, select_bins
 from scape_gasloc.prepare._bin_files import BIN, IDX
@@ -57,7 +56,7 @@ def _open_text_source(settings: Settings, before: dict[str, Any] | None) -> Sour
     """Opens a source of text. A data set on the hub is read at the commit that an earlier call recorded."""
     path = on_disk(settings.source, "--source")
     if settings.source == "stdlib":
-        folder = pathlib.Path(sysconfig.get_path("stdlib"))
+        folder = stdlib_folder()
         names = [name for name, _ in source_files(folder)]
         return Files(folder, names, column="", separator="", limit_bytes=settings.limit_bytes, is_stdlib=True)
     if path.exists():

@@ -124,11 +124,7 @@ def _swarm_table(run: RunResults) -> str:
 
 def _changes_table(run: RunResults) -> str:
     """Renders the settings that resumes have changed as HTML, or returns "" if there are none."""
-    rows = [
-        (f"from step {step}", x)
-        for step, changes in zip(*metrics.series(run.records, "changes"), strict=True)
-        for x in changes
-    ]
+    rows = [(f"from step {x['step']}", change) for x in run.records for change in x.get("changes", ())]
     return f"<h2>Changes, dashed in the plots</h2>{_html_table(rows)}" if rows else ""
 
 
@@ -165,24 +161,22 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     unit, workers = ("round" if "islands" in summary else "step"), f"{summary['workers']}"
     if summary.get("island_devices", 1) > 1:
         workers = f"{summary['islands']} islands of {summary['island_devices']}"
-    before, change = summary.get("validation_loss_before"), ""
+    skips, before, after = (
+        describe_skips(summary),
+        summary.get("validation_loss_before"),
+        summary["validation_loss"],
+    )
+    train_loss, speed = _format_training(summary)
+    rows = [("steps", f"{summary['steps']} ({', '.join(skips)})" if skips else f"{summary['steps']}")]
+    rows.append(("training loss (nats per token)", train_loss))
+    change = ""
     if before is not None:
-        after = summary["validation_loss"]
+        rows.append(("validation loss before the first step", f"{before:.4f}"))
         change = (
             " (the same)" if abs(after - before) < 5e-5 else " (better)" if after < before else " (WORSE)"
         )
-    train_loss, speed = _format_training(summary)
-    rows = [
-        (
-            "steps",
-            f"{summary['steps']}"
-            + (f" ({', '.join(describe_skips(summary))})" if describe_skips(summary) else ""),
-        ),
-        ("training loss (nats per token)", train_loss),
-        *([] if before is None else [("validation loss before the first step", f"{before:.4f}")]),
-        ("validation loss (nats per token)", f"{summary['validation_loss']:.4f}{change}"),
-        ("validation perplexity", f"{summary['perplexity']:.3f}"),
-    ]
+    rows.append(("validation loss (nats per token)", f"{after:.4f}{change}"))
+    rows.append(("validation perplexity", f"{summary['perplexity']:.3f}"))
     if summary.get("bits_per_byte") is not None:
         rows.append(("validation bits per byte", f"{summary['bits_per_byte']:.4f}"))
     if "consensus_distance" in summary:
@@ -225,52 +219,51 @@ def run_figure(run: RunResults) -> Figure:
     """Plots each of PANELS whose metrics vary, with its caption."""
     from matplotlib.figure import Figure
 
-    drawn = [
-        (panel, curves)
-        for panel in PANELS
-        if _panel_applies(panel, run) and (curves := [c for c in panel.curves if _has_metric(run, c[0])])
-        if any(_metric_varies(run, key) for key, _ in curves)
-    ]
-    rows = max(1, (len(drawn) + 1) // 2)
+    panels = [panel for panel in PANELS if _panel_applies(panel, run)]
+    rows = max(1, (len(panels) + 1) // 2)
     figure = Figure(figsize=(11, 3.6 * rows), layout="constrained")
-    for number, (panel, curves) in enumerate(drawn):
-        axes = figure.add_subplot(rows, 2, number + 1)
-        parts = {key for record in run.records for key in record if key.startswith(f"{curves[-1][0]}/")}
-        curves += [(key, key.partition("/")[2]) for key in sorted(parts)]
-        for step in metrics.series(run.records, "changes")[0] if panel.over == "step" else ():
-            axes.axvline(step, color="grey", linestyle="--", linewidth=0.8)
-        series = [(label, *metrics.series(run.records, key, panel.over)) for key, label in curves]
-        unit, meaning = "step" if panel.over == "step" else "seconds", panel.meaning
-        if panel.by_worker:
-            (label, steps, lists) = series[0]
-            if any(len(set(values)) > 1 for values in lists):
-                _draw_heatmap(axes, panel.unit, steps, lists)
-                series, meaning = [], f"One row for each worker. {meaning}"
-            else:
-                series = [(label, steps, [values[0] for values in lists])]
-        largest = 0.0
-        for label, steps, values in series:
-            axes.plot(steps, values, label=label, marker="o" if len(steps) < 25 else None, markersize=3)
-            largest = max([largest, *(value for value in values if math.isfinite(value))])
-        if series:
-            _format_y_axis(axes, panel, largest)
-        axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(meaning, 72))
-        axes.xaxis.label.set_fontsize("small")
-        axes.grid(alpha=0.3)
-        if len(curves) > _MAX_INSIDE:
-            axes.legend(loc="upper left", bbox_to_anchor=(1.01, 1.0), borderaxespad=0.0, fontsize="small")
-        elif len(curves) > 1:
-            axes.legend(framealpha=0.6)
+    for number, panel in enumerate(panels, 1):
+        _draw_panel(figure.add_subplot(rows, 2, number), panel, run)
     return figure
 
 
+def _draw_panel(axes: Axes, panel: Panel, run: RunResults) -> None:
+    """Draws a panel's curves, or a heatmap if it has a value for each worker and these differ."""
+    curves = [(key, label) for key, label in panel.curves if _has_metric(run, key)]
+    parts = {key for record in run.records for key in record if key.startswith(f"{curves[-1][0]}/")}
+    curves += [(key, key.partition("/")[2]) for key in sorted(parts)]
+    for step in metrics.series(run.records, "changes")[0] if panel.over == "step" else ():
+        axes.axvline(step, color="grey", linestyle="--", linewidth=0.8)
+    series = [(label, *metrics.series(run.records, key, panel.over)) for key, label in curves]
+    unit, meaning = "step" if panel.over == "step" else "seconds", panel.meaning
+    if panel.by_worker:
+        label, steps, lists = series[0]
+        series = [(label, steps, [values[0] for values in lists])]
+        if any(len(set(values)) > 1 for values in lists):
+            _draw_heatmap(axes, panel.unit, steps, lists)
+            series, meaning = [], f"One row for each worker. {meaning}"
+    for label, steps, values in series:
+        axes.plot(steps, values, label=label, marker="o" if len(steps) < 25 else None, markersize=3)
+    if series:
+        _format_y_axis(
+            axes, panel, max([0.0, *(x for _, _, values in series for x in values if math.isfinite(x))])
+        )
+    axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(meaning, 72))
+    axes.xaxis.label.set_fontsize("small")
+    axes.grid(alpha=0.3)
+    if len(curves) > _MAX_INSIDE:
+        axes.legend(loc="upper left", bbox_to_anchor=(1.01, 1.0), borderaxespad=0.0, fontsize="small")
+    elif len(curves) > 1:
+        axes.legend(framealpha=0.6)
+
+
 def _panel_applies(panel: Panel, run: RunResults) -> bool:
-    is_excluded = panel.unless and _has_metric(run, panel.unless)
-    return (not panel.needs or _has_metric(run, panel.needs)) and not is_excluded
-
-
-def _metric_varies(run: RunResults, key: str) -> bool:
-    return len({str(value) for value in metrics.series(run.records, key)[1]}) > 1
+    """Returns whether the run is of the panel's kind, and one of the panel's metrics varies."""
+    if (panel.unless and _has_metric(run, panel.unless)) or (
+        panel.needs and not _has_metric(run, panel.needs)
+    ):
+        return False
+    return any(len(set(map(str, metrics.series(run.records, key)[1]))) > 1 for key, _ in panel.curves)
 
 
 def _has_metric(run: RunResults, key: str) -> bool:

@@ -95,9 +95,8 @@ class Plan:
         config = self.config
         machine = self.machine(config.optimizer.name, self.tokens())
         if config.optimizer.whiten and self.device is not None:
-            whitening = (
-                _hardware.whitening_secs(self.device, config.model.build()) / config.mesh.devices_of_worker
-            )
+            whitening = _hardware.whitening_secs(self.device, config.model.build())
+            whitening /= config.mesh.devices_of_worker
             machine = dataclasses.replace(machine, update_secs=cast(float, machine.update_secs) + whitening)
         step = self._predict_step(method := method_from_config(config), machine, self.workers)
         if config.outer.delay:
@@ -112,18 +111,19 @@ class Plan:
         return dataclasses.replace(step, exposed_secs=step.exposed_secs - hidden, update_secs=with_prediction)
 
     def _predict_step(self, method: Method, machine: Machine, workers: int, delay: int = 0) -> Prediction:
+        """Simulates a step with the time of compression added, and with each worker's share of its node's link."""
         model = self.config.model.build()
         if method.bits and workers > 1:
             secs = cast(float, machine.update_secs) + self._compression_secs()
             machine = dataclasses.replace(machine, update_secs=secs)
         params, steps, network = models.abstract_params(model), self.local_steps, self.network
         if self.num_links < self.workers:
-            network = dataclasses.replace(
-                network, upload_bits=cast(float, network.upload_bits) * self._link_share(method)
-            )
+            bits = cast(float, network.upload_bits) * self._link_share(method)
+            network = dataclasses.replace(network, upload_bits=bits)
         return predict(method, params, workers, network, machine, local_steps=steps, delay=delay)
 
     def _compression_secs(self) -> float:
+        """Returns the time of `compress` in a step, from the card's data sheet or else from the measured speed."""
         config, model = self.config, self.config.model.build()
         if card := self.device or self.card:
             return _hardware.compression_secs(card, model) / config.mesh.devices_of_worker
@@ -136,9 +136,8 @@ class Plan:
         """Returns a worker's bytes over those that leave its node."""
         workers, local = self.workers, self.workers / self.num_links
         if not method.in_rounds:
-            wire = method.optimizer.wire(
-                models.abstract_params(self.config.model.build()), num_workers=workers
-            )
+            params = models.abstract_params(self.config.model.build())
+            wire = method.optimizer.wire(params, num_workers=workers)
             return wire.total_bytes / node_bytes(wire, workers, self.num_links)
         direct = local * (workers - local) / (workers - 1)  # messages to random peers, or of an all-to-all
         if not method.optimizer.pool(workers).all_reduce:
@@ -180,14 +179,8 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     for density in sorted(densities, reverse=True):
         sparse.append(scape_method(f"scape_d{density:g}", density))
         sparse.append(scape_method(f"scape_d{density:g}_bf16", density, payload_dtype=jnp.bfloat16))
-    names = (
-        "diloco",
-        "gasloc_2peer",
-        "gasloc_1peer",
-        "gasloc_1peer_int8",
-        "gasloc_1peer_int4",
-        "gasloc_1peer_fragments4",
-    )
+    one_peer = [f"gasloc_1peer{suffix}" for suffix in ("", "_int8", "_int4", "_fragments4")]
+    names = ("diloco", "gasloc_2peer", *one_peer)
     rounds = (METHODS[name] for name in names if METHODS[name].fragments <= layers)
     signs = (METHODS[name] for name in ("onebit", "onebit_d0.25"))
     few_bits = (compressed_method(name, bits) for bits in (2, 1) for name in ("adamw", "adams", "muon"))

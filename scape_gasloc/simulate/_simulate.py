@@ -94,15 +94,11 @@ def simulate(
         raise ValueError(f"workers must be a whole number >= 1, got {workers!r}. One worker sends nothing.")
     repeats = (ROUNDS if method.in_rounds else _STEPS) if repeats is None else repeats
     if repeats < 1:
-        raise ValueError(
-            f"repeats must be at least 1, got {repeats}. Pass repeats=None to choose it automatically."
-        )
-    links, exchange = Links(network, workers, machine), exchange_of(method, params, workers)
+        raise ValueError(f"repeats must be at least 1, got {repeats}. None chooses it automatically.")
+    links, exchange = Links(network, workers), exchange_of(method, params, workers)
+    if delay and not method.in_rounds:
+        raise ValueError(f"delay must be 0 for {method.name}, which exchanges in every step, got {delay}.")
     if not method.in_rounds:
-        if delay:
-            raise ValueError(
-                f"delay must be 0 for {method.name}, which exchanges in every step, got {delay}."
-            )
         return run_steps(links, machine, exchange, repeats, record=record)
     steps = [local_steps] * workers if isinstance(local_steps, int) else list(local_steps)
     if len(steps) != workers or min(steps) < 1:
@@ -166,69 +162,53 @@ class Comparison:
 
 
 _CELL = ("method", "bandwidth", "step_secs", "compute_secs", "update_secs", "bytes_per_step")
-SOCKETS = Network(upload_bits=1.0, payload_fraction=tcp_share(MTU_BYTES))
-WITHOUT_OVERLAP = Machine(overlap=False)
 
 
-def compare(
-    cells: Iterable[Mapping[str, Any]],
-    params: Params,
-    workers: int,
-    *,
-    network: Network = SOCKETS,
-    machine: Machine = WITHOUT_OVERLAP,
-) -> list[Comparison]:
-    """Compares measured step times with predicted ones. Only communication is predicted; the rest comes from the cell.
+def compare(cells: Iterable[Mapping[str, Any]], params: Params, workers: int) -> list[Comparison]:
+    """Compares the step times of scripts/bench/comm.py with predicted ones, for a model with these `params`.
 
-    Args:
-      cells: mappings with method (a name in `METHODS`), bandwidth (bit/s of every link), step_secs, compute_secs,
-        update_secs and bytes_per_step; other keys are ignored. For a method in rounds, a cell may describe a round or an
-        inner step, which its bytes show.
-      params: parameters of the measured model or their ShapeDtypeStructs.
-      network: everything but the bandwidth. The default `SOCKETS` is gloo over the links of scape-gasloc launch.
-      machine: costs of messages, and whether masks are gathered during the compute; other values come from the cell.
-
-    Raises:
-      ValueError: a cell lacks a key or has a value that is no number, or its bytes do not fit to the method.
+    Only communication is predicted, as gloo's over the links of scape-gasloc launch. The other times come from the cell,
+    which has the keys of `_CELL`. Raises ValueError if it lacks one, or if its bytes do not fit its method.
     """
     rows = []
-    for cell in cells:
-        missing = [key for key in _CELL if key not in cell]
-        if missing:
-            raise ValueError(
-                f"the measurement {dict(cell)} lacks {', '.join(missing)}. Give each one the keys {', '.join(_CELL)}."
-            )
-        for key in _CELL[1:]:
-            if isinstance(cell[key], bool) or not isinstance(cell[key], numbers.Real):
-                raise ValueError(f"{key} of a cell must be a number, got {cell[key]!r}: {dict(cell)}.")
-        method = resolve_method(str(cell["method"]))
-        sent, measured_bytes = exchange_of(method, params, workers).sent_bytes, float(cell["bytes_per_step"])
-        if not (math.isfinite(cell["step_secs"]) and cell["step_secs"] > 0):
-            raise ValueError(
-                f"step_secs of a cell must be finite and > 0, got {cell['step_secs']}: {dict(cell)}."
-            )
-        # Between two exchanges lie as many of the cell's steps as their bytes fit into one exchange.
-        ratio = sent / measured_bytes if measured_bytes > 0 else 1.0
-        steps = round(ratio)
-        if steps < 1 or abs(ratio / steps - 1) > 0.1:
-            raise ValueError(
-                f"{method.name} sends {sent:,} bytes per exchange, which is not a multiple of the measured bytes_per_step, "
-                f"{measured_bytes:,.0f}. Give the parameters and workers that were measured."
-            )
-        link = dataclasses.replace(network, upload_bits=float(cell["bandwidth"]), download_bits=None)
-        timed = _with_timings(cell, machine)
-        secs = simulate(method, params, workers, link, timed, local_steps=steps).secs / steps
-        rows.append(Comparison(method.name, float(cell["bandwidth"]), secs, float(cell["step_secs"])))
+    for cell in map(_check_cell, cells):
+        method, bandwidth = resolve_method(str(cell["method"])), float(cell["bandwidth"])
+        steps = _steps_per_exchange(
+            method, exchange_of(method, params, workers).sent_bytes, cell["bytes_per_step"]
+        )
+        network = Network(upload_bits=bandwidth, payload_fraction=tcp_share(MTU_BYTES))
+        # The update is the difference of two measurements: noise may make a short one negative.
+        compute, update = float(cell["compute_secs"]), float(cell["update_secs"])
+        machine = Machine(
+            backward_secs=compute + min(0.0, update), update_secs=max(0.0, update), overlap=False
+        )
+        secs = simulate(method, params, workers, network, machine, local_steps=steps).secs / steps
+        rows.append(Comparison(method.name, bandwidth, secs, float(cell["step_secs"])))
     return rows
 
 
-def _with_timings(cell: Mapping[str, Any], machine: Machine) -> Machine:
-    """Returns `machine` with the compute and update times that a benchmark cell measured."""
-    return dataclasses.replace(
-        machine,
-        forward_secs=0.0,
-        # The update is the difference of two measurements: noise may make a short one negative.
-        backward_secs=float(cell["compute_secs"]) + min(0.0, float(cell["update_secs"])),
-        update_secs=max(0.0, float(cell["update_secs"])),
-        outer_secs=0.0,
-    )
+def _check_cell(cell: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns a measurement, or raises ValueError unless it has all its numbers."""
+    if missing := ", ".join(key for key in _CELL if key not in cell):
+        raise ValueError(
+            f"the measurement {dict(cell)} lacks {missing}. Give each one the keys {', '.join(_CELL)}."
+        )
+    for key in _CELL[1:]:
+        if isinstance(cell[key], bool) or not isinstance(cell[key], numbers.Real):
+            raise ValueError(f"{key} of a cell must be a number, got {cell[key]!r}: {dict(cell)}.")
+    if not 0 < cell["step_secs"] < math.inf:
+        raise ValueError(
+            f"step_secs of a cell must be finite and > 0, got {cell['step_secs']}: {dict(cell)}."
+        )
+    return cell
+
+
+def _steps_per_exchange(method: Method, sent_bytes: int, measured_bytes: float) -> int:
+    """Returns how many of a cell's steps share one exchange: 1 if it describes a round, and H if an inner step."""
+    ratio = sent_bytes / measured_bytes if measured_bytes > 0 else 1.0
+    if round(ratio) < 1 or abs(ratio / round(ratio) - 1) > 0.1:
+        raise ValueError(
+            f"{method.name} sends {sent_bytes:,} bytes per exchange, which is not a multiple of the measured "
+            f"bytes_per_step, {measured_bytes:,.0f}. Give the parameters and workers that were measured."
+        )
+    return round(ratio)

@@ -112,7 +112,7 @@ def run_steps(links: Links, machine: Machine, exchange: Exchange, steps: int, *,
         scattered = ready
         if exchange.scattered_bytes:
             scattered = collectives.ring_reduce_scatter(links, ready, exchange.scattered_bytes)
-        reduced = collectives.all_reduce(links, scattered, exchange.reduced_bytes)
+        reduced = collectives.ring_all_reduce(links, scattered, exchange.reduced_bytes)
         if exchange.late_bytes:
             reduced = collectives.ring_all_gather(links, reduced, exchange.late_bytes)
         timeline.add_exposed(ready, reduced)

@@ -57,10 +57,6 @@ class Op:
     is_pass: bool = False
 
 
-def select_window(x: jax.Array, k: jax.Array, first_row: jax.Array, **options: Any) -> jax.Array:
-    return select_rows(x, k, first_row=first_row, **options)
-
-
 def apply_with(
     theta: Any,
     h: Any,
@@ -127,13 +123,7 @@ def _keys(key: jax.Array) -> Any:
 
 def _of_select(call: Call, key: jax.Array) -> tuple[Any, ...]:
     first, second = jax.random.split(key)
-    x = some_special(second, values(first, call.arrays[0]))
-    return x, *(_window_number(call, a) for a in call.arrays[1:])
-
-
-def _window_number(call: Call, like: jax.ShapeDtypeStruct) -> jax.Array:
-    """An argument of a window: a tenth of each row as its k, or 0 as its first row."""
-    return jnp.full(like.shape, max(1, call.static["block"] // 10) if like.shape else 0, like.dtype)
+    return (some_special(second, values(first, call.arrays[0])),)
 
 
 def _mask_alone(call: Call, key: jax.Array) -> tuple[Any, ...]:
@@ -152,7 +142,7 @@ def _of_moment(call: Call, key: jax.Array) -> tuple[Any, ...]:
     keys, rows = _keys(key), rows_of(call, h.size)
     some = Rows(h.size, rows.block, max(1, rows.block // 10))
     masks = [mask_of(next(keys), rows if rows.k else some)]
-    masks += [mask_of(next(keys), rows) if rows.k else _window_number(call, end)]
+    masks += [mask_of(next(keys), rows) if rows.k else jnp.full(end.shape, some.k, end.dtype)]
     return values(next(keys), h), values(next(keys), g), *masks
 
 
@@ -184,12 +174,8 @@ def sector_bytes(size: int, itemsize: int, density: float) -> float:
 
 
 def _moved_select(call: Call) -> float:
-    x, *window = call.arrays
-    rows = rows_of(call, x.size)
-    if not window:
-        return _size(x) + mask_bytes(rows)
-    entries = min(call.static["num_rows"] * rows.block, x.size)
-    return entries * x.dtype.itemsize + entries / 8
+    (x,) = call.arrays
+    return _size(x) + mask_bytes(rows_of(call, x.size))
 
 
 def _moved_index(call: Call) -> float:
@@ -242,7 +228,6 @@ def _compress_pass(
 
 OPS = {
     "select_rows": Op(select_rows, select_specs.SELECT_ROWS, _of_select, _moved_select, is_pass=True),
-    "select_window": Op(select_window, select_specs.SELECT_WINDOW, _of_select, _moved_select),
     "index_rows": Op(index_rows, compact_specs.INDEX_ROWS, _mask_alone, _moved_index),
     "mask_rows": Op(mask_rows, compact_specs.MASK_ROWS, _columns, _moved_mask),
     "moment_pass": Op(

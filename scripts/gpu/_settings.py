@@ -17,7 +17,7 @@ def _priority(op: str) -> int:
     """Puts `compress` first and the helpers on rows last, in case the time does not suffice for all."""
     if op.endswith(("_strips", "_cholesky")):
         return 0
-    return 2 if op.endswith(("_rows", "_window")) else 1
+    return 2 if op.endswith("_rows") else 1
 
 
 @dataclasses.dataclass(frozen=True)

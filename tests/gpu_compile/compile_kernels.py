@@ -23,7 +23,6 @@ from pallas_kernels.moment_pass import moment_pass, select_moment
 from pallas_kernels.select import arg_specs as select_specs
 from pallas_kernels.select import select_rows
 from scripts.gpu import _calls
-from scripts.gpu._calls import select_window
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.hlo import entry_operations
 
@@ -37,7 +36,6 @@ def apply_with(*arrays: Any, **options: Any) -> Any:
 # What is called, the name of its kernel, and with what.
 CALLS = [
     (select_rows, "select_rows", select_specs.SELECT_ROWS),
-    (select_window, "select_rows", select_specs.SELECT_WINDOW),
     (index_rows, "index_rows", compact_specs.INDEX_ROWS),
     (mask_rows, "mask_rows", compact_specs.MASK_ROWS),
     (moment_pass, "moment_pass", moment_specs.MOMENT_PASS),
@@ -45,7 +43,7 @@ CALLS = [
     (apply_with, "apply_pass", apply_specs.APPLY_PASS),
 ]
 # Those of them that have a Triton twin.
-TWINS = (select_rows, select_window, moment_pass, select_moment, apply_with)
+TWINS = (select_rows, moment_pass, select_moment, apply_with)
 # Name -> check_vma, the implementation of what has a twin.
 SHARDED = {
     "sharded": (False, "pallas"),
@@ -77,16 +75,15 @@ def in_place(function: Any, call: Call) -> tuple[int, ...]:
 def sharded(mesh: Mesh, check_vma: bool, twin: str) -> Any:
     """One worker's part of an exchange: select, gather the masks' columns, and sum what the shared mask keeps."""
 
-    def body(x, k):
-        worker = jax.lax.axis_index("worker")
-        words = select_rows(x, k, first_row=worker, num_rows=1, implementation=twin)
+    def body(x):
+        words = select_rows(x[:4096], 41, implementation=twin)
         columns = index_rows(words, 4096, 41, implementation="pallas")
         columns = jax.lax.all_gather(columns, "worker", tiled=True, to="invarying")
         shared = mask_rows(columns, x.size, implementation="pallas")
         return x + jax.lax.psum(jnp.where(unpack(shared, x.size), x, 0), "worker")
 
-    own, shared = PartitionSpec("worker"), PartitionSpec()
-    mapped = jax.shard_map(body, mesh=mesh, in_specs=(own, shared), out_specs=own, check_vma=check_vma)
+    own = PartitionSpec("worker")
+    mapped = jax.shard_map(body, mesh=mesh, in_specs=own, out_specs=own, check_vma=check_vma)
     return jax.jit(mapped, donate_argnums=0)
 
 
@@ -103,9 +100,8 @@ def main() -> None:
     x = jax.ShapeDtypeStruct(
         (8 * 8 * 4096,), np.float32, sharding=NamedSharding(eight, PartitionSpec("worker"))
     )
-    k = jax.ShapeDtypeStruct((), np.int32, sharding=NamedSharding(eight, PartitionSpec()))
     for name, (check_vma, twin) in SHARDED.items():
-        report(name, "8 workers", eight, sharded(eight, check_vma, twin), x, k)
+        report(name, "8 workers", eight, sharded(eight, check_vma, twin), x)
 
 
 def report(op: str, spec: str, mesh: Mesh, jitted: Any, *arrays: Any, donated: tuple[int, ...] = ()) -> None:

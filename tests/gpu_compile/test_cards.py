@@ -21,7 +21,7 @@ def test_every_kernel_compiles_or_falls_back(compiler, capability):
     for line in lines:
         assert "error" not in line
         gives_way = line["op"] in IN_MOSAIC and not _pallas.has_backend() and capability != "9.0"
-        assert (line["op"].replace("window", "rows") in line["operations"]) != gives_way, line
+        assert (line["op"] in line["operations"]) != gives_way, line
         assert line["shared_bytes"] <= compile_cards.CARDS[capability][1], line
     if not deviceless.has_own_plugin():
         pytest.skip("Mosaic GPU passed; the kernels in Triton need the GPU compiler of this very JAX")

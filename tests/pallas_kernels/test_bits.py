@@ -18,7 +18,7 @@ BLOCK = 4096
 LENGTHS = (0, 1, 13, 31, 32, 33, 63, 64, 65, BLOCK - 1, BLOCK, BLOCK + 1)
 
 jit_pack, jit_bit_at = jax.jit(pack), jax.jit(bit_at)
-jit_unpack, jit_popcount = (jax.jit(f, static_argnums=1) for f in (unpack, popcount))
+jit_unpack, jit_popcount = jax.jit(unpack, static_argnums=1), jax.jit(popcount)
 
 
 def masks(lengths=LENGTHS) -> st.SearchStrategy[np.ndarray]:
@@ -30,7 +30,7 @@ def test_pack_is_numpys_little_endian_packing(mask):
     words = np.asarray(jit_pack(mask))
     assert words.dtype == np.uint32 and words.shape == (num_words(mask.size),)
     np.testing.assert_array_equal(words, numpy_pack(mask))
-    assert int(jit_popcount(words, None)) == mask.sum()
+    assert int(jit_popcount(words)) == mask.sum()
 
 
 @given(masks(), st.integers(0, 2**32 - 1))
@@ -40,7 +40,6 @@ def test_unpack_inverts_pack_and_ignores_pad_bits(mask, garbage):
     back = jit_unpack(words, mask.size)
     assert back.dtype == bool and back.shape == mask.shape
     np.testing.assert_array_equal(back, mask)
-    assert int(jit_popcount(words, mask.size)) == mask.sum()
 
 
 @given(masks(LENGTHS[1:]), st.data())
@@ -63,18 +62,9 @@ def test_packing_gives_a_known_word():
     mask[[0, 12]] = True
     assert np.asarray(pack(mask)).tolist() == [0x1001]
     np.testing.assert_array_equal(unpack(jnp.array([0xFFFFE000 | 0x1001], jnp.uint32), 13), mask)
-    assert int(popcount(jnp.array([0xFFFFE000 | 0x1001], jnp.uint32), 13)) == 2
     # Bit 31 is the sign bit of an int32: a signed shift would smear it.
     assert np.asarray(pack(np.arange(64) == 31)).tolist() == [0x80000000, 0]
     assert np.asarray(unpack(jnp.array([0x80000000], jnp.uint32), 32)).nonzero()[0].tolist() == [31]
-
-
-@pytest.mark.parametrize("size", [0, 1, 31, 32, 33, 64, 65])
-def test_popcount_counts_only_the_first_entries(size):
-    """Whatever the number of words given: also where `size` ends on a word and before the last word."""
-    words = jnp.full((4,), 0xFFFFFFFF, jnp.uint32)
-    count = popcount(words, size)
-    assert count.dtype == jnp.int32 and int(count) == size
 
 
 @pytest.mark.sampled

@@ -283,10 +283,6 @@ def test_wrong_arguments_are_named():
         select.select_rows(x, 33, block=32)
     with pytest.raises(ValueError, match="k_last must be from 0 to k = 2, got 3"):
         select.select_rows(x, 2, k_last=3)
-    with pytest.raises(ValueError, match="k_last cannot be combined"):
-        select.select_rows(x, np.array([2], np.int32), k_last=1)
-    with pytest.raises(ValueError, match="first_row and num_rows go together"):
-        select.select_rows(x, 2, first_row=0)
     with pytest.raises(ValueError, match=r"words must be uint32 \(2,\)"):
         compact.index_rows(words[:1], 40, 2)
     with pytest.raises(ValueError, match=r"columns must be integers \(2, k\)"):
@@ -300,19 +296,17 @@ def test_dispatch_type_checks_under_shard_map(check_vma):
     mesh = make_mesh(8)
     own, shared = P("data"), P()
 
-    def body(x, words, k):
-        first_row = jax.lax.axis_index("data") % 2
-        selected = select.select_rows(x, k, block=32, first_row=first_row, num_rows=1)
+    def body(x, words):
+        selected = select.select_rows(x[:32], 2, block=32)
         again = compact.mask_rows(compact.index_rows(words, 40, 3, block=32), 40, block=32)
         return selected, again
 
     mapped = jax.shard_map(
-        body, mesh=mesh, in_specs=(own, shared, shared), out_specs=(own, shared), check_vma=check_vma
+        body, mesh=mesh, in_specs=(own, shared), out_specs=(own, shared), check_vma=check_vma
     )
     x = np.random.default_rng(0).standard_normal(8 * 40).astype(np.float32)
     words = np.array([0b111 << 7, 0b1011], np.uint32)
-    k = np.array([2], np.int32)
-    selected, again = jax.jit(mapped)(x, words, k)
+    selected, again = jax.jit(mapped)(x, words)
     assert [int(word).bit_count() for word in selected] == [2] * 8
     np.testing.assert_array_equal(again, words)
 
@@ -322,15 +316,9 @@ def test_dispatch_type_checks_under_shard_map(check_vma):
 @pytest.mark.parametrize("check_vma", [False, True])
 def test_triton_interpreted_under_shard_map(check_vma):
     """Eight devices call one interpreter, which is no more than one thread's at a time."""
-
-    def body(x):
-        first_row = jax.lax.axis_index("data") % 2
-        return select.select_rows(
-            x, 2, block=32, first_row=first_row, num_rows=1, implementation="triton", interpret=True
-        )
-
+    body = functools.partial(select.select_rows, k=2, block=32, implementation="triton", interpret=True)
     mapped = jax.shard_map(
         body, mesh=make_mesh(8), in_specs=P("data"), out_specs=P("data"), check_vma=check_vma
     )
-    words = jax.jit(mapped)(np.tile(np.arange(64, dtype=np.float32), 8))
+    words = jax.jit(mapped)(np.tile(np.arange(32, dtype=np.float32), 8))
     assert words.tolist() == [0b11 << 30] * 8

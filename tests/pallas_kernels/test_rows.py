@@ -116,13 +116,13 @@ def wide(x: np.ndarray, fill) -> np.ndarray:
 @long
 @every_form
 @few
-@given(data=st.data(), size=st.sampled_from((1, B + 1, 2 * B + 33)))
-def test_select_against_numpy(form, data, size):
-    rows = Rows(size, B)
-    x = data.draw(leaves(size))
-    k = data.draw(hnp.arrays(np.int32, rows.count, elements=st.integers(0, B)))
-    got = jitted(select.select_rows, form, block=B)(x, k)
-    assert_bit_equal(np.asarray(got), numpy_pack(selected(x, k, B)))
+@given(data=st.data(), rows=st.sampled_from([*CUTS, Rows(B + 1, B, 0)]))
+def test_select_against_numpy(form, data, rows):
+    x = data.draw(leaves(rows.size))
+    got = jitted(select.select_rows, form, **cut_of(rows))(x)
+    assert_bit_equal(
+        np.asarray(got), numpy_pack(selected(x, [rows.k] * (rows.count - 1) + [rows.keeps_last], B))
+    )
 
 
 def selected(x, k, block):
@@ -148,22 +148,6 @@ def test_select_of_float16_against_numpy(form):
     x[::5], x[1::7] = np.nan, -np.inf
     got = jitted(select.select_rows, form, k=21, k_last=13, block=B)(x)
     assert_bit_equal(np.asarray(got), numpy_pack(selected(x, [21, 21, 13], B)))
-
-
-def window(x, first, **options):
-    return select.select_rows(x, 5, first_row=first, num_rows=2, **options)
-
-
-@every_form
-@few
-@given(x=leaves(2 * B + 33), first=st.integers(0, 5))
-@long
-def test_select_of_a_window_against_numpy(form, x, first):
-    """One worker's rows, which may end behind the last one: no bits there, and nothing of other rows here."""
-    got = jitted(window, form, block=B)(x, np.int32(first))
-    whole = np.zeros(8 * B, bool)
-    whole[: x.size] = selected(x, [5, 5, 5], B)
-    assert_bit_equal(np.asarray(got), numpy_pack(whole[first * B : (first + 2) * B]))
 
 
 @long

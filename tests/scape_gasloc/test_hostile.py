@@ -19,8 +19,7 @@ from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.checkpoint._integrity import FILE, find_damage, seal
 from scape_gasloc.commands import pretrain as script
-from scape_gasloc.data.corpus import prepare_stdlib
-from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
+from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.models import import_hf
 from scape_gasloc.train import build, start
 from tests import helpers
@@ -310,24 +309,6 @@ def test_a_tokenizers_file_is_data(hostile, tmp_path):
     path.write_bytes(pickle.dumps(hostile))
     with pytest.raises(ValueError, match=f"{path} must hold the tokenizer.json"):
         get_tokenizer(path)
-
-
-def test_tokenizer_name_cannot_escape_the_cache(tmp_path):
-    class Elsewhere(ByteTokenizer):
-        name = "../../../elsewhere/"
-
-    sources, cache = tmp_path / "sources", tmp_path / "a" / "b" / "cache"
-    for path in (sources / f"{i}.py" for i in range(99)):
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(f"n = {path.stem}\n" * 9)
-    found = prepare_stdlib(cache, Elsewhere(), folder=sources)
-    assert found.train.path.parent.parent == cache
-    for folder, inside in (
-        (tmp_path, {"sources", "a"}),
-        (tmp_path / "a", {"b"}),
-        (tmp_path / "a" / "b", {"cache"}),
-    ):
-        assert {path.name for path in folder.iterdir()} == inside
 
 
 def test_a_pickle_as_a_model_is_refused(tmp_path, hostile):

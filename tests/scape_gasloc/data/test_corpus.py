@@ -3,14 +3,12 @@
 import logging
 import subprocess
 import sys
-import sysconfig
 
 import numpy as np
 import pytest
 
 from scape_gasloc.data import corpus
 from scape_gasloc.data.corpus import (
-    CorpusCounts,
     decode_source,
     default_cache_folder,
     prepare_stdlib,
@@ -41,39 +39,32 @@ FILES = {
 
 
 @pytest.fixture
-def folder(tmp_path):
-    root = tmp_path / "lib"
-    for name, data in FILES.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_bytes(data)
-    (root / "link.py").symlink_to(root / "notes.txt")
+def library(tmp_path, monkeypatch):
+    """An empty folder in place of Python's library."""
+    (root := tmp_path / "lib").mkdir()
+    monkeypatch.setattr(corpus, "stdlib_folder", lambda: root)
     return root
 
 
 @pytest.fixture
-def many(tmp_path):
-    """A folder with enough documents for both parts of the split."""
-    root = tmp_path / "many"
-    root.mkdir()
+def many(library):
+    """Enough documents for both parts of the split."""
     for i in range(100):
-        (root / f"m{i}.py").write_text(f"value = {i}\n" * (i % 7 + 1))
-    parts = {split_of(f"m{i}.py") for i in range(100)}
-    assert parts == {"train", "validation"}
-    return root
+        (library / f"m{i}.py").write_text(f"value = {i}\n" * (i % 7 + 1))
+    return library
 
 
-def test_documents_are_the_sources_in_the_order_of_their_paths(folder):
-    counts = CorpusCounts()
-    documents = dict(stdlib_documents(folder, counts))
+def test_documents_are_the_sources_in_the_order_of_their_paths(library):
+    for name, data in FILES.items():
+        (library / name).parent.mkdir(parents=True, exist_ok=True)
+        (library / name).write_bytes(data)
+    (library / "link.py").symlink_to(library / "notes.txt")
+    documents = dict(stdlib_documents())
     assert " ".join(documents) == "a.py b-c/mod.py b/mod.py bom.py broken.py latin.py unknown.py"
     assert documents["b/mod.py"] == "x = 2\ny = 3\nz = 4\n"
     assert documents["latin.py"] == "# -*- coding: latin-1 -*-\ns = 'é'\n"
     assert documents["broken.py"] == "s = '\ufffd'\n"
     assert documents["bom.py"] == "v = 1\n"
-    characters = sum(map(len, documents.values()))
-    assert counts == CorpusCounts(
-        documents=7, characters=characters, empty=2, duplicates=1, broken_encoding=2
-    )
 
 
 @pytest.mark.parametrize(
@@ -86,12 +77,11 @@ def test_broken_encodings_are_replaced_and_reported(data):
 
 
 def test_stdlib_sources_are_sorted_and_unique():
-    counts = CorpusCounts()
-    paths, lengths = zip(*((path, len(text)) for path, text in stdlib_documents(counts=counts)), strict=True)
+    paths, lengths = zip(*((path, len(text)) for path, text in stdlib_documents()), strict=True)
     assert list(paths) == sorted(set(paths))
     assert {"ast.py", "json/decoder.py"} <= set(paths)
     assert not [path for path in paths if "-packages/" in path]
-    assert counts.characters == sum(lengths) > 5_000_000
+    assert sum(lengths) > 5_000_000
     validation = [path for path in paths if split_of(path) == "validation"]
     assert 0.03 < len(validation) / len(paths) < 0.07
 
@@ -110,63 +100,41 @@ def documents_of(tokens):
 
 
 def test_prepared_files_hold_every_document_once(many, tmp_path):
-    prepared = prepare_stdlib(tmp_path / "cache", folder=many)
+    prepared = prepare_stdlib(tmp_path / "cache")
     train, validation = documents_of(prepared.train.tokens), documents_of(prepared.validation.tokens)
     assert not set(train) & set(validation)
     by_part = {"train": [], "validation": []}
-    for path, text in stdlib_documents(many):
+    for path, text in stdlib_documents():
         by_part[split_of(path)].append(text)
     assert {"train": train, "validation": validation} == by_part
     assert (prepared.train.tokenizer_name, prepared.train.vocab_size) == ("byte", 257)
-    assert prepared.counts["documents"] == 100
-    assert prepared.counts["train_tokens"] == len(prepared.train)
-    assert prepared.counts["validation_tokens"] == len(prepared.validation)
 
 
 def test_a_second_call_reads_the_cache(many, tmp_path, monkeypatch):
-    first = prepare_stdlib(tmp_path / "cache", folder=many)
-
-    def fail(*args):
-        raise AssertionError("the corpus was prepared twice")
-
-    monkeypatch.setattr(corpus, "write_tokens", fail)
-    second = prepare_stdlib(tmp_path / "cache", folder=many)
-    assert second.train.path == first.train.path
-    assert second.counts == first.counts
+    first = prepare_stdlib(tmp_path / "cache")
+    monkeypatch.setattr(corpus, "write_tokens", lambda *_: pytest.fail("the corpus was prepared twice"))
+    assert prepare_stdlib(tmp_path / "cache").train.path == first.train.path
 
 
 def test_other_sources_get_another_folder(many, tmp_path):
-    first = prepare_stdlib(tmp_path / "cache", folder=many)
+    first = prepare_stdlib(tmp_path / "cache")
     (many / "more.py").write_text("more = 1\n")
-    second = prepare_stdlib(tmp_path / "cache", folder=many)
+    second = prepare_stdlib(tmp_path / "cache")
     assert first.train.path.parent != second.train.path.parent
     total = {name: len(c.train) + len(c.validation) for name, c in [("first", first), ("second", second)]}
     assert total["second"] == total["first"] + len("more = 1\n") + 1
     (many / "more.py").rename(many / "renamed.py")
-    third = prepare_stdlib(tmp_path / "cache", folder=many)
+    third = prepare_stdlib(tmp_path / "cache")
     (many / "renamed.py").write_text("more = 12\n")
-    fourth = prepare_stdlib(tmp_path / "cache", folder=many)
+    fourth = prepare_stdlib(tmp_path / "cache")
     assert len({c.train.path.parent for c in (first, second, third, fourth)}) == 4
 
 
-def test_another_tokenizer_gets_another_folder(many, tmp_path):
-    class Other(ByteTokenizer):
-        @property
-        def name(self):
-            return "other/byte"
-
-    first = prepare_stdlib(tmp_path / "cache", folder=many)
-    second = prepare_stdlib(tmp_path / "cache", Other(), folder=many)
-    assert first.train.path.parent != second.train.path.parent
-    assert second.train.tokenizer_name == "other/byte"
-    assert second.train.path.parent.parent == tmp_path / "cache"
-
-
 @pytest.mark.parametrize(
-    ("name", "damage"), [("train.tokens", "cut"), ("validation.tokens", "flip"), ("counts.json", "remove")]
+    ("name", "damage"), [("train.tokens", "cut"), ("validation.tokens", "flip"), ("train.tokens", "remove")]
 )
 def test_a_damaged_cache_is_made_again(many, tmp_path, caplog, name, damage):
-    first = prepare_stdlib(tmp_path / "cache", folder=many)
+    first = prepare_stdlib(tmp_path / "cache")
     path = first.train.path.with_name(name)
     good = path.read_bytes()
     if damage == "remove":
@@ -174,16 +142,17 @@ def test_a_damaged_cache_is_made_again(many, tmp_path, caplog, name, damage):
     else:
         path.write_bytes(good[:-1] if damage == "cut" else bytes([good[0] ^ 0x11]) + good[1:])
     with caplog.at_level(logging.WARNING):
-        prepare_stdlib(tmp_path / "cache", folder=many)
+        prepare_stdlib(tmp_path / "cache")
     assert path.read_bytes() == good
     assert damage == "remove" or "damaged" in caplog.text
 
 
 def test_several_processes_prepare_at_once(many, tmp_path):
     code = (
-        "import sys; from scape_gasloc.data.corpus import prepare_stdlib\n"
+        "import pathlib, sys; from scape_gasloc.data import corpus\n"
+        "corpus.stdlib_folder = lambda: pathlib.Path(sys.argv[2])\n"
         "for _ in range(3):\n"
-        "    c = prepare_stdlib(sys.argv[1], folder=sys.argv[2])\n"
+        "    c = corpus.prepare_stdlib(sys.argv[1])\n"
         "    print(c.train.header.checksum, c.validation.header.checksum)"
     )
     command = [sys.executable, "-c", code, str(tmp_path / "cache"), str(many)]
@@ -192,27 +161,17 @@ def test_several_processes_prepare_at_once(many, tmp_path):
     assert [process.returncode for process in processes] == [0] * 4
     assert len({line for output in outputs for line in output.splitlines()}) == 1
     (made,) = (tmp_path / "cache").iterdir()
-    assert sorted(path.name for path in made.iterdir()) == [
-        "counts.json",
-        "train.tokens",
-        "validation.tokens",
-    ]
+    assert sorted(path.name for path in made.iterdir()) == ["train.tokens", "validation.tokens"]
 
 
-def test_no_sources_leave_no_cache(tmp_path):
-    (tmp_path / "empty").mkdir()
-    (tmp_path / "empty" / "zipped.pyc").write_bytes(b"x")
-    with pytest.raises(ValueError, match=f"no .* file below {tmp_path / 'empty'},"):
-        prepare_stdlib(tmp_path / "cache", folder=tmp_path / "empty")
-    assert not (tmp_path / "cache").exists()
-
-
-def test_only_empty_sources_leave_no_cache(tmp_path):
-    (tmp_path / "lib").mkdir()
-    (tmp_path / "lib" / "a.py").write_text("\n")
-    with pytest.raises(ValueError, match="no tokens to write"):
-        prepare_stdlib(tmp_path / "cache", folder=tmp_path / "lib")
-    assert [path for path in (tmp_path / "cache").rglob("*") if path.is_file()] == []
+@pytest.mark.parametrize(
+    ("name", "message"), [("zipped.pyc", "no .* file below"), ("a.py", "no tokens to write")]
+)
+def test_a_library_without_text_leaves_no_cache(library, tmp_path, name, message):
+    (library / name).write_text("\n")
+    with pytest.raises(ValueError, match=message):
+        prepare_stdlib(tmp_path / "cache")
+    assert not any(path.is_file() for path in (tmp_path / "cache").rglob("*"))
 
 
 def test_default_cache_folder_follows_the_environment(monkeypatch, tmp_path):
@@ -220,9 +179,3 @@ def test_default_cache_folder_follows_the_environment(monkeypatch, tmp_path):
     assert default_cache_folder() == tmp_path / "scape-gasloc"
     monkeypatch.delenv("XDG_CACHE_HOME")
     assert str(default_cache_folder()) == "data"
-
-
-def test_the_default_source_is_the_running_python(monkeypatch, many, tmp_path):
-    monkeypatch.setattr(sysconfig, "get_path", lambda name: str(many) if name == "stdlib" else None)
-    assert len(list(stdlib_documents())) == 100
-    assert prepare_stdlib(tmp_path / "cache").counts["documents"] == 100

@@ -69,24 +69,14 @@ def test_an_epoch_visits_every_window_at_most_once(tmp_path_factory, sequences, 
         with pytest.raises(ValueError, match=f"got {sequences} sequences"):
             loader_of(file, global_batch=global_batch, seed=seed)
         return
-    with loader_of(file, global_batch=global_batch, seed=seed, num_threads=0) as loader:
-        assert (loader.sequences, loader.batches_per_epoch) == (sequences, sequences // global_batch)
-        assert loader.unused_per_epoch == sequences % global_batch
-        for epoch in range(3):
-            assert loader.epoch == epoch
+    with loader_of(file, global_batch=global_batch, seed=seed) as loader:
+        assert loader.batches_per_epoch == sequences // global_batch
+        for _ in range(3):
             batches = take(loader, loader.batches_per_epoch)
             assert {len(batch) for batch in batches} == {global_batch}
             seen = list(itertools.chain.from_iterable(batches))
-            assert len(seen) == len(set(seen)) == sequences - loader.unused_per_epoch
+            assert len(seen) == len(set(seen)) == sequences - sequences % global_batch
             assert set(seen) <= set(range(sequences))
-
-
-def test_each_epoch_has_an_order_of_its_own(tokens_24):
-    with loader_of(tokens_24) as loader:
-        epochs = [tuple(order(loader, 6)) for _ in range(4)]
-    assert all(sorted(epoch) == list(range(24)) for epoch in epochs)
-    assert len(set(epochs)) == 4
-    assert list(range(24)) not in [list(epoch) for epoch in epochs]
 
 
 def test_the_order_is_the_same_in_every_version(tokens_24):
@@ -100,7 +90,7 @@ def test_the_order_is_the_same_in_every_version(tokens_24):
         ]
 
 
-def test_seeds_share_no_orders(tokens_24):
+def test_each_epoch_of_each_seed_has_an_order_of_its_own(tokens_24):
     """grain adds the epoch to the seed: epoch 1 of seed 0 must not be epoch 0 of seed 1."""
     orders = []
     for seed in range(4):
@@ -118,15 +108,7 @@ def test_the_shuffle_is_global(tmp_path):
     assert 280 < distance < 390  # a uniform permutation: 333 +- 8
 
 
-def test_global_batches_do_not_depend_on_the_number_of_workers(tokens_24):
-    with loader_of(tokens_24, global_batch=8) as one:
-        expected = take(one, 9)
-    for num_workers in (2, 8):
-        with loader_of(tokens_24, global_batch=8, num_workers=num_workers) as loader:
-            assert take(loader, 9) == expected
-
-
-@pytest.mark.parametrize("process_count", [2, 4])
+@pytest.mark.parametrize("process_count", [1, 2, 4])
 def test_processes_read_disjoint_blocks_of_the_same_batch(tokens_24, process_count):
     with loader_of(tokens_24, global_batch=8) as one:
         expected = take(one, 9)
@@ -140,33 +122,20 @@ def test_processes_read_disjoint_blocks_of_the_same_batch(tokens_24, process_cou
     assert {len(block) for part in parts for block in part} == {8 // process_count}
 
 
-def test_reading_ahead_changes_nothing(tmp_path):
-    """34 sequences in batches of 16: two full batches an epoch, whoever reads them."""
-    file = numbered(tmp_path, 34)
-    with loader_of(file, global_batch=16, num_threads=0) as loader:
-        expected = take(loader, 7)
-    for num_threads, prefetch_batches in ((0, 8), (1, 0), (3, 1), (2, 8)):
-        changes = {"num_threads": num_threads, "prefetch_batches": prefetch_batches, "global_batch": 16}
-        with loader_of(file, **changes) as loader:
-            assert loader.batches_per_epoch == 2
-            assert take(loader, 7) == expected
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("stop", [0, 5, 6, 13])
-@pytest.mark.parametrize("ahead", [0, 8])
-def test_resume_continues_with_the_next_batch(tokens_24, stop, ahead):
-    """24 sequences, 6 batches an epoch; stops before, at and after the ends of epochs; prefetch 8 <-> 0."""
+def test_resume_continues_with_the_next_batch(tokens_24, stop):
+    """24 sequences, 6 batches an epoch; stops before, at and after the ends of epochs."""
     with loader_of(tokens_24) as loader:
         expected = take(loader, 18)
-    with loader_of(tokens_24, prefetch_batches=ahead, num_threads=2) as loader:
+    with loader_of(tokens_24) as loader:
         before = take(loader, stop)
         time.sleep(0.01)  # let the threads run ahead of what was handed out
         state = json.loads(json.dumps(loader.get_state()))
     assert state["step"] == stop
-    with loader_of(tokens_24, prefetch_batches=8 - ahead, num_workers=2) as loader:
+    with loader_of(tokens_24, num_workers=2) as loader:
         loader.set_state(state)
-        assert (loader.step, loader.epoch) == (stop, stop // 6)
+        assert loader.step == stop
         assert before + take(loader, 18 - stop) == expected
         assert loader.get_state()["step"] == 18
 
@@ -178,9 +147,8 @@ def test_a_position_is_written_as_grain_writes_it(tokens_24):
         assert loader._batches.get_state() == {"next_index": 3}, "see BatchLoader._seek"
 
 
-@pytest.mark.parametrize("num_threads", [0, 1])
 @pytest.mark.parametrize("error", [OSError, KeyboardInterrupt])
-def test_a_failed_read_loses_no_batch(tokens_24, monkeypatch, num_threads, error):
+def test_a_failed_read_loses_no_batch(tokens_24, monkeypatch, error):
     """The position stays that of the last batch handed out, also when Ctrl-C strikes inside of next()."""
     with loader_of(tokens_24) as loader:
         expected = take(loader, 6)
@@ -193,7 +161,7 @@ def test_a_failed_read_loses_no_batch(tokens_24, monkeypatch, num_threads, error
         return read(self, starts, length)
 
     monkeypatch.setattr(TokenFile, "read_windows", fail_once)
-    with loader_of(tokens_24, num_threads=num_threads) as loader:
+    with loader_of(tokens_24) as loader:
         got = take(loader, 2)
         with pytest.raises(error, match="once"):
             next(loader)
@@ -244,7 +212,6 @@ def test_a_wrong_id_stops_the_loader(tmp_path):
         ({"length": 97}, "got 0 sequences"),
         ({"seed": -1}, "seed=-1"),
         ({"start_step": -1}, "start_step=-1"),
-        ({"prefetch_batches": -1}, "got -1 and 1"),
         ({"vocab_size": 96}, "only 96 ids, .* need 97"),
     ],
 )
@@ -336,12 +303,8 @@ def test_a_mixture_gives_each_file_its_share(tmp_path):
     found = np.searchsorted(sizes, np.concatenate(batches), side="right") - 1
     assert np.bincount(found[:800]).tolist() == pytest.approx([400, 240, 160], abs=2)
     for batch in batches:  # near its share in every single one
-        assert (
-            np.abs(
-                np.bincount(np.searchsorted(sizes, batch, side="right") - 1, minlength=3) - [5, 3, 2]
-            ).max()
-            <= 1
-        )
+        counts = np.bincount(np.searchsorted(sizes, batch, side="right") - 1, minlength=3)
+        assert np.abs(counts - [5, 3, 2]).max() <= 1
     for number, file in enumerate(files):
         times = np.unique(np.concatenate(batches)[found == number], return_counts=True)[1]
         assert len(times) == (len(file) - 1) // LENGTH and np.ptp(times) <= 1 < times.min()

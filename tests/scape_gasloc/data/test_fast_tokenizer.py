@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scape_gasloc.data import _fast_tokenizer
-from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
+from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
 from tests.helpers import long
 
 LIBRARY = Path(sysconfig.get_path("stdlib"))
@@ -75,7 +75,7 @@ def test_ids_of_real_text_are_the_librarys(kind, beyond):
     ids = tokenizer.encode(text)
     assert ids.tolist() == by_the_library(tokenizer, text)
     assert tokenizer.decode(ids) == text
-    assert tokenizer.is_fast and isinstance(tokenizer, Tokenizer)
+    assert tokenizer.is_fast
 
 
 @pytest.mark.parametrize("kind", TOKENIZERS)

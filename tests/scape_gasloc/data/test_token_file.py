@@ -8,7 +8,7 @@ import zlib
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from scape_gasloc.data import token_file
@@ -35,12 +35,9 @@ def test_tokens_round_trip(tmp_path_factory, data, vocab_size):
     chunks = data.draw(st.lists(st.lists(st.integers(0, vocab_size - 1), max_size=20), max_size=5))
     path = tmp_path_factory.mktemp("t") / "a.tokens"
     expected = [id for chunk in chunks for id in chunk]
-    if not expected:
-        with pytest.raises(ValueError, match="no tokens to write"):
-            write_tokens(path, chunks, vocab_size, "test")
-        return
+    assume(expected)
     written = write_tokens(path, chunks, vocab_size, "tést")
-    file = open_tokens(path, verify=True)
+    file = open_tokens(path)
     assert file.tokens.tolist() == expected
     assert file.header == written
     assert (len(file), file.vocab_size, file.tokenizer_name) == (len(expected), vocab_size, "tést")
@@ -62,18 +59,6 @@ def test_the_id_width_follows_the_vocabulary(path, vocab_size, largest, dtype):
     assert file.tokens.tolist() == [0, largest, 1]
     assert file.read_windows([1], 2).tolist() == [[largest, 1]]
     assert path.stat().st_size == HEADER_BYTES + 3 * np.dtype(dtype).itemsize
-
-
-def test_forced_id_width_is_validated(path):
-    with pytest.raises(ValueError, match=r"uint16 holds ids up to 65535.*128256 ids"):
-        write_tokens(path, [[1]], 128256, "test", dtype=np.uint16)
-    for dtype in (np.uint8, np.int32, np.float32):
-        with pytest.raises(ValueError, match="uint16 or uint32"):
-            write_tokens(path, [[1]], 257, "test", dtype=dtype)
-    assert not path.exists()
-    write_tokens(path, [[1, 2]], 257, "test", dtype=np.uint32)
-    assert open_tokens(path).header.dtype == np.uint32
-    assert open_tokens(path).tokens.tolist() == [1, 2]
 
 
 @pytest.mark.parametrize("vocab_size", [0, -1, 2**31 + 1])
@@ -263,29 +248,13 @@ def test_missing_token_file_is_named(path, tmp_path):
         open_tokens(tmp_path)
 
 
-def test_large_files_are_verified_only_when_asked(path, monkeypatch, caplog):
-    write_tokens(path, [[3, 1, 4, 1, 5]], 257, "test")
-    data = bytearray(path.read_bytes())
-    data[-1] ^= 1
-    path.write_bytes(data)
-    monkeypatch.setattr(token_file, "AUTO_VERIFY_BYTES", 10)
+def test_files_are_verified_in_chunks_unless_they_are_large(path, monkeypatch):
+    write_tokens(path, [np.arange(1000)], 1000, "test")
+    monkeypatch.setattr(token_file, "_CHUNK_BYTES", 96)  # the last one is short
+    assert len(open_tokens(path)) == 1000
+    path.write_bytes(path.read_bytes()[:-1] + b"\1")
+    monkeypatch.setattr(token_file, "AUTO_VERIFY_BYTES", 2000)
     with pytest.raises(ValueError, match="BLAKE2b"):
         open_tokens(path)
-    monkeypatch.setattr(token_file, "AUTO_VERIFY_BYTES", 9)
-    with caplog.at_level("INFO"):
-        assert len(open_tokens(path)) == 5
-    assert "verify=True" in caplog.text
-    with pytest.raises(ValueError, match="BLAKE2b"):
-        open_tokens(path, verify=True)
-
-
-def test_verification_streams(path, monkeypatch):
-    """The pass over the payload goes in several chunks, the last one short."""
-    write_tokens(path, [np.arange(1000)], 1000, "test")
-    monkeypatch.setattr(token_file, "_CHUNK_BYTES", 96)
-    assert len(open_tokens(path, verify=True)) == 1000
-    data = bytearray(path.read_bytes())
-    data[-1] ^= 1
-    path.write_bytes(data)
-    with pytest.raises(ValueError, match="BLAKE2b"):
-        open_tokens(path, verify=True)
+    monkeypatch.setattr(token_file, "AUTO_VERIFY_BYTES", 1999)
+    assert len(open_tokens(path)) == 1000

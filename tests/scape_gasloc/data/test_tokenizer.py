@@ -2,14 +2,15 @@
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
-from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
+from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
 
 TOKENIZER = ByteTokenizer()
 
 
+@example("")
 @given(st.text(st.characters(exclude_categories=["Cs"])))
 def test_decode_inverts_encode(text):
     ids = TOKENIZER.encode(text)
@@ -31,16 +32,13 @@ def test_ids_are_the_utf8_bytes():
     assert (TOKENIZER.name, TOKENIZER.vocab_size, TOKENIZER.end_of_text) == ("byte", 257, 256)
 
 
-def test_a_lone_surrogate_becomes_the_replacement_character():
-    assert TOKENIZER.decode(TOKENIZER.encode("a\udbc0b")) == "a\ufffdb"
-
-
-def test_a_pair_of_surrogates_becomes_its_character():
-    assert TOKENIZER.decode(TOKENIZER.encode("\ud83d\ude00\udc00")) == "\U0001f600\ufffd"
-
-
-def test_broken_bytes_decode_to_the_replacement_character():
-    assert TOKENIZER.decode([0x61, 0xFF, 0x62]) == "a\ufffdb"
+@pytest.mark.parametrize(
+    ("text", "decoded"),
+    [("a\udbc0b", "a\ufffdb"), ("\ud83d\ude00\udc00", "\U0001f600\ufffd")],
+    ids=["lone", "pair"],
+)
+def test_surrogates_become_their_character_or_the_replacement(text, decoded):
+    assert TOKENIZER.decode(TOKENIZER.encode(text)) == decoded
 
 
 def test_end_of_text_separates_documents():
@@ -50,14 +48,10 @@ def test_end_of_text_separates_documents():
     assert TOKENIZER.decode([256], end_of_text="|") == "|"
 
 
-def test_bytes_on_two_sides_of_an_end_of_text_are_not_joined():
+def test_broken_bytes_are_replaced_and_not_joined_over_an_end_of_text():
+    assert TOKENIZER.decode([0x61, 0xFF, 0x62]) == "a\ufffdb"
     first, second = "é".encode()
     assert TOKENIZER.decode([first, 256, second]) == "\ufffd\ufffd"
-
-
-def test_nothing_decodes_to_nothing():
-    assert TOKENIZER.decode([]) == ""
-    assert TOKENIZER.decode(TOKENIZER.encode("")) == ""
 
 
 @pytest.mark.parametrize("wrong", [257, 70000, -1])
@@ -74,6 +68,5 @@ def test_decode_takes_one_sequence_of_integers(ids):
 
 def test_built_in_tokenizers_by_name_are_found():
     assert get_tokenizer("byte") == TOKENIZER
-    assert isinstance(TOKENIZER, Tokenizer)
     with pytest.raises(ValueError, match=r"one of 'byte', .* got 'bite'"):
         get_tokenizer("bite")

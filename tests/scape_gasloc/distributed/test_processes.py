@@ -75,12 +75,12 @@ def test_text_that_ends_inside_a_round_stops_nobody(ended, corpus):
         seed=config.run.seed,
         num_workers=2,
     )
-    assert loader.batches_per_epoch == 5 and loader.unused_per_epoch == 1
+    assert loader.batches_per_epoch == 5
     for number, r in enumerate(ended[0][0]["rounds"]):
         whole = [next(loader)["tokens"] for _ in range(max(r["local_steps"]))]
         for worker, (_, read) in enumerate(ended):
             np.testing.assert_array_equal(read[str(number)][: len(whole), 0], [x[worker] for x in whole])
-    assert loader.epoch >= 6 and [found["position"] for found, _ in ended] == [loader.step] * 2
+    assert loader.step >= 6 * 5 and [found["position"] for found, _ in ended] == [loader.step] * 2
     loader.close()
 
 

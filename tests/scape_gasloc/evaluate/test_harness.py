@@ -74,7 +74,7 @@ def test_answers_match_lm_evals_own_model(folder, tasks):
 
     mesh = make_mesh(2)
     model = trained.load(folder, sharding=NamedSharding(mesh, PartitionSpec()))
-    ours, our_scores = answers(Harness(model, mesh, batch_tokens=1024, quiet=True), tasks)
+    ours, our_scores = answers(Harness(model, mesh, batch_tokens=1024), tasks)
     # With its cache of logits, lm-eval 0.4.13 answers a request otherwise when other tasks' requests stand beside it.
     reference = HFLM(str(folder), device="cpu", dtype="float32", batch_size=4, logits_cache=False)
     theirs, their_scores = answers(reference, tasks)

@@ -96,7 +96,7 @@ def test_repeats_of_a_question_are_drawn_anew(model, tasks):
 
     from scape_gasloc.evaluate.lm_harness import Harness
 
-    harness = Harness(evaluate.trained.load(model), make_mesh(1), batch_tokens=1, quiet=True)
+    harness = Harness(evaluate.trained.load(model), make_mesh(1), batch_tokens=1)
     for options, count in [({"do_sample": True}, 4), ({}, 1)]:
         request = Instance("generate_until", {}, ("a", {"max_gen_toks": 12} | options), 0)
         assert len(set(harness.generate_until([request] * 4))) == count

@@ -29,8 +29,8 @@ ROUNDS = [name for name, method in sim.METHODS.items() if method.in_rounds]
 STEPS = [name for name in sim.METHODS if name not in ROUNDS]
 
 
-def links(workers, network=GIGA, machine=None):
-    return sim.Links(network, workers, machine)
+def links(workers, network=GIGA):
+    return sim.Links(network, workers)
 
 
 def secs(collective, on, *arguments):
@@ -44,25 +44,23 @@ def close(actual, desired):
 def test_collectives_of_equal_workers_take_their_closed_forms():
     for workers in (1, 3, 1024):
         n, share = 1e9, (workers - 1) / workers
-        levels = math.ceil(math.log2(workers))
         for collective, argument, wanted in (
             (collectives.ring_all_reduce, n, 2 * share),
             (collectives.ring_reduce_scatter, n, share),
             (collectives.ring_all_gather, n / workers, share),
             (collectives.all_to_all, n / workers, share),
-            (collectives.tree_all_reduce, n, 2.0 * levels),
         ):
             on = links(workers)
             close(secs(collective, on, argument).max(), wanted)
             assert on.sent_bytes.sum() == pytest.approx(on.received_bytes.sum(), rel=1e-12)
 
 
-@pytest.mark.parametrize("changes", [{}, {"duplex": False}, {"upload_latency_secs": 0.25}], ids=str)
+@pytest.mark.parametrize("changes", [{}, {"upload_latency_secs": 0.25}], ids=str)
 def test_equal_phases_multiplied_are_the_phases_followed(changes):
     """Workers that begin together have one phase followed; the slow way is that of links that are not all equal."""
-    network, machine = dataclasses.replace(GIGA, **changes), sim.Machine(message_secs=0.125, byte_secs=1e-9)
+    network = dataclasses.replace(GIGA, **changes)
     for collective in (collectives.ring_all_reduce, collectives.ring_all_gather, collectives.all_to_all):
-        fast, slow = links(3, network, machine), links(3, network, machine)
+        fast, slow = links(3, network), links(3, network)
         slow.alike = False
         ready = np.full(3, 3.0)
         close(collective(fast, ready, 1e9), collective(slow, ready, 1e9))
@@ -70,23 +68,17 @@ def test_equal_phases_multiplied_are_the_phases_followed(changes):
             close(getattr(fast, name), getattr(slow, name))
 
 
-def test_latency_and_costs_come_once_a_phase():
-    network = dataclasses.replace(GIGA, upload_latency_secs=0.25, download_latency_secs=0.5)
-    on = links(4, network, sim.Machine(message_secs=0.125, byte_secs=1e-9))
-    # six phases of a quarter: on the link, to get there, before it leaves, to be summed
-    close(secs(collectives.ring_all_reduce, on, 1e9), 6 * (0.25 + 0.75 + 0.125 + 0.25))
+def test_latency_comes_once_a_phase():
+    on = links(4, dataclasses.replace(GIGA, upload_latency_secs=0.75))
+    close(secs(collectives.ring_all_reduce, on, 1e9), 6 * (0.25 + 0.75))  # six phases of a quarter
 
 
 def test_a_slow_link_slows_a_ring_by_its_factor_and_leaves_other_pairs_alone():
     slow = dataclasses.replace(GIGA, upload_bits=(8e9, 8e9, 8e9, 8e8))
     on = links(4, slow)
     close(secs(collectives.ring_all_reduce, on, 1e9)[3], 15.0)
-    end = secs(collectives.ppermute, links(4, slow), [(0, 1), (1, 0), (2, 3), (3, 2)], 1e9)
-    close(end, [1.0, 1.0, 10.0, 10.0])
-    # a slow download of worker 2 holds who sends to it, and nobody else
-    slow_down = dataclasses.replace(GIGA, download_bits=(8e9, 8e9, 8e8, 8e9))
     close(
-        secs(collectives.ppermute, links(4, slow_down), [(0, 1), (1, 0), (3, 2)], 1e9), [1.0, 1.0, 10.0, 10.0]
+        links(4, slow).phase(np.zeros(4), np.arange(4), np.array([1, 0, 3, 2]), 1e9), [1.0, 1.0, 10.0, 10.0]
     )
 
 
@@ -155,7 +147,12 @@ def test_rounds_meet_over_the_graphs_of_the_library():
     machine = sim.Machine(backward_secs=(1.0, 1.0, 1.0, 5.0))
     run = sim.simulate("gasloc_1peer", PARAMS, 4, GIGA, machine, local_steps=2, repeats=2)
     pool = sim.METHODS["gasloc_1peer"].optimizer.pool(4)
-    message = pool.bytes_per_round(sum(math.prod(x.shape) for x in jax.tree.leaves(PARAMS)), _plain()) / 1e9
+    message = (
+        pool.bytes_per_round(
+            sum(math.prod(x.shape) for x in jax.tree.leaves(PARAMS)), gasloc_jax.make_payload(None)
+        )
+        / 1e9
+    )
     ends, compute = np.zeros(4), np.array([2.0, 2.0, 2.0, 10.0])
     for number in range(2):
         ready = ends + compute
@@ -168,10 +165,6 @@ def test_rounds_meet_over_the_graphs_of_the_library():
     close(np.delete(one.idle_secs, fast), 0.0)
     all_wait = sim.simulate("diloco", PARAMS, 4, GIGA, machine, local_steps=2, repeats=1)
     close(all_wait.idle_secs[:3], 8.0)
-
-
-def _plain():
-    return gasloc_jax.make_payload(None)
 
 
 @pytest.mark.parametrize("name", ["scape_d0.1_index", "diloco", "gasloc_2peer"])
@@ -227,19 +220,12 @@ def cell(name, workers=4, **changes):
 
 
 def test_cells_are_compared_with_their_own_compute_and_link():
-    ideal = sim.Network(upload_bits=1.0)
-    dense = cell("adams")
-    exact = 0.4 + 8 * dense["bytes_per_step"] / 1e8
-    row, faster = sim.compare(
-        [dense | {"step_secs": exact / 1.1, "kernel": "any"}, dense | {"bandwidth": 1e9}],
-        PARAMS,
-        4,
-        network=ideal,
-    )
+    dense, with_headers = cell("adams"), 9014 / 8948
+    exact = 0.4 + 8 * dense["bytes_per_step"] / 1e8 * with_headers
+    cells = [dense | {"step_secs": exact / 1.1, "kernel": "any"}, dense | {"bandwidth": 1e9}]
+    row, faster = sim.compare(cells, PARAMS, 4)
     assert row.predicted_secs == pytest.approx(exact) and row.error == pytest.approx(0.1)
     assert faster.predicted_secs == pytest.approx(0.4 + (exact - 0.4) / 10)
-    (with_headers,) = sim.compare([dense], PARAMS, 4)
-    assert with_headers.predicted_secs == pytest.approx(0.4 + (exact - 0.4) * 9014 / 8948)
 
 
 @pytest.mark.parametrize(
@@ -256,12 +242,8 @@ def test_cells_are_compared_with_their_own_compute_and_link():
         (lambda: sim.Network(upload_bits=(1.0, math.nan)), "upload_bits must be finite"),
         (lambda: sim.Network(upload_bits=1.0, upload_latency_secs=-1.0), ">= 0, got -1.0"),
         (lambda: sim.Network(upload_bits=1.0, payload_fraction=1.5), r"payload_fraction must be in \(0, 1\]"),
-        (lambda: sim.Network(upload_bits=1.0, algorithm="star"), "'ring' or 'tree', got 'star'"),
         (lambda: sim.Machine(update_secs=-1.0), "update_secs must be finite and >= 0"),
         (lambda: links(3, sim.Network(upload_bits=(1.0, 2.0))), "each of 3 workers, got 2 numbers"),
-        (lambda: secs(collectives.ppermute, links(2), [(0, 2)], 1.0), "workers 0 to 1, got 0 to 2"),
-        (lambda: secs(collectives.ppermute, links(3), [(0, 1), (2, 1)], 1.0), "receives at most once"),
-        (lambda: secs(collectives.ppermute, links(2), [(0, 0)], 1.0), "same worker as sender and receiver"),
         (lambda: sim.compare([{"method": "adams"}], PARAMS, 4), "lacks bandwidth, step_secs"),
         (lambda: sim.compare([cell("adams", step_secs=0.0)], PARAMS, 4), "step_secs of a cell must be"),
         (lambda: sim.compare([cell("adams", bytes_per_step=9e9)], PARAMS, 4), "parameters and workers that were"),
