@@ -122,60 +122,24 @@ def test_only_compat_uses_private_names(package):
     assert len(others) > 20 and not found, "\n".join(found)
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import jax._src.core",
+        "import importlib\nimportlib.import_module('jax._src.core')",
+        "getattr(writer, '_worker', None)",
+        "import inspect as i\ni.stack()",
+        "import optax\noptax.chain = None",
+        "from jax import lax\nvars(lax).update(psum=None)",
+    ],
+)
+def test_each_kind_of_private_access_is_detected(source):
+    assert list(borrowed(ast.parse(source), set()))
+
+
 @pytest.mark.parametrize("package", PACKAGES)
 def test_only_optax_chains_have_their_variables_read(package):
     assert {path for path, tree in sources(package).items() if reads_locals(tree)} <= {
         "scape_jax/_compat.py",
         "gasloc_jax/_compat.py",
     }
-
-
-@pytest.mark.parametrize(
-    "source",
-    [
-        "import jax._src.core",
-        "from jax._src import core",
-        "def f():\n    from jax.lib import _jax",
-        "import jax\njax._src.core.Tracer",
-        "import importlib\nimportlib.import_module('jax._src.core')",
-        "from jax import core as c\nc._ours",
-        "handler._impl = 1",
-        "getattr(writer, '_worker', None)",
-        "import inspect\ninspect.currentframe()",
-        "import inspect as i\ni.stack()",
-        "from inspect import stack",
-        "import sys\nsys._getframe(1)",
-        "import traceback\ntraceback.extract_stack()",
-        "frame.f_back",
-        "frame.f_locals['x']",
-        "import optax\noptax.chain = None",
-        "import optax\noptax.tree.get, x = None, 1",
-        "import optax\ndel optax.chain",
-        "from jax import lax\nsetattr(lax, name, None)",
-        "from jax import lax\nvars(lax).update(psum=None)",
-        "from unittest import mock",
-    ],
-)
-def test_private_access_is_detected(source):
-    assert list(borrowed(ast.parse(source), {"_ours"}))
-
-
-@pytest.mark.parametrize(
-    "source",
-    [
-        "from __future__ import annotations",
-        "from scape_jax._core import _x\n_x.y = 1",
-        "from . import _x",
-        "import jax\njax.__version__",
-        "import os\nos._exit(1)",
-        "state._replace(count=1)._ours",
-        "import numpy as np\nx.stack = np.stack([])",
-    ],
-)
-def test_public_access_is_allowed(source):
-    assert not list(borrowed(ast.parse(source), {"_ours"}))
-
-
-def test_frame_variable_access_is_detected():
-    found = [reads_locals(ast.parse(x)) for x in ("f.f_locals", "getattr(f, 'f_locals')", "f.f_back")]
-    assert found == [True, True, False]

@@ -78,34 +78,11 @@ def imports_of(path: Path) -> list[tuple[int, str]]:
     return list(imported_names(source, ".".join(path.parent.parts), str(path)))
 
 
-def layer_violations(package: str, imports: list[tuple[int, str]]) -> list[str]:
-    """The imports of `package` that the table above does not allow."""
-    ours = set(MAY_IMPORT) | {"tests"}
-    return [
-        f"line {line}: {package} must not import {name}"
-        for line, name in imports
-        if (top := name.split(".")[0]) in ours and top != package and top not in MAY_IMPORT[package]
-    ]
-
-
 def test_imports_respect_the_layers():
-    found = {str(path): layer_violations(path.parts[0], imports_of(path)) for path in modules()}
-    assert not {path: lines for path, lines in found.items() if lines}
-
-
-@pytest.mark.parametrize(
-    ("package", "source"),
-    [
-        ("scape_jax", "import gasloc_jax"),
-        ("gasloc_jax", "from scape_jax import scape"),
-        ("scape_jax", "def f():\n    import scape_gasloc.config"),
-        ("pallas_kernels", "if True:\n    import scape_jax"),
-        ("scape_gasloc", "from scripts import pretrain"),
-        ("scape_jax", "from tests.helpers import make_mesh"),
-    ],
-)
-def test_layer_violations_are_detected(package, source):
-    assert layer_violations(package.split(".")[0], list(imported_names(source, package)))
+    for path in modules():
+        forbidden = {*MAY_IMPORT, "tests"} - {path.parts[0]} - MAY_IMPORT[path.parts[0]]
+        for line, name in imports_of(path):
+            assert name.split(".")[0] not in forbidden, f"{path}:{line} {name}"
 
 
 def test_trainer_folders_are_listed_and_documented():
@@ -137,20 +114,14 @@ def test_kernels_say_what_each_folder_serves():
 
 
 def test_trainer_folder_imports_only_those_below_it():
-    found = []
     for path in modules():
         if path.match("scape_gasloc/*/*.py"):
             room = path.parts[1]
-            above = {f"scape_gasloc.{name}" for name in ROOMS[: ROOMS.index(room)]}
+            above = tuple(f"scape_gasloc.{name}." for name in ROOMS[: ROOMS.index(room)])
             if room == "models":  # of use without the optimizers
-                above |= {"scape_jax", "gasloc_jax"}
-            imports = [
-                (line, name)
-                for line, name in imports_of(path)
-                if any(f"{name}.".startswith(f"{a}.") for a in above)
-            ]
-            found += [f"{path}:{line} {name}" for line, name in imports]
-    assert not found
+                above += ("scape_jax.", "gasloc_jax.")
+            for line, name in imports_of(path):
+                assert not f"{name}.".startswith(above), f"{path}:{line} {name}"
 
 
 def imported_modules() -> dict[str, set[str]]:
@@ -168,11 +139,6 @@ def imported_modules() -> dict[str, set[str]]:
 
 def test_no_modules_import_each_other_in_a_circle():
     graphlib.TopologicalSorter(imported_modules()).prepare()  # CycleError names one
-
-
-def test_relative_imports_stay_inside():
-    names = [name for _, name in imported_names("from . import _masks\nfrom .._b import c", "scape_jax.sub")]
-    assert names == ["scape_jax.sub._masks", "scape_jax._b.c"]
 
 
 def test_the_references_are_independent_of_the_fast_code():

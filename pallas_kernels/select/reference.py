@@ -191,7 +191,7 @@ def select_words(
         return jnp.zeros((count * rows.row_words,), jnp.uint32)
     grid = jnp.pad(x, (0, rows.block - rows.last), constant_values=jnp.nan).reshape(rows.count, rows.block)
     row = jnp.arange(count, dtype=jnp.int32)
+    k = jnp.where(row == rows.count - 1, rows.keeps_last, rows.k) if k is None else k
     if first_row is not None:
         return pack(select(grid.at[row + first_row].get(mode="fill", fill_value=jnp.nan), k)).reshape(-1)
-    k = jnp.where(row == rows.count - 1, rows.keeps_last, rows.k) if k is None else k
     return pack(select(grid, k)).reshape(-1)[: rows.words]

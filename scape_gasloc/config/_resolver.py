@@ -133,7 +133,8 @@ def adapt(now: Resolution) -> Resolution:
         now.preset and now.problems and config.mesh.sound and config.data.sound and config.schedule.sound
     ):
         return now
-    remedies, values = _remedies(now), {}
+    remedies = _remedies(now)
+    values: dict[str, Any] = {}
     for key in _blamed_settings(now):
         values |= remedies.get(key, {})
     values = {key: x for key, x in values.items() if key not in now.typed and x != now.values[key]}

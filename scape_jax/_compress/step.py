@@ -117,7 +117,8 @@ def _reduce_owned(
     messages, updated = [], []
     for n, x in enumerate(series):
         local, mean = x.map(_reduce, local_parts[n], codecs[n], _by_group(received[n].remainder), errors[n])
-        messages.append(Message(*factors[n], mean))
+        a, b = factors[n]
+        messages.append(Message(a, b, mean))
         updated.append(local)
     return messages, updated
 

@@ -108,7 +108,10 @@ def growth_by_powers(one_round, pool, momentum):
 @pytest.mark.parametrize("momentum", [0.5, 0.9])
 @pytest.mark.parametrize(
     ("topology", "workers"),
-    [*((gj.exponential(), n) for n in (4, 5, 6, 8, 16)), (gj.ring(), 8), (gj.complete(), 4), (gj.random_pairs(), 2)],
+    [
+        *((gj.exponential(), n) for n in (4, 5, 6, 8, 16)), (gj.ring(), 8), (gj.complete(), 4), (gj.random_pairs(), 2),
+        (gj.mixing_matrix(0.6 * np.eye(5) + 0.4 * np.roll(np.eye(5), 1, axis=0)), 5),  # complex eigenvalues
+    ],
 )  # fmt: skip
 def test_growth_in_turn_matches_the_whole_cycle(topology, workers, momentum):
     pool = topology.build(workers)
@@ -118,13 +121,6 @@ def test_growth_in_turn_matches_the_whole_cycle(topology, workers, momentum):
     ):
         expected = growth_by_powers(one_round, pool, momentum)
         np.testing.assert_allclose(pool.growth(*recursion), expected, rtol=1e-4)
-
-
-def test_growth_of_a_matrix_that_is_not_symmetric_matches_reference():
-    """Messages one way round: eigenvalues are complex, and one matrix of second moments would be an estimate."""
-    pool = gj.mixing_matrix(0.6 * np.eye(5) + 0.4 * np.roll(np.eye(5), 1, axis=0)).build(5)
-    expected = growth_by_powers(nesterov_step, pool, 0.9)
-    np.testing.assert_allclose(pool.growth(*nesterov_recursion(0.9)), expected, rtol=1e-4)
 
 
 def test_documented_growth_factors_hold():

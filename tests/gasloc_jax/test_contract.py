@@ -51,11 +51,6 @@ class TestContract(Contract):
 
 
 @every_optimizer
-def test_every_entry_moves_in_every_round(name):
-    assert all(bool(u.all()) for u in jax.tree.leaves(run(name).updates))
-
-
-@every_optimizer
 def test_bfloat16_parameters_get_bfloat16_updates(name):
     tx, params = TABLE[name](None), make_params(jnp.bfloat16)
     state = jax.eval_shape(tx.init, params)

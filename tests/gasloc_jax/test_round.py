@@ -9,11 +9,9 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
-from jax.sharding import NamedSharding, PartitionSpec
 
 import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import (
-    gradient_of,
     loss_fn,
     make_batches,
     make_mesh,
@@ -135,46 +133,21 @@ def test_state_counts_rounds_and_steps():
     assert r.metrics[0]["local_steps"].tolist() == [1, 2, 3, 1]
 
 
-@functools.cache
-def plain() -> gj.Round:
-    return make_round(gj.gasloc(axis_name="worker"), WORKERS, optax.sgd(0.1, momentum=0.5))
-
-
-def fresh() -> tuple[gj.Round, gj.RoundState]:
-    return plain(), plain().init(make_params())
-
-
 def test_halves_equal_the_round():
     """Local part and exchange as two programs, which a driver times apart: the same numbers."""
-    round, state = fresh()
-    _, other = fresh()
+    round = make_round(gj.gasloc(axis_name="worker"), WORKERS, optax.sgd(0.1, momentum=0.5))
+    state, other = round.init(make_params()), round.init(make_params())
     for t in range(3):
-        batches = placed(round, t)
-        state, metrics = round(state, batches, [3, 1, 2, 3])
-        other, local_metrics = round.local(other, batches, [3, 1, 2, 3])
+        batches = make_batches(WORKERS, MOST, seed=t)
+        state, metrics = round(state, batches, np.array([3, 1, 2, 3]))
+        other, local_metrics = round.local(other, jax.device_put(batches, round.batch_sharding), [3, 1, 2, 3])
         assert other.anchor is not None
         other = round.exchange(other)
         assert_close(on_host(local_metrics), on_host(metrics))
     assert_close(on_host(other), on_host(state))
 
 
-def test_loss_is_the_mean_over_a_worker_s_own_steps():
-    round, state = fresh()
-    batches = make_batches(WORKERS, MOST, seed=0)
-    _, metrics = round(state, batches, [3, 1, 2, 3])
-    params = [make_params() for _ in range(WORKERS)]
-    for n, steps in enumerate([3, 1, 2, 3]):
-        losses, trace = [], None
-        for i in range(steps):
-            losses.append(float(loss_fn(params[n], {k: x[n, i] for k, x in batches.items()})))
-            g = gradient_of(batches)(params[n], n, i)
-            trace = g if trace is None else {k: g[k] + 0.5 * trace[k] for k in g}
-            params[n] = {k: params[n][k] - 0.1 * trace[k] for k in g}
-        np.testing.assert_allclose(metrics["loss"][n], np.mean(losses), rtol=1e-5)
-    assert metrics["wire_bytes"] == 4 * sum(x.size for x in make_params().values())
-
-
-def test_a_step_s_own_metrics_are_averaged():
+def test_metrics_are_the_means_over_a_worker_s_own_steps():
     def step(params, state, batch):
         return params, state + 1, {"loss": jnp.sum(batch), "position": state.astype(jnp.float32)}
 
@@ -187,6 +160,7 @@ def test_a_step_s_own_metrics_are_averaged():
     _, metrics = round(round.init({"w": jnp.ones(2)}), batches, [4, 2])
     assert np.asarray(metrics["loss"]).tolist() == [1.5, 4.5]
     assert np.asarray(metrics["position"]).tolist() == [1.5, 0.5]
+    assert metrics["wire_bytes"] == 2 * 4
 
 
 def test_round_accepts_nnx_state_none_and_empty_leaves():
@@ -234,14 +208,3 @@ def test_round_finds_the_exchange_inside_optax_wrappers():
     params, _ = one(optax.masked(gj.diloco(0.5, axis_name="worker"), mask))
     assert_close(params["embedding"], plain_params["embedding"])
     assert params["scale"][0] != params["scale"][1], "a masked leaf is never exchanged"
-
-
-def test_round_accepts_sharded_batches():
-    round, state = fresh()
-    batches = make_batches(WORKERS, MOST)
-    sharding = round.batch_sharding
-    assert sharding == NamedSharding(round.mesh, PartitionSpec("worker"))
-    on_devices = jax.tree.map(lambda x: jax.device_put(x, sharding), batches)
-    a, _ = round(state, on_devices, 2)
-    b, _ = round(round.init(make_params()), batches, np.array([2] * WORKERS))
-    assert_bit_equal(on_host(a), on_host(b))

@@ -52,23 +52,17 @@ def records(name: str, mesh: Any) -> Any:
 
 
 @long
-@pytest.mark.parametrize("name", CASES)
-def test_shared_devices_match_separate_devices(name):
-    shape = CASES[name][0]
-    assert_close(records(name, shared(*shape)), records(name, make_mesh(*shape)), "params")
-
-
-@long
 @pytest.mark.parametrize(
     ("name", "options"),
     [
+        *((name, {}) for name in CASES),
         ("late fragments", {"together": True}),
         ("scape in islands", {"devices": 2}),
         ("scape in islands", {"together": True}),
     ],
     ids=str,
 )
-def test_sharing_options_match_separate_devices(name, options):
+def test_shared_devices_match_separate_devices(name, options):
     shape = CASES[name][0]
     assert_close(records(name, shared(*shape, **options)), records(name, make_mesh(*shape)), "params")
 

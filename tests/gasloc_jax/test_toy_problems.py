@@ -1,6 +1,5 @@
-"""Every outer optimizer finds minima: four toy problems on one worker, and the common minimum of eight that differ."""
+"""Every outer optimizer finds the common minimum of eight workers that differ."""
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -8,12 +7,11 @@ import pytest
 
 import gasloc_jax as gj
 from tests.gasloc_jax.side_by_side import make_mesh
-from tests.scape_jax.test_toy_problems import assert_at_the_minimum, initial_params, problems
 
 # The defaults of nesterov_gossip are unstable for most numbers of workers.
 pytestmark = pytest.mark.filterwarnings("ignore:the outer step is unstable")
 
-ROUNDS, STEPS = 300, 5
+STEPS = 5
 
 OUTERS = {
     "gasloc": lambda axis: gj.gasloc(axis_name=axis),
@@ -26,36 +24,6 @@ OUTERS = {
     "local_dadam": lambda axis: gj.local_dadam(axis_name=axis),
     "noloco": lambda axis: gj.noloco(axis_name=axis),
 }
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("name", ["gasloc", "local", "noloco", "local_dadam"])
-def test_finds_the_minimum(name):
-    """Five steps of Adam inside a round, one worker."""
-    # The default's momentum makes each drift count 0.7 / (1 - 0.9) = 7 times in the end.
-    rate = optax.cosine_decay_schedule(0.02 if name == "gasloc" else 0.05, ROUNDS * STEPS)
-    outer, inner, losses = OUTERS[name](None), optax.adam(rate), problems()
-
-    @jax.jit
-    def minimise(params):
-        def step(carry, _):
-            params, state = carry
-            grads = jax.grad(lambda p: sum(losses(p).values()))(params)
-            updates, state = inner.update(grads, state, params)
-            return (optax.apply_updates(params, updates), state), None
-
-        def one_round(carry, _):
-            anchor, inner_state, outer_state = carry
-            (local, inner_state), _ = jax.lax.scan(step, (anchor, inner_state), length=STEPS)
-            delta = jax.tree.map(jnp.subtract, anchor, local)
-            updates, outer_state = outer.update(delta, outer_state, anchor)
-            return (optax.apply_updates(anchor, updates), inner_state, outer_state), None
-
-        carry = (params, inner.init(params), outer.init(params))
-        (params, _, _), _ = jax.lax.scan(one_round, carry, length=ROUNDS)
-        return params, losses(params)
-
-    assert_at_the_minimum(*minimise(initial_params()))
 
 
 @pytest.mark.long

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from pallas_kernels import apply_pass as op
 from pallas_kernels._rows import Rows
 from tests.helpers import assert_bit_equal, assert_close
-from tests.pallas_kernels.reference_numpy import numpy_pack, numpy_scatter, numpy_unpack
+from tests.pallas_kernels.reference_numpy import numpy_pack, numpy_scatter
 from tests.pallas_kernels.test_rows import (
     CUTS,
     B,
@@ -127,17 +127,17 @@ def check(form, rows, static, had_m, mask, seed=0, words=None):
 
 @pytest.mark.sampled
 @every_form
-@pytest.mark.parametrize("name", SETTINGS)
-def test_step_matches_reference(form, name):
-    """Several rows with a short last one."""
-    check(form, CUTS[4], SETTINGS[name], *some_masks(CUTS[4]))
-
-
-@pytest.mark.sampled
-@every_form
-@pytest.mark.parametrize("rows", CUTS[:4] + CUTS[5:], ids=str)
-def test_step_matches_reference_at_any_length(form, rows):
-    check(form, rows, {}, *some_masks(rows))
+@pytest.mark.parametrize(
+    ("name", "rows"),
+    [
+        *((name, CUTS[4]) for name in SETTINGS),  # several rows with a short last one
+        *(("parameters", rows) for rows in CUTS[:4] + CUTS[5:]),
+        pytest.param("parameters", Rows(2 * 4096 + 100, 4096, 705, 17), marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_step_matches_reference(form, name, rows):
+    check(form, rows, SETTINGS[name], *some_masks(rows))
 
 
 @pytest.mark.long
@@ -177,16 +177,6 @@ def test_a_skipped_step_changes_no_bit(form, name, data):
     assert_bit_equal(np.asarray(got.last), numpy_pack(had_m))
     if arrays["age"] is not None:
         assert_bit_equal(np.asarray(got.age), arrays["age"])
-
-
-@pytest.mark.long
-@every_form
-def test_default_block_matches_reference(form):
-    """k odd, whole rows of 4096 and a short one."""
-    rows = Rows(2 * 4096 + 100, 4096, 705, 17)
-    had_m, mask = some_masks(rows)
-    assert numpy_unpack(numpy_pack(mask), rows.size).sum() == 2 * 705 + 17
-    check(form, rows, {}, had_m, mask)
 
 
 @pytest.mark.long

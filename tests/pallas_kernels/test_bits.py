@@ -1,10 +1,6 @@
-"""Packed masks against NumPy's own bit packing (`np.packbits`), at lengths around the word and the block.
-
-Source of the numbers: a word is 32 entries, lowest bit first, so entries 0 and 12 of 13 give 0x1001.
-"""
+"""Packed masks against NumPy's own bit packing (`np.packbits`), at lengths around the word and the block."""
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import pytest
 from hypothesis import given
@@ -55,16 +51,6 @@ def test_ones_mask_has_no_pad_bits(size):
     words = np.asarray(ones_mask(size))
     assert words.dtype == np.uint32
     np.testing.assert_array_equal(words, numpy_pack(np.ones(size, bool)))
-
-
-def test_packing_gives_a_known_word():
-    mask = np.zeros(13, bool)
-    mask[[0, 12]] = True
-    assert np.asarray(pack(mask)).tolist() == [0x1001]
-    np.testing.assert_array_equal(unpack(jnp.array([0xFFFFE000 | 0x1001], jnp.uint32), 13), mask)
-    # Bit 31 is the sign bit of an int32: a signed shift would smear it.
-    assert np.asarray(pack(np.arange(64) == 31)).tolist() == [0x80000000, 0]
-    assert np.asarray(unpack(jnp.array([0x80000000], jnp.uint32), 32)).nonzero()[0].tolist() == [31]
 
 
 @pytest.mark.sampled

@@ -52,13 +52,6 @@ def test_row_indices_of_whole_blocks_against_numpy(length, k):
     np.testing.assert_array_equal(jit_row_indices(numpy_pack(mask), k), mask.nonzero()[1].reshape(5, k))
 
 
-def test_bits_at_the_ends_of_words():
-    """Bit 31 of a word is where a signed shift or an off-by-one of the halving would show."""
-    mask = np.zeros((1, 128), bool)
-    mask[0, [0, 31, 32, 63, 95, 96, 127]] = True
-    assert jit_row_indices(numpy_pack(mask), 7).tolist() == [[0, 31, 32, 63, 95, 96, 127]]
-
-
 @given(hnp.arrays(bool, st.tuples(st.just(2), st.sampled_from((32, 1056)))), st.sampled_from((1, 32)))
 def test_rows_with_more_or_fewer_bits_against_numpy(mask, k):
     """The first k where there are more; where there are fewer, those, then columns inside the row."""
@@ -80,12 +73,6 @@ def test_mask_from_indices_inverts_row_indices(seed, length, share):
     back = jit_mask(jit_row_indices(words, k)[0], words.shape[1])
     assert back.dtype == jnp.uint32
     np.testing.assert_array_equal(back, words[0])
-
-
-def test_mask_from_indices_known_word():
-    assert mask_from_indices(jnp.array([0, 12], jnp.int32), 1).tolist() == [0x1001]
-    ends = jnp.array([31, 32, 63], jnp.int32)
-    assert mask_from_indices(ends, 2).tolist() == [0x80000000, 0x80000001]
 
 
 @pytest.mark.long

@@ -99,15 +99,18 @@ def test_triton_takes_over_where_pallas_cannot_be_lowered(has_triton, monkeypatc
 
 @pytest.mark.long
 def test_the_package_does_without_pallas_triton():
-    """As with a JAX that has lost it."""
+    """As with a JAX that has lost it. Triton itself is there, but nobody has asked for it."""
     code = (
         "import sys; sys.modules['jax.experimental.pallas.triton'] = None\n"
         "import jax.numpy as jnp, scape_jax\n"
         "from pallas_kernels import _pallas, compact\n"
-        "assert not {'jax.experimental.pallas', 'triton'} & set(sys.modules), 'imported before their use'\n"
+        "assert not {'jax.experimental.pallas', 'triton', 'jax_triton'} & set(sys.modules), 'imported before their use'\n"
         "assert not _pallas.has_backend(); print(compact.mask_rows(jnp.arange(5)[None], 5))"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
+    with_triton = os.environ | {"PYTHONPATH": f"{deviceless.ROOT}{os.pathsep}{deviceless.triton_folder()}"}
+    done = subprocess.run(
+        [sys.executable, "-c", code], env=with_triton, capture_output=True, text=True, timeout=120
+    )
     assert done.stdout == "[31]\n", done.stderr
 
 
@@ -173,21 +176,6 @@ def test_what_is_not_installed_is_named(op, module, monkeypatch):
         NotImplementedError, match=rf"needs {module.replace('_', '-')}.*pip install jax-triton"
     ):
         jax.eval_shape(functools.partial(fn, implementation="triton"), *arrays)
-
-
-@pytest.mark.long
-def test_triton_is_imported_by_nobody_who_does_not_ask_for_it():
-    code = "import sys, pallas_kernels.select, scape_jax; print({'triton', 'jax_triton'} & {*sys.modules})"
-    paths = os.pathsep.join([str(deviceless.ROOT), str(deviceless.triton_folder())])
-    done = subprocess.run(
-        [sys.executable, "-c", code],
-        env=os.environ | {"PYTHONPATH": paths},
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=True,
-    )
-    assert done.stdout == "set()\n"
 
 
 @pytest.mark.parametrize(

@@ -116,28 +116,21 @@ def wide(x: np.ndarray, fill) -> np.ndarray:
 @long
 @every_form
 @few
-@given(data=st.data(), rows=st.sampled_from([*CUTS, Rows(B + 1, B, 0)]))
-def test_select_against_numpy(form, data, rows):
-    x = data.draw(leaves(rows.size))
-    got = jitted(select.select_rows, form, **cut_of(rows))(x)
-    assert_bit_equal(
-        np.asarray(got), numpy_pack(selected(x, [rows.k] * (rows.count - 1) + [rows.keeps_last], B))
-    )
+@given(
+    data=st.data(),
+    rows=st.sampled_from([*CUTS, Rows(B + 1, B, 0)]),
+    dtype=st.sampled_from((jnp.float32, jnp.bfloat16)),
+)
+def test_select_against_numpy(form, data, rows, dtype):
+    x = data.draw(leaves(rows.size, dtype))
+    want = selected(x, [rows.k] * (rows.count - 1) + [rows.keeps_last], B)
+    assert_bit_equal(np.asarray(jitted(select.select_rows, form, **cut_of(rows))(x)), numpy_pack(want))
 
 
 def selected(x, k, block):
     grid = np.full((-(-x.size // block), block), np.nan, np.float32)
     grid.reshape(-1)[: x.size] = x.astype(np.float32)
     return numpy_select(grid, k).reshape(-1)[: x.size]
-
-
-@long
-@every_form
-@few
-@given(x=leaves(2 * B + 33, jnp.bfloat16), k=st.sampled_from((5, 21)))
-def test_select_of_bfloat16_with_a_static_k_against_numpy(form, x, k):
-    got = jitted(select.select_rows, form, k=k, k_last=3, block=B)(x)
-    assert_bit_equal(np.asarray(got), numpy_pack(selected(x, [k, k, 3], B)))
 
 
 @every_form

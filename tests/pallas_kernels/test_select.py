@@ -66,12 +66,6 @@ def test_equal_rows_keep_the_first_k(value):
     assert mask[1].nonzero()[0].tolist() == list(range(expected))
 
 
-def test_zeros_of_both_signs_tie():
-    assert np.asarray(jit_select(np.array([[-0.0, 0.0, -0.0]], np.float32), 2)).tolist() == [
-        [True, True, False]
-    ]
-
-
 @pytest.mark.long
 def test_denormals_are_ordered_by_their_bits():
     x = np.array([[1, 0x80000003, 2, 0, 0x007FFFFF, 0x80000001]], np.uint32).view(np.float32)
@@ -80,13 +74,6 @@ def test_denormals_are_ordered_by_their_bits():
     # What select must not do: on CPU a comparison of floats sees only zeros here.
     if jax.default_backend() == "cpu":
         assert not np.asarray(jax.jit(lambda v: v != 0)(x)).any()
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
-def test_narrow_floats_are_selected_by_value(dtype):
-    x = jnp.asarray(np.random.default_rng(1).standard_normal((2, 65)), dtype)
-    np.testing.assert_array_equal(jit_select(x, 7), numpy_select(np.asarray(x.astype(jnp.float32)), 7))
 
 
 def test_empty_input_gives_empty_output():

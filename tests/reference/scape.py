@@ -41,9 +41,6 @@ class Settings:
     staleness_power: float = 0.0
 
 
-# ---- equations shared by all methods
-
-
 def adams(m_prev: np.ndarray, m: np.ndarray, g_in_v: np.ndarray, t: int, s: Settings) -> np.ndarray:
     """Computes the AdamS update u_t from m_{t-1}, m_t and the gradient that enters v_t."""
     b1, b2, eps, correction = s.b1, s.b2, s.eps, s.bias_correction
@@ -116,9 +113,6 @@ def largest(score: np.ndarray, k: int) -> np.ndarray:
     return mask
 
 
-# ---- rows, owners and density levels
-
-
 def owned_rows(size: int, s: Settings) -> list[list[slice]]:
     """Returns, for each worker, the rows of a leaf in which it selects the mask.
 
@@ -157,15 +151,15 @@ def density_of_mask_selected_in(t: int, s: Settings) -> float:
     return s.density ** (j / n)
 
 
-# ---- methods
-
-
 class _Method:
     def __init__(self, params: Tree, settings: Settings):
         self.s = settings
         self.params = {path: np.array(p, np.float64) for path, p in params.items()}
         self.dense = {path: is_dense(path, np.shape(p), settings) for path, p in params.items()}
         self.m = self._zeros()
+        # Only for the methods whose workers share a mask.
+        self.mask = {path: np.ones(p.shape, bool) for path, p in self.params.items()}
+        self.waited = self._zeros()
         self.count = 0
         self.skipped = 0
         self.grad_norm = 0.0
@@ -174,15 +168,13 @@ class _Method:
     def _zeros(self) -> Tree:
         return {path: np.zeros_like(p) for path, p in self.params.items()}
 
-    def step(self, grads: Sequence[Tree], **options) -> None:
+    def step(self, grads: Sequence[Tree]) -> None:
         """Takes one step on all workers. If any gradient is not finite, only `skipped` changes."""
-        if len(grads) != self.s.num_workers:
-            raise ValueError(f"grads must hold {self.s.num_workers} dicts, one per worker, got {len(grads)}.")
         if not all_finite(grads):
             self.skipped += 1
             return
         grads = [{path: np.asarray(g, np.float64) for path, g in worker.items()} for worker in grads]
-        update = self._update(grads, self.count + 1, **options)
+        update = self._update(grads, self.count + 1)
         eta = self.s.learning_rate(self.count) if callable(self.s.learning_rate) else self.s.learning_rate
         for path, theta in self.params.items():
             self.params[path] = theta - eta * (update[path] + self.s.weight_decay * theta)
@@ -204,12 +196,8 @@ class Scape(_Method):
     def __init__(self, params: Tree, settings: Settings):
         super().__init__(params, settings)
         self.e = [self._zeros() for _ in range(settings.num_workers)]
-        self.mask = {path: np.ones(p.shape, bool) for path, p in self.params.items()}
-        self.waited = {path: np.zeros(p.shape) for path, p in self.params.items()}
-        self.scores: list[Tree] = []
 
-    def _update(self, grads: Sequence[Tree], t: int, next_mask: Masks | None = None) -> Tree:
-        # `next_mask` replaces what `refresh` would choose.
+    def _update(self, grads: Sequence[Tree], t: int) -> Tree:
         s, b1, mask, m = self.s, self.s.b1, self.mask, self.m
         mt = [
             {path: b1 * m[path] + (1 - b1) * g[path] + e[path] for path in m}
@@ -242,9 +230,7 @@ class Scape(_Method):
             path: np.where(on, 0, np.minimum(self.waited[path] + 1, MAX_WAIT)) for path, on in mask.items()
         }
         self.scores = [{path: np.abs(x) for path, x in mt_n.items()} for mt_n in mt]
-        if next_mask is not None:
-            self.mask = next_mask
-        elif (t - 1) % s.mask_every == 0:
+        if (t - 1) % s.mask_every == 0:
             self.mask = refresh(self.scores, self.dense, density_of_mask_selected_in(t, s), s)
         return update
 
@@ -264,8 +250,6 @@ class Compensated(_Method):
         self.sharded = sharded
         self.r = [self._zeros() for _ in range(settings.num_workers)]
         self.c = self._zeros()
-        self.mask = {path: np.ones(p.shape, bool) for path, p in self.params.items()}
-        self.waited = self._zeros()
 
     def _update(self, grads: Sequence[Tree], t: int) -> Tree:
         s, b1, update = self.s, self.s.b1, self._zeros()
@@ -304,12 +288,8 @@ class Replay(_Method):
         }
         self.v = self._zeros()  # Adam's; AdamS has none
         self.r = [self._zeros() for _ in range(settings.num_workers)]
-        self.mask = {path: np.ones(p.shape, bool) for path, p in self.params.items()}
-        self.waited = {path: np.zeros(p.shape) for path, p in self.params.items()}
-        self.scores: list[Tree] = []
 
-    def _update(self, grads: Sequence[Tree], t: int, next_mask: Masks | None = None) -> Tree:
-        # `next_mask` replaces what `refresh` would choose.
+    def _update(self, grads: Sequence[Tree], t: int) -> Tree:
         s, b1, mask = self.s, self.s.b1, self.mask
         total = [{path: r[path] + g[path] for path in r} for r, g in zip(self.r, grads, strict=True)]
         self.r = [{path: np.where(mask[path], 0.0, x[path]) for path in x} for x in total]
@@ -337,9 +317,7 @@ class Replay(_Method):
             path: np.where(on, 0, np.minimum(self.waited[path] + 1, MAX_WAIT)) for path, on in mask.items()
         }
         self.scores = [{path: np.abs(x) for path, x in r.items()} for r in self.r]
-        if next_mask is not None:
-            self.mask = next_mask
-        elif (t - 1) % s.mask_every == 0:
+        if (t - 1) % s.mask_every == 0:
             self.mask = refresh(self.scores, self.dense, density_of_mask_selected_in(t, s), s)
         return update
 
@@ -374,24 +352,20 @@ class TopK(Dense):
     def __init__(self, params: Tree, settings: Settings, rule: str = "adamw"):
         super().__init__(params, settings, rule)
         self.residual = [self._zeros() for _ in range(settings.num_workers)]
-        self.masks: list[Masks] = []
 
-    def _update(self, grads: Sequence[Tree], t: int, masks: list[Masks] | None = None) -> Tree:
-        # `masks`, one for each worker, replace what the workers would choose.
+    def _update(self, grads: Sequence[Tree], t: int) -> Tree:
         total = [
             {path: g[path] + r[path] for path in self.m} for g, r in zip(grads, self.residual, strict=True)
         ]
-        self.scores: list[Tree] = [{path: np.abs(x) for path, x in worker.items()} for worker in total]
-        self.masks = [self._select_masks(score) for score in self.scores] if masks is None else masks
-        pairs = list(zip(total, self.masks, strict=True))
+        pairs = [(x, self._select_masks(x)) for x in total]
         self.residual = [{path: np.where(on[path], 0.0, x[path]) for path in self.m} for x, on in pairs]
         mean = {p: np.mean([np.where(on[p], x[p], 0.0) for x, on in pairs], axis=0) for p in self.m}
         return self._adam_update(self._clip(mean), t)
 
-    def _select_masks(self, score: Tree) -> Masks:
+    def _select_masks(self, total: Tree) -> Masks:
         return {
             path: np.ones(x.shape, bool)
             if self.dense[path]
-            else largest(x.reshape(-1), keep_of(x.size, self.s.density)).reshape(x.shape)
-            for path, x in score.items()
+            else largest(np.abs(x).reshape(-1), keep_of(x.size, self.s.density)).reshape(x.shape)
+            for path, x in total.items()
         }

@@ -15,7 +15,7 @@ from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data.token_file import write_tokens
 from scape_gasloc.report import metrics
-from scape_gasloc.train import abstract_state, restore, save, train
+from scape_gasloc.train import abstract_state, build, restore, save, train
 from tests import quick_compile
 
 ROOT = Path(__file__).parents[2]
@@ -60,6 +60,18 @@ def train_in(setup, folder, *, resume=False):
         runs.new_folder(settings.update(setup.config, {"run.folder": str(folder)}))
     outcome = train(setup, folder, resume=resume, out=(out := io.StringIO()))
     return outcome, metrics.read(folder), out.getvalue()
+
+
+def logged(records, key="loss"):
+    """The values of `key` in the records that have it."""
+    return [record[key] for record in records if key in record]
+
+
+def losses_of(config, folder, *, resume=False, says=""):
+    """The losses of a run that succeeds and prints `says`."""
+    outcome, records, told = train_in(build(config), folder, resume=resume)
+    assert outcome.exit_code == 0 and says in told, told
+    return logged(records)
 
 
 def advance(setup, state, steps):

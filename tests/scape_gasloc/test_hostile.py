@@ -19,11 +19,11 @@ from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.checkpoint._integrity import FILE, find_damage, seal
 from scape_gasloc.commands import pretrain as script
+from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.models import import_hf
 from scape_gasloc.train import build, start
 from tests import helpers
-from tests.scape_gasloc.data.test_token_file import _Hostile
 from tests.scape_gasloc.runs_for_tests import restored, save_run, tiny
 from tests.test_layering import ROOT, imported_names, modules
 
@@ -95,6 +95,14 @@ def test_nothing_can_execute_what_is_in_a_file():
 )  # fmt: skip
 def test_code_executing_calls_are_detected(source):
     assert executing(source)
+
+
+class _Hostile:
+    def __init__(self, target):
+        self.target = target
+
+    def __reduce__(self):
+        return open, (self.target, "w")
 
 
 @pytest.fixture
@@ -304,11 +312,13 @@ def test_a_tokenizer_is_a_known_name_or_a_file_there_is(name):
         get_tokenizer(name)
 
 
-def test_a_tokenizers_file_is_data(hostile, tmp_path):
+def test_a_pickle_as_a_tokenizer_or_as_tokens_is_refused(hostile, tmp_path):
     path = tmp_path / "tokenizer.json"
     path.write_bytes(pickle.dumps(hostile))
     with pytest.raises(ValueError, match=f"{path} must hold the tokenizer.json"):
         get_tokenizer(path)
+    with pytest.raises(ValueError, match=f"must start with .* in {path}"):
+        open_tokens(path)
 
 
 def test_a_pickle_as_a_model_is_refused(tmp_path, hostile):

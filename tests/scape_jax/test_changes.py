@@ -13,7 +13,7 @@ from flax import nnx, serialization
 import scape_jax
 from pallas_kernels import _dispatch
 from scape_jax._core.exchange import communicating_states
-from scape_jax._scape import consistency, decay_factor
+from scape_jax._scape import decay_factor
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
 from tests.scape_jax.own_steps import tree_step
 from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, make_step, on_host
@@ -109,19 +109,6 @@ def test_no_gradient_is_lost_or_sent_twice_when_the_density_changes(name, densit
     ].mean(0)
     np.testing.assert_allclose(new.h["kernel"].mean(0), unsent, atol=1e-5)
     assert np.bitwise_count(new.mask["kernel"]).sum() == 10 * round(64 * density) + round(63 * density)
-
-
-def test_rows_are_cut_or_filled_from_their_start():
-    rng = np.random.default_rng(0)
-    bits, length = rng.random((200, 96)) < rng.random((200, 1)), rng.integers(0, 97, 200, np.int32)
-    keep = rng.integers(0, length + 1).astype(np.int32)
-    pack = lambda x: np.packbits(x, axis=1, bitorder="little").view(np.uint32)  # noqa: E731
-    fitted = jax.jit(consistency._fit_rows)(pack(bits), keep, length)
-    for row, k, n in zip(bits, keep, length, strict=True):
-        row[n:] = False
-        surplus = row.sum() - k
-        row[np.flatnonzero(row == (surplus > 0))[: abs(surplus)]] ^= True
-    np.testing.assert_array_equal(fitted, pack(bits))
 
 
 def restore(store, saved, like, folder):

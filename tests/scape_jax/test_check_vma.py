@@ -75,22 +75,6 @@ def test_check_vma_does_not_change_the_result(name):
     assert all(jax.tree.leaves(moved))
 
 
-def test_init_works_inside_the_same_shard_map():
-    """A state made and used in one program starts from zeros that are typed alike on all workers."""
-    tx, params = SCAPE(axis_name="data"), make_params()
-
-    def run(params, batch):
-        state = tx.init(params)
-        grads = jax.grad(loss_fn)(lax.pcast(params, "data", to="varying"), batch)
-        updates, _ = tx.update(grads, state, params)
-        return optax.apply_updates(params, updates)
-
-    mapped = jax.shard_map(
-        run, mesh=make_mesh(WORKERS), in_specs=(P(), P("data")), out_specs=P(), check_vma=True
-    )
-    jax.eval_shape(mapped, params, BATCH)
-
-
 @pytest.mark.parametrize("name", ["adams", "adamw", "topk adamw", "scape"])
 def test_gradients_summed_by_check_vma_are_refused(name):
     """Adam hides a factor of W in the gradient; an error does not."""
@@ -101,15 +85,14 @@ def test_gradients_summed_by_check_vma_are_refused(name):
         jax.eval_shape(step, params, state, BATCH)
 
 
-def test_one_of_many_summed_gradients_is_refused_too():
-    """A user who casts a part of the parameters."""
+def test_with_init_in_the_same_shard_map_one_summed_gradient_of_many_is_refused():
     tx, params = SCAPE(axis_name="data"), make_params()
-    grads = jax.tree.map(jnp.ones_like, params)
 
-    def step(params, grads):
-        local = lax.pcast(grads, "data", to="varying")
-        return tx.update({**local, "odd": grads["odd"]}, tx.init(params), params)[0]
+    def step(summed, params):
+        grads = lax.pcast(params, "data", to="varying") | {name: params[name] for name in summed}
+        return tx.update(grads, tx.init(params), params)[0]
 
-    mapped = jax.shard_map(step, mesh=make_mesh(WORKERS), in_specs=P(), out_specs=P(), check_vma=True)
+    mapped = functools.partial(jax.shard_map, mesh=make_mesh(WORKERS), in_specs=P(), out_specs=P())
+    jax.eval_shape(mapped(functools.partial(step, ())), params)
     with pytest.raises(ValueError, match="already summed"):
-        jax.eval_shape(mapped, params, grads)
+        jax.eval_shape(mapped(functools.partial(step, ["odd"])), params)

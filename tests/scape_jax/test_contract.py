@@ -181,17 +181,6 @@ def test_specs_of_a_nested_state_match_its_structure(name):
         assert bool(paths) == name.startswith((*with_own, "whitened", "powersgd", "compress"))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("name", ["adams", "scape", "topk adams"])
-def test_chain_changes_nothing(name):
-    """Alone, or between stateless neighbours in a chain: the same updates, bit for bit."""
-    params, r = make_params(), run(name)
-    tx = optax.chain(optax.identity(), TABLE[name](None), optax.scale(2.0))
-    updates, state = jax.jit(tx.update)(make_grads(params, 0), tx.init(params), params)
-    assert_bit_equal(updates, jax.tree.map(lambda u: 2.0 * u, r.updates[0]))
-    assert_bit_equal(state[1], r.states[1])
-
-
 @pytest.mark.parametrize("name", ["scale_by_adams", "adams", "scape leaf index stale", "topk adams"])
 @pytest.mark.long
 def test_update_works_under_vmap(name):

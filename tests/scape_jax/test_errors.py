@@ -179,44 +179,27 @@ def test_unbound_axis_is_refused(make):
         step_of(make(1e-3, axis_name="model")).init(make_params())
 
 
-@pytest.mark.parametrize("tx", [optax.adamw(1e-3), scape_jax.scale_by_adams()], ids=["adamw", "adams"])
-def test_transformation_that_exchanges_nothing_is_refused(tx):
-    with raises(ValueError, "tx does not exchange gradients between workers", "all_reduce_gradients"):
+SHARED, GROUPS = SCAPE(axis_name="data"), {"layer": "a", "odd": "b", "temp": "a"}
+DIVERGING = {
+    # Each worker would train a model of its own, and nothing would tell.
+    "adamw": (optax.adamw(1e-3), "tx does not exchange gradients between workers", "all_reduce_gradients"),
+    "scale_by_adams": (scape_jax.scale_by_adams(), "tx does not exchange gradients"),
+    "scape without the axis": (scape_jax.scape(1e-3), "same update", "'layer/bias'", "axis_name='data'"),
+    "adams without the axis": (scape_jax.adams(1e-3), "same update", "'layer/bias'", "axis_name='data'"),
+    "one group": (optax.partition({"a": SHARED, "b": optax.sgd(0.1)}, GROUPS), "same update", "'odd'"),
+    # The trace would be stored as one array but hold W values: a checkpoint would keep only one of them.
+    "state first": (optax.chain(optax.trace(0.9), SHARED), "'0/trace/layer/bias'", "after the exchange"),
+    # Each worker would decide for itself, and those that exchange would wait for those that do not.
+    "MultiSteps": (optax.chain(optax.MultiSteps(SHARED, 2)), "MultiSteps", "make_train_step(accumulate="),
+    "apply_if_finite": (optax.chain(optax.apply_if_finite(SHARED, 3)), "forever", "skip_nonfinite=True"),
+}
+
+
+@pytest.mark.parametrize("name", DIVERGING)
+def test_optimizer_with_which_workers_would_differ_is_refused(name):
+    tx, *parts = DIVERGING[name]
+    with raises(ValueError, *parts):
         step_of(tx).init(make_params())
-
-
-@pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.adams])
-def test_optimizer_without_the_axis_is_refused(make):
-    """Without it each worker would train a model of its own, and nothing would tell."""
-    with raises(ValueError, "same update", "'layer/bias'", "axis_name='data'"):
-        step_of(make(1e-3)).init(make_params())
-
-
-def test_group_that_does_not_exchange_is_refused():
-    tx = optax.partition(
-        {"a": SCAPE(axis_name="data"), "b": optax.sgd(0.1)}, {"layer": "a", "odd": "b", "temp": "a"}
-    )
-    with raises(ValueError, "same update", "'odd'", "all_reduce_gradients"):
-        step_of(tx).init(make_params())
-
-
-def test_stateful_transformation_before_the_exchange_is_refused():
-    """It would be stored as one array but hold W values: a checkpoint would keep only one of them."""
-    with raises(ValueError, "equal on all workers", "'0/trace/layer/bias'", "after the exchange"):
-        step_of(optax.chain(optax.trace(0.9), SCAPE(axis_name="data"))).init(make_params())
-
-
-@pytest.mark.parametrize(
-    ("wrap", "parts"),
-    [
-        (lambda tx: optax.MultiSteps(tx, 2), ("MultiSteps", "running sum", "make_train_step(accumulate=")),
-        (lambda tx: optax.apply_if_finite(tx, 3), ("apply_if_finite", "forever", "skip_nonfinite=True")),
-    ],
-)
-def test_wrappers_that_look_at_local_gradients_are_refused(wrap, parts):
-    """Each worker would decide for itself, and those that exchange would wait for those that do not."""
-    with raises(ValueError, "same on all workers", *parts):
-        step_of(optax.chain(wrap(SCAPE(axis_name="data")))).init(make_params())
 
 
 def test_bad_accumulation_is_refused():
@@ -251,22 +234,16 @@ def test_parameters_that_differ_name_leaf_and_worker():
         step_of(SCAPE(axis_name="data")).init(params)
 
 
-def test_every_difference_in_the_bits_is_seen():
-    """A plain sum would miss these: two entries swapped, -0.0 for 0.0, a change in the last bit."""
-    same = np.array([0.0, 1.0, 2.0, 3.0], np.float32)
-    swapped, negative_zero = same[[0, 2, 1, 3]], np.where(same == 0, np.float32(-0.0), same)
-    last_bit = np.where(same == 3, np.nextafter(same, np.float32(4)), same)
-    for other in (swapped, negative_zero, last_bit):
-        with raises(ValueError, "start from the same parameters", "'w'", "worker(s) [1]"):
-            scape_jax.check_equal_on_workers({"w": array_of_workers([same, other])}, make_mesh(2))
-    scape_jax.check_equal_on_workers({"w": array_of_workers([same, same])}, make_mesh(2))
-
-
-def test_norm_scales_of_one_and_of_zero_differ():
-    """Sums of their bits by odd weights are equal for 64 x 64 entries."""
-    params = {"w": array_of_workers([np.full((64, 64), x, np.float32) for x in (0, 1)])}
-    with raises(ValueError, "'w'", "worker(s) [1]"):
-        scape_jax.check_equal_on_workers(params, make_mesh(2))
+@pytest.mark.parametrize(
+    "values",
+    [([1, 2], [2, 1]), ([0.0], [-0.0]), ([1], [1 + 2**-23]), (np.zeros((64, 64)), np.ones((64, 64)))],
+    ids=["swapped", "sign of zero", "last bit", "equal sums of bits by odd weights"],
+)
+def test_differences_that_a_sum_would_miss_are_seen(values):
+    one, other = map(np.float32, values)
+    with raises(ValueError, "start from the same parameters", "'w'", "worker(s) [1]"):
+        scape_jax.check_equal_on_workers({"w": array_of_workers([one, other])}, make_mesh(2))
+    scape_jax.check_equal_on_workers({"w": array_of_workers([one, one])}, make_mesh(2))
 
 
 BAD_BATCHES = {

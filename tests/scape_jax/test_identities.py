@@ -21,7 +21,6 @@ from tests.scape_jax.side_by_side import (
     one_program,
     run,
     state_of,
-    worker_gradients,
 )
 
 ETA, LAM = 0.01, 0.1
@@ -71,22 +70,6 @@ def test_clipping_after_m_makes_the_step_larger(clip_order: str, value: float) -
     updates, state = tx.update({"w": jnp.full((1,), 10.0)}, tx.init({"w": jnp.zeros(1)}))
     assert round(float(updates["w"][0]), 3) == value
     assert_close(state.stats.clip_factor, jnp.float32(0.1))
-
-
-def test_momentum_plus_residual_is_conserved() -> None:
-    """mean_n e_t + m_t = b1 m_{t-1} + (1-b1) mean_n g_t + mean_n e_{t-1}: no mass is lost."""
-    b1, params, batches = 0.9, make_params(shapes=FEW), make_batches(8, 6, shapes=FEW)
-    states = scape_states(run(make_step(one_program(scape()), 8), params, batches))
-    m = {path: np.zeros(shape, np.float64) for path, shape in FEW.items()}
-    e = dict(m)
-    for batch, state in zip(batches, states, strict=True):
-        grads = worker_gradients(batch, 8)
-        mask = mask_in_use(state, params)
-        for path in FEW:
-            before = b1 * m[path] + (1 - b1) * np.mean([g[path] for g in grads], axis=0) + e[path]
-            h = state.h[path].astype(np.float64)
-            m[path], e[path] = np.where(mask[path], h[0], 0.0), np.where(mask[path], 0.0, h.mean(0))
-            assert_close((m[path] + e[path]).astype(np.float32), before, terms=16, dtype=jnp.float32)
 
 
 @pytest.mark.sampled

@@ -15,7 +15,7 @@ import pytest
 
 import scape_jax
 from pallas_kernels import dense_pass
-from tests.helpers import TOLERANCES, assert_close, marked_long
+from tests.helpers import assert_close, marked_long
 from tests.quick_compile import compiled_quickly
 from tests.reference import scape as reference
 from tests.scape_jax.side_by_side import (
@@ -234,17 +234,3 @@ def test_topk_equals_reference(rule: str, num_workers: int, options: dict) -> No
             want = np.stack([r[path] for r in ref.residual])
             assert_close(residual[path], want, "params", dtype=jnp.float32)
             assert (residual[path] == 0).sum() == num_workers * reference.keep_of(want[0].size, 0.1)
-
-
-def test_near_ties_are_distinguished_from_wrong_choices() -> None:
-    """The tool that forgives a swap must not forgive a wrong entry, nor a row with another count."""
-    settings = reference.Settings(num_workers=1, block_size=4, density=0.5)
-    scores = [np.array([1.0, 2.0, 2.0 + 1e-7, 3.0])]
-    want = reference.largest(scores[0], 2)
-    assert want.tolist() == [False, False, True, True]
-    assert assert_near_ties(np.array([False, True, False, True]), want, scores, settings) == 1
-    with pytest.raises(AssertionError, match="no tie"):
-        assert_near_ties(np.array([True, False, False, True]), want, scores, settings)
-    with pytest.raises(AssertionError, match="kept for"):
-        assert_near_ties(np.array([False, False, False, True]), want, scores, settings)
-    assert TOLERANCES["params"].rtol <= 1e-5

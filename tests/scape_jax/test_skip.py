@@ -132,10 +132,7 @@ def test_update_alone_adds_nothing_on_a_skip(name: str) -> None:
     grads = [{path: x[0] for path, x in b.items()} for b in make_batches(1, 2, shapes=SHAPES)]
     update, state = jax.jit(tx.update), tx.init(params)
     for t in range(2):
-        spoilt = {
-            "bias": grads[t]["bias"],
-            "w": np.where(grads[t]["w"] == grads[t]["w"].max(), np.nan, grads[t]["w"]),
-        }
+        spoilt = grads[t] | {"w": np.where(grads[t]["w"] == grads[t]["w"].max(), np.nan, grads[t]["w"])}
         updates, after = update(spoilt, state, params)
         assert_bit_equal(on_host(optax.apply_updates(params, updates)), params)
         assert_bit_equal(but_stats(on_host(after)), but_stats(on_host(state)))

@@ -81,14 +81,6 @@ def logistic_minimum() -> float:
     return float(f(flat))
 
 
-def assert_at_the_minimum(params: Any, final: dict[str, jax.Array]) -> None:
-    assert float(final["quadratic"]) < 1e-3
-    assert float(final["rosenbrock"]) < 1e-2
-    np.testing.assert_allclose(params["rosenbrock"], [1.0, 1.0], atol=0.1)
-    assert float(final["factors"]) < 1e-2
-    assert float(final["logistic"]) < logistic_minimum() + 1e-3
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_finds_the_minimum(name):
@@ -106,7 +98,9 @@ def test_finds_the_minimum(name):
         return params, losses(params), state
 
     params, final, state = minimise(initial_params())
-    assert_at_the_minimum(params, final)
+    assert final["quadratic"] < 1e-3 and final["factors"] < 1e-2 and final["rosenbrock"] < 1e-2
+    np.testing.assert_allclose(params["rosenbrock"], [1.0, 1.0], atol=0.1)
+    assert final["logistic"] < logistic_minimum() + 1e-3
     if name.startswith("scape"):
         figures = scape_jax.telemetry(state)
         assert float(figures["density"]) < 0.35, "the factors were not sparse: this would test AdamS"

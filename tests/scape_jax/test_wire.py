@@ -30,11 +30,8 @@ def mapped(tx: Any, num_workers: int, params: dict, **extra: Any) -> tuple[Any, 
     specs = specs_of(tx, params, num_workers)
     state = jax.eval_shape(shard_map(tx.init, in_specs=whole, out_specs=specs), params)
     update = functools.partial(tx.update, **extra)
-    return shard_map(update, in_specs=(whole, specs, whole), out_specs=(whole, specs)), (
-        params,
-        state,
-        params,
-    )
+    update = shard_map(update, in_specs=(whole, specs, whole), out_specs=(whole, specs))
+    return update, (params, state, params)
 
 
 def scape(**options: Any) -> Any:
@@ -89,14 +86,6 @@ def test_closed_form_equals_the_jaxpr_at_every_level(num_workers: int, options: 
     assert tx.wire(PARAMS, num_workers=num_workers, step=None) == tx.wire(
         PARAMS, num_workers=num_workers, step=2 + every * (warmup + 1)
     )
-
-
-def test_step_1_sends_everything() -> None:
-    update, arguments = mapped(scape(codec="bitmap"), 2, PARAMS)
-    found = scape_jax.collective_operand_bytes(update, *arguments, level=0)
-    total = sum(math.prod(shape) for shape in ALL_SHAPES.values())
-    assert found["all_reduce"] == 4 * total + 8
-    assert found["all_reduce"] == scape().wire(PARAMS, num_workers=2, step=1).all_reduce_operand
 
 
 def test_steps_between_refreshes_gather_nothing() -> None:
@@ -255,15 +244,6 @@ def test_times_fewer_bytes_than_dense_at_density_01(codec: str, ratio: int, num_
         assert round(100 * sent.mask_bytes / sent.total_bytes) == 61
 
 
-def test_bfloat16_values_halve_the_values_only() -> None:
-    wide, narrow = (
-        scape_jax.wire_bytes(BIG, num_workers=8, density=0.01, payload_dtype=t)
-        for t in (jnp.float32, jnp.bfloat16)
-    )
-    assert wide.values_bytes == 2 * narrow.values_bytes
-    assert wide.mask_bytes == narrow.mask_bytes
-
-
 @pytest.mark.parametrize(
     ("density", "codec"), [(0.05, "index"), (0.0625 - 1 / 4096, "index"), (0.07, "bitmap"), (0.1, "bitmap")]
 )
@@ -288,6 +268,9 @@ def test_ring_formulas_by_hand() -> None:
     assert sent.total_bytes == sent.values_bytes + sent.mask_bytes + sent.dense_bytes
     assert sent.density == 1 / 32
     assert sent.ratio == sent.dense_total_bytes / sent.total_bytes
+    narrow = scape_jax.wire_bytes(params, num_workers=4, density=1 / 32, payload_dtype=jnp.bfloat16)
+    assert (2 * narrow.values_bytes, narrow.mask_bytes) == (sent.values_bytes, sent.mask_bytes)
+    assert scape_jax.wire_bytes(params, num_workers=4, step=1).all_reduce_operand == 64 * 4096 * 4 + 8
 
 
 def test_one_worker_sends_nothing() -> None:

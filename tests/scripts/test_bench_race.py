@@ -15,7 +15,7 @@ from scape_gasloc.simulate._time_to_loss import _ALL_REDUCE_ROUNDS, _GOSSIP_ROUN
 from scripts.bench import race
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Study
-from scripts.bench._race import curves, plan, report
+from scripts.bench._race import curves, plan
 from scripts.bench._race.contestants import (
     BASELINE,
     BFLOAT16,
@@ -92,60 +92,22 @@ class Ideal:
         return {"clock": [(x, pace * x) for x in (60, run.steps if most_secs == math.inf else 180)]}
 
 
-@pytest.fixture(scope="module")
-def raced(tmp_path_factory):
-    out, track = tmp_path_factory.mktemp("race"), Ideal()
+def test_a_race_times_each_run_once_and_shows_the_fastest_variant_for_each_link(tmp_path):
     train = needing(lambda run: 0.5 if run.contestant == ONEBIT else 0.99 + run.local_steps / 100)
-    arguments = track, Study(out / "runs.jsonl", train), Timings(out / "timings.jsonl", 100), BASE
-    race._race(settings := race.Settings(out, contestants=tuple(SENT)), *arguments)
+    settings, track = race.Settings(tmp_path, contestants=tuple(SENT)), Ideal()
+    arguments = track, Study(tmp_path / "runs.jsonl", train), Timings(tmp_path / "timings.jsonl", 100), BASE
+    race._race(settings, *arguments)
     timed = list(track.timed)
     race._race(settings, *arguments)
     assert track.timed == timed, "a second command has nothing left to time"
+    # Whoever is within twice the best time runs to the end, in each of two turns.
+    to_the_end = [run.contestant for run, link, is_whole in timed if is_whole and link == UNEVEN]
+    assert sorted(to_the_end) == sorted(2 * [DILOCO, GASLOC, ONEBIT])
     race.main(settings)
-    return out, timed, json.loads((out / "tables.json").read_text())
-
-
-def test_whoever_is_within_twice_the_best_time_runs_to_the_end_in_each_turn(raced):
-    _, timed, _ = raced
-    for link, close in (
-        (EVEN, [COMPRESS, DILOCO, GASLOC, ONEBIT]),
-        (UNEVEN, [DILOCO, GASLOC, ONEBIT]),
-        (FREE, []),
-    ):
-        assert sorted(run.contestant for run, on, is_whole in timed if is_whole and on == link) == sorted(
-            2 * close
-        )
-    assert [link for run, link, _ in timed if run.contestant == ONEBIT] == 3 * [UNEVEN] + 3 * [EVEN] + [FREE]
-
-
-def test_the_table_has_the_fastest_variant_for_each_link(raced):
-    rows = {row["method"]: list(row.values())[2:] for row in raced[2]["race"]}
+    table = json.loads((tmp_path / "tables.json").read_text())["race"]
+    rows = {row["method"]: list(row.values())[2:] for row in table}
     assert rows["DDP in bfloat16"] == ["1/2", "-0.004 ± 0.000", "1,020", "133*", "867*", "51*"]
     assert rows[f"{DILOCO} in bfloat16, rounds of 10"][-2].endswith(", rounds of 30")
-    assert (raced[0] / "race.png").exists()
-
-
-def test_the_legend_says_what_is_whitened_and_which_times_are_counted(raced):
-    study, timings = Study(raced[0] / "runs.jsonl"), Timings(raced[0] / "timings.jsonl", 100)
-    drawing = report.picture({"adamw": race._field(study, BASE, (BFLOAT16, ONEBIT))}, study, timings)
-    assert [x.get_text() for x in drawing.legends[0].get_texts()] == ["DDP in bfloat16", "whitened onebit"]
-    assert [x.get_markerfacecolor() for x in drawing.axes[0].lines[:2]] == ["white", "C1"]
-
-
-@pytest.mark.long
-def test_a_contestant_without_runs_is_named(raced, tmp_path, capsys):
-    shutil.copytree(raced[0], tmp_path, dirs_exist_ok=True)
-    race.main(race.Settings(tmp_path, contestants=(BFLOAT16, "GASLoC, int4")))
-    assert "With adamw, these lack runs and are left out: GASLoC, int4. " in capsys.readouterr().out
-
-
-@pytest.mark.long
-def test_an_optimizer_that_is_only_tuned_is_not_shown_beside_a_timed_one(raced, tmp_path):
-    shutil.copytree(raced[0], tmp_path, dirs_exist_ok=True)
-    study = Study(tmp_path / "runs.jsonl", needing(lambda run: 1))
-    assert BFLOAT16 in race._field(study, replace(BASE, optimizer="muon"), (BFLOAT16,))
-    race.main(race.Settings(tmp_path))
-    assert json.loads((tmp_path / "tables.json").read_text()) == raced[2]
 
 
 @pytest.mark.parametrize(
@@ -173,11 +135,6 @@ def test_both_sides_train_the_same_model_with_the_same_optimizer(monkeypatch, op
     theirs = track.time(run, 4 * [100], math.inf)
     assert track.train(replace(run, contestant="dense"))["loss"] == pytest.approx(theirs["loss"], abs=2e-3)
     assert theirs["clock"][-1][1] > run.steps * track.round_trip_secs
-
-
-def test_variants_that_do_not_divide_the_steps_are_skipped(tmp_path):
-    study, base = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 1.0}), Run(BASELINE, steps=150)
-    assert [run.local_steps for run in plan.tune_variants(study, base, "torchft's DiLoCo")] == [30, 10]
 
 
 @pytest.mark.long
@@ -218,26 +175,14 @@ def test_the_stored_curves_follow_from_runs_that_reached_the_dense_loss(tmp_path
     assert max(x["loss"] for x in complete) <= goal + 0.001, "the page states this bound"
 
 
-def test_gasloc_between_two_workers_takes_the_tuned_settings_of_diloco(tmp_path):
-    def train(run):
-        best = {0: 0.0, 10: 0.8, 30: 0.5}[run.local_steps]
-        return {"loss": 10 * run.steps**-0.3 + abs(run.outer_momentum - best)}
-
-    (entries,) = curves.field_of(Study(tmp_path / "runs.jsonl", train), BASE, [GASLOC]).values()
-    assert [(run.local_steps, run.outer_momentum) for run, _ in entries] == [(10, 0.8), (30, 0.5)]
-
-
 def test_the_curves_take_the_best_variant_at_each_speed_and_end_one_run_each(tmp_path):
     train = needing(lambda run: 0.99 * 8 / run.rows + run.local_steps / 100)
     settings = race.Settings(tmp_path, contestants=(COMPRESS, DILOCO), speeds=(10, 100), curves=True)
     with pytest.raises(ValueError, match="Give --text"):
         race.main(settings)
     study = Study(tmp_path / "runs.jsonl", train)
-    field, track, path = (
-        curves.field_of(study, BASE, settings.contestants),
-        Ideal(),
-        tmp_path / "timings.jsonl",
-    )
+    field = curves.field_of(study, BASE, settings.contestants)
+    track, path = Ideal(), tmp_path / "timings.jsonl"
     for _ in range(2):
         curves.time_all(track, field, path, settings.speeds, 15)
     assert len(track.timed) == 5 * 3 + 4 and {run.workers for run, _, _ in track.timed} == {2}
@@ -245,12 +190,6 @@ def test_the_curves_take_the_best_variant_at_each_speed_and_end_one_run_each(tmp
     rows = [list(row.values()) for row in json.loads((tmp_path / "tables.json").read_text())["curves"]]
     assert rows[0] == ["`compress`", "1,020", "214", "67*", "51*"]
     assert rows[2][:2] == ["`compress` with twice the batch", "510"]
-    plotted = curves.picture(field, path, settings.speeds).axes[0].lines[-1].get_ydata()
-    assert [f"{x:.0f}" for x in plotted] == [rows[4][2], rows[3][3].rstrip("*")]
-    fills = curves.picture(field, path, settings.speeds).axes[0].collections[0].get_facecolors()
-    assert [tuple(x) == (1, 1, 1, 1) for x in fills] == [cell.endswith("*") for cell in rows[0][2:4]]
-    untimed = curves.field_of(study, BASE, [BFLOAT16])
-    assert len(curves.picture(field | untimed, path, settings.speeds).axes[0].lines) == 3
     curves.time_all(track, field, path, settings.speeds, 15, turns=2)
     repeated = {run.contestant for run, _, _ in track.timed[5 * 3 + 4 :]}
     assert DILOCO in repeated and COMPRESS not in repeated

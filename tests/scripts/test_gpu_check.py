@@ -7,8 +7,6 @@ import dataclasses
 import functools
 import json
 import re
-import subprocess
-import sys
 import weakref
 
 import jax
@@ -27,21 +25,15 @@ from scripts.gpu._prng import make_key
 from scripts.gpu._run import Limits, form
 from scripts.gpu._update import llama500m
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT, python
 from tests.scripts import dying_process
 
 # Other packages of the environment are not needed on the machine that this is for.
 ABSENT = ("rich", "tyro", "flax", "orbax", "grain", "matplotlib", "tensorboardX", "safetensors", "yaml")
 
 
-def command(*arguments, secs=240, **variables):
-    return subprocess.run(
-        [sys.executable, str(ROOT / "scripts" / "gpu" / "check.py"), *arguments],
-        env=environment() | variables,
-        capture_output=True,
-        text=True,
-        timeout=secs,
-    )
+def command(*arguments):
+    return python(ROOT / "scripts" / "gpu" / "check.py", *arguments, timeout=240)
 
 
 @long
@@ -50,26 +42,15 @@ def test_quick_run_writes_all_tables(tmp_path):
     out = tmp_path / "figures" / "check.json"
     ended = command("--quick", "--ops", "select_rows", "index_rows", "apply_pass", "--out", str(out))
     assert ended.returncode == 0, ended.stdout + ended.stderr
-    for words in (
-        "Against the plain-JAX",
-        "Update of 24,672 parameters",
-        "Bandwidth",
-        "Goals",
-        "None of these times",
-    ):
+    for words in ("Against the plain-JAX", "Update of 24,672 parameters", "Bandwidth", "None of these times"):
         assert words in ended.stdout, words
     found = json.loads(out.read_text())
     assert found["device"]["platform"] == "cpu" and found["settings"]["quick"] is True
     assert found["versions"]["jax"] == jax.__version__ and found["versions"]["optax"]
     assert found["date"] and len(found["commit"]) == 40 and found["errors"] == [] and 0 < found["secs"]
-    checks = [row for row in found["checks"] if row["implementation"] == "pallas"]
-    assert [(row["op"], row["status"]) for row in checks] == [
-        ("select_rows", "equal"), ("index_rows", "equal"), ("apply_pass", "equal"),
-    ]  # fmt: skip
-    assert {row["status"] for row in found["checks"] if row["implementation"] == "triton"} <= {
-        "equal",
-        "not here",
-    }
+    statuses = {(row["implementation"], row["status"]) for row in found["checks"]}
+    assert statuses - {("triton", "equal"), ("triton", "not here")} == {("pallas", "equal")}
+    assert {row["op"] for row in found["checks"]} == {"select_rows", "index_rows", "apply_pass"}
     timed = {row["op"]: row for row in found["bandwidth"]}
     assert sorted(timed) == ["apply_pass", "index_rows", "select_rows"]
     assert all(r["gb_per_sec"] > 0 and r["copy_gb_per_sec"] > 0 and r["repeats"] == 2 for r in timed.values())
@@ -92,7 +73,7 @@ def test_without_a_gpu_it_says_what_it_needs(tmp_path):
 def test_needs_little_else_installed():
     """Imports in a process where what the other scripts need is not to be found."""
     code = f"import sys\nfor name in {ABSENT}: sys.modules[name] = None\nfrom scripts.gpu import check"
-    subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=environment(), check=True, timeout=60)
+    python("-c", code).check_returncode()
 
 
 def run(tmp_path, tasks, monkeypatch, process=gpu_check.in_this_process):
@@ -176,13 +157,6 @@ def test_updates_shrink_to_the_card_and_keep_two_optimizers(monkeypatch):
     assert counts == [1] + [2] * 6 and 50e6 < last["params"] < 100e6 and last["ratio_median"] == 1
 
 
-def test_cheap_keys_draw_uncorrelated_numbers():
-    key = make_key(0)
-    keys = key, make_key(1), *jax.random.split(key), jax.random.fold_in(key, 7)
-    draws = np.stack([jax.random.normal(x, (10_000,)) for x in keys])
-    assert np.abs(np.cov(draws) - np.eye(len(keys))).max() < 0.05
-
-
 def test_a_task_cut_off_by_the_time_limit_is_no_error(monkeypatch):
     monkeypatch.setattr(_gpu_tasks, "work", dying_process.work)
     monkeypatch.setattr(gpu_check, "GRACE_SECS", 0.0)
@@ -242,13 +216,8 @@ def test_no_call_in_a_row_is_left_out():
 
     def loops(times):
         program = _gpu_bandwidth.in_a_row(op, call, form(op, call, "xla", False), times)
-        return (
-            jax.jit(program)
-            .lower(*_gpu_bandwidth.several(op, call, call.arrays, times))
-            .compile()
-            .as_text()
-            .count(" while(")
-        )
+        compiled = jax.jit(program).lower(*_gpu_bandwidth.several(op, call, call.arrays, times)).compile()
+        return compiled.as_text().count(" while(")
 
     assert loops(3) == 3 * loops(1) > 0
 

@@ -13,6 +13,7 @@ from scripts.bench import (
     finetune,
     gasloc_paper,
     nodes,
+    public_scripts,
     scape_paper,
     straggler,
     whitening,
@@ -84,6 +85,14 @@ def test_the_stored_tables_follow_from_the_stored_runs(name, tmp_path):
     assert json.loads((tmp_path / "tables.json").read_text()) == {x: stored[x] for x in TABLES[name]}
 
 
+def test_so_does_the_table_of_public_scripts(tmp_path, monkeypatch):
+    monkeypatch.setattr("scape_jax.keep_heap", lambda: None)
+    stored = RESULTS / "public_scripts"
+    shutil.copy(stored / "runs.jsonl", tmp_path)
+    public_scripts.main(public_scripts.Settings(tmp_path))
+    assert (tmp_path / "tables.json").read_text() == (stored / "tables.json").read_text()
+
+
 @pytest.mark.parametrize(
     ("bench", "given", "said"),
     [
@@ -91,6 +100,7 @@ def test_the_stored_tables_follow_from_the_stored_runs(name, tmp_path):
         (whitening, {"text": RESULTS}, r"has no manifest\.json"),
         (compress, {"sizes": (2.0,)}, "sizes must be among"),
         (finetune, {"methods": ("x",)}, "methods must be among"),
+        (public_scripts, {"scripts": ("rnn",)}, "'Haiku rnn'.*got 'rnn'"),
         (straggler, {"shares": (0.0,)}, "shares must be in"),
         *((bench, {}, "has no runs yet") for bench in (whitening, compress, finetune, scape_paper)),
     ],

@@ -18,7 +18,6 @@ from scape_gasloc import config as settings
 from scape_gasloc._files import names_below, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _snapshot
 from scape_gasloc.checkpoint._integrity import checksum_files
-from scape_gasloc.checkpoint._leaves import by_path, like
 from scape_gasloc.checkpoint._stores import FolderStore
 from tests import helpers
 from tests.helpers import long
@@ -59,13 +58,16 @@ def save(folder, step, params, opt_state, config=CONFIG, **options):
         )
 
 
+def restore(folder, params, opt_state, config=CONFIG, step=None):
+    with Checkpoints(folder) as checkpoints:
+        return checkpoints.restore(params, opt_state, config, step)
+
+
 def test_every_bit_and_sharding_comes_back(tmp_path):
     mesh = helpers.make_mesh(4)
     params, opt_state = make_state(mesh)
     save(tmp_path, 5, params, opt_state)
-    other_params, other_state = make_state(mesh, seed=1)
-    with Checkpoints(tmp_path) as checkpoints:
-        found = checkpoints.restore(other_params, other_state, CONFIG)
+    found = restore(tmp_path, *make_state(mesh, seed=1))
     helpers.assert_bit_equal((found.params, found.opt_state), (params, opt_state))
     assert (found.step, found.data_state, found.totals) == (5, {"step": 5}, {"secs": 0.1})
     for got, want in zip(jax.tree.leaves(found.opt_state), jax.tree.leaves(opt_state), strict=True):
@@ -117,21 +119,20 @@ def test_arrays_may_be_donated_while_they_are_written(tmp_path):
     with Checkpoints(tmp_path) as checkpoints:
         checkpoints.save(1, params, opt_state, config=CONFIG, data_state={}, totals={})
         jax.block_until_ready(overwrite((params, opt_state)))
-    with Checkpoints(tmp_path) as checkpoints:
-        found = checkpoints.restore(*make_state(mesh, seed=1), CONFIG)
+    found = restore(tmp_path, *make_state(mesh, seed=1))
     helpers.assert_bit_equal((found.params, found.opt_state), kept)
 
 
-def test_newest_are_kept_and_the_newest_is_taken(tmp_path):
+def test_newest_are_kept_the_newest_is_taken_and_none_is_overwritten(tmp_path):
     mesh = helpers.make_mesh(2)
-    for step in (1, 2, 3):
-        save(tmp_path, step, *make_state(mesh, seed=step), keep=2)
-    with Checkpoints(tmp_path) as checkpoints:
-        assert checkpoints.steps[-1] == 3
-        assert int(checkpoints.restore(*make_state(mesh), CONFIG).opt_state[0].count) == 6
-        assert int(checkpoints.restore(*make_state(mesh), CONFIG, step=2).opt_state[0].count) == 5
-        with pytest.raises(ValueError, match=r"no checkpoint of step 1 .* holds \[2, 3\]"):
-            checkpoints.restore(*make_state(mesh), CONFIG, step=1)
+    with pytest.raises(ValueError, match=r"no checkpoint in .* Name a run that has saved one"):
+        restore(tmp_path, *make_state(mesh))
+    for seed, step in enumerate((1, 2, 3, 3)):
+        save(tmp_path, step, *make_state(mesh, seed=seed), keep=2)
+    assert restore(tmp_path, *make_state(mesh)).opt_state[0].count == 5
+    assert restore(tmp_path, *make_state(mesh), step=2).opt_state[0].count == 4
+    with pytest.raises(ValueError, match=r"no checkpoint of step 1 .* holds \[2, 3\]"):
+        restore(tmp_path, *make_state(mesh), step=1)
 
 
 def peak_bytes():
@@ -159,73 +160,27 @@ def test_memory_grows_by_one_copy_and_the_second_save_by_none(tmp_path):
     assert grown[1] < 0.5, grown
 
 
-def test_resuming_without_a_checkpoint_is_refused(tmp_path):
-    with (
-        Checkpoints(tmp_path) as checkpoints,
-        pytest.raises(ValueError, match=r"no checkpoint in .* Name a run that has saved one"),
-    ):
-        checkpoints.restore(*make_state(helpers.make_mesh(2)), CONFIG)
-
-
-def test_saving_a_step_twice_keeps_the_first(tmp_path):
-    mesh = helpers.make_mesh(2)
-    save(tmp_path, 1, *make_state(mesh, seed=1))
-    save(tmp_path, 1, *make_state(mesh, seed=2))
-    with Checkpoints(tmp_path) as checkpoints:
-        assert int(checkpoints.restore(*make_state(mesh), CONFIG).opt_state[0].count) == 4
-
-
-@pytest.mark.parametrize(
-    ("shape", "message"),
-    [
-        (
-            {"layers": 3},
-            r"params, of another shape: layers/kernel bfloat16\[2, 8, 8\], must be bfloat16\[3, 8, 8\]",
-        ),
-        ({"layers": 1}, r"layers/kernel bfloat16\[2, 8, 8\], must be bfloat16\[1, 8, 8\]"),
-        ({"width": 4}, r"embedding float32\[5, 8\], must be float32\[5, 4\]"),
-    ],
-)
-def test_other_shapes_are_refused_with_both_settings(tmp_path, shape, message):
-    mesh = helpers.make_mesh(2)
-    save(tmp_path, 1, *make_state(mesh))
-    other = settings.update(CONFIG, {"model.n_layers": 3, "model.width": 64})
-    with Checkpoints(tmp_path) as checkpoints, pytest.raises(ValueError, match=message) as refused:
-        checkpoints.restore(*make_state(mesh, **shape), other)
-    for line in ("nothing was loaded", "model.n_layers: None -> 3", "model.width: None -> 64"):
-        assert line in str(refused.value)
-
-
-def test_other_leaves_are_refused_by_name(tmp_path):
-    mesh = helpers.make_mesh(2)
-    params, (buffers, empty, key) = make_state(mesh)
-    save(tmp_path, 1, params, (buffers, empty, key))
-    plain = {"mu": buffers.h, "count": buffers.count}
-    with (
-        Checkpoints(tmp_path) as checkpoints,
-        pytest.raises(ValueError, match="nothing was loaded") as refused,
-    ):
-        checkpoints.restore(params, plain, CONFIG)
-    assert "opt_state, missing from the checkpoint: count int32[]; mu/kernel" in str(refused.value)
-    assert "opt_state, only in the checkpoint: 0/count int32[]; 0/h/kernel" in str(refused.value)
-
-
-def test_long_lists_are_cut(tmp_path):
+def test_the_checkpoint_of_another_run_is_refused_with_what_differs(tmp_path):
     mesh = helpers.make_mesh(2)
     params, opt_state = make_state(mesh)
     save(tmp_path, 1, params, opt_state)
-    many = {**params, **{f"extra{i}": params["embedding"] for i in range(9)}}
-    with Checkpoints(tmp_path) as checkpoints, pytest.raises(ValueError, match=r"extra3 .*, and 5 more"):
-        checkpoints.restore(many, opt_state, CONFIG)
 
+    def refusal(params, opt_state, **changes):
+        with pytest.raises(ValueError, match="nothing was loaded") as refused:
+            restore(tmp_path, params, opt_state, settings.update(CONFIG, changes))
+        return str(refused.value)
 
-@pytest.mark.parametrize("key", ["model.rope_theta", "optimizer.block_size"])
-def test_settings_that_no_shape_shows_are_refused(tmp_path, key):
-    mesh = helpers.make_mesh(2)
-    save(tmp_path, 1, *make_state(mesh))
-    value = 128 if key.endswith("size") else 0.5
-    with Checkpoints(tmp_path) as checkpoints, pytest.raises(ValueError, match=rf"{key}: .* -> {value}"):
-        checkpoints.restore(*make_state(mesh), settings.update(CONFIG, {key: value}))
+    told = refusal(*make_state(mesh, layers=3, width=4), model={"n_layers": 3, "width": 64})
+    assert "params, of another shape: embedding float32[5, 8], must be float32[5, 4]" in told
+    assert "layers/kernel bfloat16[2, 8, 8], must be bfloat16[3, 4, 4]" in told
+    assert "model.n_layers: None -> 3" in told and "model.width: None -> 64" in told
+    told = refusal(params, {"mu": opt_state[0].h, "count": opt_state[0].count})
+    assert "opt_state, missing from the checkpoint: count int32[]; mu/kernel" in told
+    assert "opt_state, only in the checkpoint: 0/count int32[]; 0/h/kernel" in told
+    assert ", and 5 more" in refusal(params | {f"extra{i}": params["embedding"] for i in range(9)}, opt_state)
+    # No shape shows these two.
+    assert "model.rope_theta: None -> 0.5" in refusal(params, opt_state, model={"rope_theta": 0.5})
+    assert "-> 128" in refusal(params, opt_state, optimizer={"block_size": 128})
 
 
 def test_parameters_load_without_optimizer_state(tmp_path):
@@ -250,20 +205,8 @@ def test_damaged_checkpoint_is_one_clear_error(tmp_path):
     for file in (tmp_path / "checkpoints" / "10" / "params").rglob("*"):
         if file.is_file():
             file.write_bytes(b"damaged" * (1 + file.stat().st_size // 7))
-    with (
-        Checkpoints(tmp_path) as checkpoints,
-        pytest.raises(ValueError, match=r"checkpoints/10 cannot be read.*resume from step 5"),
-    ):
-        checkpoints.restore(params, opt_state, CONFIG)
-
-
-def test_paths_are_readable_and_reversible():
-    tree = (Buffers(1, {"a": {"b": 2}}, 3), [4])
-    assert by_path(tree) == {"0/count": 1, "0/h/a/b": 2, "0/mask": 3, "1/0": 4}
-    assert like(tree, {k: v * 10 for k, v in by_path(tree).items()}) == (
-        Buffers(10, {"a": {"b": 20}}, 30),
-        [40],
-    )
+    with pytest.raises(ValueError, match=r"checkpoints/10 cannot be read.*resume from step 5"):
+        restore(tmp_path, params, opt_state)
 
 
 def test_a_part_that_is_seen_late_is_waited_for(tmp_path):
@@ -294,8 +237,7 @@ def test_a_part_that_is_seen_late_is_waited_for(tmp_path):
 
 def test_random_keys_are_restored(tmp_path):
     save(tmp_path, 1, {"a": jnp.ones(3)}, {"key": jax.random.key(7)})
-    with Checkpoints(tmp_path) as checkpoints:
-        found = checkpoints.restore({"a": jnp.ones(3)}, {"key": jax.random.key(0)}, CONFIG)
+    found = restore(tmp_path, {"a": jnp.ones(3)}, {"key": jax.random.key(0)})
     assert found.opt_state["key"] == jax.random.key(7)
 
 

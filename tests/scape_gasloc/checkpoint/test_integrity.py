@@ -87,15 +87,8 @@ def test_sums_that_are_damaged_or_hostile_load_nothing(folder, text):
 @pytest.fixture(scope="module")
 def finished(corpus, tmp_path_factory):
     """A run with checkpoints of steps 2, 4 and 6."""
-    config = tiny(
-        corpus,
-        run__steps=6,
-        checkpoint__every=2,
-        checkpoint__keep=3,
-        mesh__data=2,
-        optimizer__name="adams",
-    )
-    folder = tmp_path_factory.mktemp("home") / "run"
+    checkpoint, folder = {"every": 2, "keep": 3}, tmp_path_factory.mktemp("home") / "run"
+    config = tiny(corpus, run__steps=6, checkpoint=checkpoint, mesh__data=2, optimizer__name="adams")
     train_in(build(config), folder)
     return config, folder
 
@@ -114,9 +107,7 @@ def hurt(folder, step):
 
 def test_a_damaged_checkpoint_is_named_and_the_one_before_taken(finished, tmp_path):
     """Case 18, and a later save of the same step is whole again."""
-    config, _ = finished
-    folder = tmp_path / "run"
-    shutil.copytree(finished[1], folder)
+    config, folder = finished[0], shutil.copytree(finished[1], tmp_path / "run")
     path = hurt(folder, 6)
     (folder / "checkpoints" / "4" / FILE).unlink()  # its run ended before it could sum it up
     outcome, _, told = train_in(build(settings.update(config, {"run.steps": 8})), folder, resume=True)
@@ -132,9 +123,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_taken(finished, tmp_pa
 
 
 def test_nothing_is_loaded_if_all_checkpoints_are_damaged(finished, tmp_path):
-    config, _ = finished
-    folder = tmp_path / "run"
-    shutil.copytree(finished[1], folder)
+    config, folder = finished[0], shutil.copytree(finished[1], tmp_path / "run")
     paths = [hurt(folder, step) for step in (2, 4, 6)]
     with pytest.raises(ValueError, match="no intact checkpoint in") as refused:
         train_in(build(settings.update(config, {"run.steps": 8})), folder, resume=True)
@@ -151,13 +140,8 @@ def test_every_kth_checkpoint_stays(finished, tmp_path):
 
 
 def test_two_runs_in_one_folder_are_refused(finished, tmp_path):
-    config, _ = finished
-    folder = tmp_path / "run"
-    shutil.copytree(finished[1], folder)
-    with (
-        runs.lock_run(folder),
-        pytest.raises(ValueError, match=r"process \d+ on .* is training in"),
-    ):
+    config, folder = finished[0], shutil.copytree(finished[1], tmp_path / "run")
+    with runs.lock_run(folder), pytest.raises(ValueError, match=r"process \d+ on .* is training in"):
         train_in(build(settings.update(config, {"run.steps": 8})), folder, resume=True)
     with runs.lock_run(folder), pytest.raises(ValueError), runs.lock_run(folder):
         pass

@@ -1,6 +1,6 @@
 """2n steps are n steps, a checkpoint, and n steps more, bit for bit, for every kind of state that a run has (case 15).
 
-test_train.py and test_rounds.py have it of a transformer, in a new process, and with the data's position dropped.
+test_train.py and test_rounds.py have it of a transformer in a new process.
 """
 
 import jax
@@ -78,6 +78,7 @@ CASES = {
         ["residual", "trace"],
     ),
     "islands": (ISLANDS, 4, ["trace", "h"]),
+    "islands with fsdp": ({**ISLANDS, "mesh.fsdp": 2}, 2, ["h"]),
     "diloco": ({**ROUNDS, "outer.name": "diloco"}, 4, ["trace"]),
 }
 
@@ -123,7 +124,7 @@ def without(opt_state, buffer):
     return like(opt_state, leaves | changed)
 
 
-QUICK = ("sharded", "onebit", "fragments in flight")  # test_train.py has plain SCAPE
+QUICK = ("bitmap", "sharded", "onebit", "fragments in flight")
 
 
 @pytest.mark.parametrize("case", [pytest.param(c, marks=() if c in QUICK else long) for c in CASES])

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers import long
+from tests.scape_gasloc.launch.test_launch import alive
 from tests.scape_gasloc.runs_for_tests import ROOT, environment, wait_for
 
 SCRIPT = [sys.executable, str(ROOT / "scripts" / "launch_local.py")]
@@ -31,14 +32,8 @@ class Trace:
 
     def processes(self):
         """Their ids; notes the namespaces that they stand in."""
-        found = []
-        for folder in Path("/proc").glob("[0-9]*"):
-            try:
-                if self.name.encode() in (folder / "environ").read_bytes():
-                    found.append(int(folder.name))
-                    self.namespaces |= namespaces_of(folder)
-            except OSError:  # gone, or somebody else's
-                pass
+        found = alive(self.name)
+        self.namespaces.update(*(namespaces_of(Path(f"/proc/{each}")) for each in found))
         return found
 
     def left(self):
@@ -118,20 +113,8 @@ def test_a_reader_that_leaves_ends_all(trace):
 )
 @long
 def test_output_that_cannot_be_written_is_an_error(trace, redirection, exit_code, message):
-    command = [
-        "sh",
-        "-c",
-        f'exec "$@" {redirection}',
-        "sh",
-        *SCRIPT,
-        "--loopback",
-        "--workers",
-        "1",
-        "--",
-        "echo",
-        "x",
-    ]
-    done = subprocess.run(command, env=trace.environment, capture_output=True, text=True, timeout=60)
+    shell = ["sh", "-c", f'exec "$@" {redirection}', "sh"]
+    done = launch(trace, "--loopback", "--workers", "1", "--", "echo", "x", prefix=shell)
     errors = [line for line in done.stderr.splitlines() if not line.startswith("1 workers on plain")]
     assert done.returncode == exit_code and len(errors) == bool(message), done.stderr
     assert re.match(message, "".join(errors))
@@ -224,12 +207,8 @@ def test_killed_at_any_moment_it_leaves_nothing(trace, why_not, kind):
     """Moments from its first to well after the workers'; after each it starts again."""
     if kind == "namespaces" and why_not:
         pytest.skip(why_not)
-    arguments = [
-        "--workers",
-        "2",
-        *(["--loopback"] if kind == "loopback" else ["--bandwidth", "10mbit"]),
-        "--",
-    ]
+    links = ["--loopback"] if kind == "loopback" else ["--bandwidth", "10mbit"]
+    arguments = ["--workers", "2", *links, "--"]
     random_secs = random.Random(5)
     moments = [0.1 * (i + random_secs.random()) for i in range(8)]
     for moment in [*moments, None] if kind == "namespaces" else [*moments[::3], None]:

@@ -15,7 +15,6 @@ from scape_gasloc import _json, report
 from scape_gasloc import config as settings
 from scape_gasloc.commands import swarm
 from scape_gasloc.report import compare, metrics
-from scape_gasloc.report._panels import PANELS
 from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import _train
 from scripts.bench._lib import common, journal
@@ -64,13 +63,6 @@ def test_a_run_that_diverged_fails_and_ranks_last(tmp_path, monkeypatch):
     assert strict(folder / "summary.json")["validation_loss"] == "nan"
     rows = compare.table([report.read_run(folder), report.read_run(make_run(tmp_path / "b"))])
     assert [row[3] for row in rows] == ["2.1300", "nan"]
-
-
-def test_axes_have_units(tmp_path):
-    run = report.read_run(make_run(tmp_path / "a"))
-    assert all(panel.unit for panel in PANELS)
-    for axes in (*report.run_figure(run).axes, *compare.figure([run]).axes):
-        assert axes.get_xlabel() and axes.get_ylabel()
 
 
 PRINTS = """

@@ -112,17 +112,8 @@ def test_every_command_accepts_odd_paths(tmp_path):
         assert code == 0 and "Warning" not in text, text
         return text
 
-    text = told(
-        "prepare",
-        "--source",
-        f"{ODD} text",
-        "--separator",
-        r"\n",
-        "--validation-fraction",
-        "0.5",
-        "--out",
-        tokens,
-    )
+    split = r"--separator \n --validation-fraction 0.5".split()
+    text = told("prepare", "--source", f"{ODD} text", *split, "--out", tokens)
     assert tokens in shlex.split(text.splitlines()[-1])
     assert f"report: {run}/report.html" in told("train", *small, "--run.steps", "2", "--run.folder", run)
     assert "resuming from step 2" in told("train", "--resume", run, "--run.steps", "3")

@@ -33,20 +33,8 @@ def rows_of(config="llama500m", bandwidth="400gbit", **changes):
 def test_a_plan_prints_every_method_and_one_to_take(capsys):
     assert plan.main("--config llama1p8b --workers 64 --bandwidth 25gbit --densities 0.1 0.03".split()) == 0
     shown = lines(capsys)
-    first = [line.split()[0] for line in shown if line.strip()]
-    for name in (
-        "config:",
-        "adamw",
-        "adams",
-        "onebit_d0.25",
-        "scape_d0.1",
-        "scape_d0.03_bf16",
-        "diloco",
-        "gasloc_1peer",
-        "Take",
-        "Assumed:",
-    ):
-        assert name in first
+    names = "config: adamw onebit_d0.25 scape_d0.1 scape_d0.03_bf16 diloco gasloc_1peer Take Assumed:".split()
+    assert set(names) <= {line.split()[0] for line in shown if line.strip()}
     dense = next(line for line in shown if line.startswith("adams "))
     assert "1.00x" in dense and "14.4 GB" in dense
     text = " ".join(" ".join(shown).split())
@@ -179,13 +167,7 @@ def test_predictions_are_held_against_measured_cells(tmp_path, capsys):
 @pytest.mark.parametrize("reached", ["| numpy\n", "| scape_gasloc.models\n"])
 def test_ctrl_c_during_the_imports_is_a_line(reached):
     """Python tells each module that it has imported, so that the signal comes at a known place."""
-    command = [
-        sys.executable,
-        "-X",
-        "importtime",
-        ROOT / "scripts" / "plan.py",
-        *"--workers 4 --bandwidth 1gbit".split(),
-    ]
+    command = [sys.executable, "-X", "importtime", ROOT / "scripts" / "plan.py", "--bandwidth", "1gbit"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
         try:
             for line in process.stderr:

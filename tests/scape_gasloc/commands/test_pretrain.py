@@ -150,21 +150,11 @@ def test_a_named_kernel_that_cannot_run_is_reported_before_anything_is_compiled(
     ("arguments", "message"),
     [
         (["--config", "demmo"], "Did you mean 'demo'"),
-        (["--config", "nope"], "got 'nope'. Use one of these."),
         (["--resume", "nowhere"], "no run in nowhere"),
         (["--resume", "nowhere", "--config", "demo"], "leave --config out"),
         (["--config", "tiny", "--config-file", "absent.json"], "no settings file at absent.json"),
         (
-            [
-                "--config",
-                "tiny",
-                "--mesh.data",
-                "512",
-                "--data.global_batch",
-                "512",
-                "--mesh.workers_per_device",
-                "1",
-            ],
+            "--config tiny --mesh.data 512 --data.global_batch 512 --mesh.workers_per_device 1".split(),
             "needs 512 devices, this process has 8 (cpu). JAX had already started",
         ),
         (["--config", "tiny", "--data.source", "absent"], "validation.tokens in absent"),

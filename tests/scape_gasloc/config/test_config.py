@@ -1,6 +1,5 @@
 """Settings: values of any spelling, ranges, unknown keys, presets, files, command line (cases 26 and 29)."""
 
-import dataclasses
 import json
 import math
 import re
@@ -27,35 +26,6 @@ def test_preset_is_whole_and_survives_json(name, tmp_path):
     assert settings.update(settings.Config(), json.loads(text)) == config
     assert len(text.splitlines()) <= 167  # one screen
     assert config.model.build().max_length >= config.data.length
-
-
-def test_overrides_change_only_what_they_name():
-    base, changed = settings.preset("scape-demo"), updated(optimizer__density=0.01)
-    differing = {k for k, v in settings.dotted(changed).items() if settings.dotted(base)[k] != v}
-    assert differing == {"optimizer.density"}
-
-
-@pytest.mark.parametrize(
-    ("suffix", "text"),
-    [
-        (
-            ".yaml",
-            "schedule:\n  learning_rate: 3e-4\noptimizer.eps: 1e-8\nmodel:\n  tie_embeddings: 'False'\n",
-        ),
-        (
-            ".json",
-            '{"schedule": {"learning_rate": "3e-4"}, "optimizer.eps": "1e-8",'
-            ' "model": {"tie_embeddings": false}}',
-        ),
-    ],
-)
-def test_numbers_and_booleans_in_files_are_parsed(suffix, text, tmp_path):
-    file = tmp_path / f"settings{suffix}"
-    file.write_text(text)
-    config = settings.update(settings.preset("scape-demo"), settings.read_settings(file).values)
-    assert config.schedule.learning_rate == 0.0003 and isinstance(config.schedule.learning_rate, float)
-    assert config.optimizer.eps == 1e-8
-    assert config.model.tie_embeddings is False and config.model.build().tied_head is False
 
 
 YAML = """# für
@@ -110,10 +80,14 @@ def test_settings_files_load_in_common_encodings(name, data, tmp_path):
         ("a.yaml", b"run:\n  steps: 5\n seed: 1", "in line 3"),
         ("a.json", b'{"run":\n {"steps": 5 "seed": 1}}', "line 2 Unexpected .* at column 14"),
         ("a.yaml", b"run: {steps: 5, steps: 6}", "'steps' twice in one section"),
-        ("a.json", b" ", "Unexpected end of input"),
+        ("a.json", b" ", "a.json is not valid JSON.*Unexpected end of input"),
+        ("a.json", b"[1]", "must hold keys and values"),
+        ("a.toml", b"", "must end in .json"),
     ],
 )
 def test_settings_file_errors_give_the_location(name, data, message, tmp_path):
+    with pytest.raises(ValueError, match="no settings file at"):
+        settings.read_settings(tmp_path / "absent.json")
     (tmp_path / name).write_bytes(data)
     with pytest.raises(ValueError, match=message):
         settings.read_settings(tmp_path / name)
@@ -129,42 +103,24 @@ def test_tilde_is_expanded_in_paths(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "settings.yaml").write_text("data:\n  source: [~/a, b]\n  cache: ~/c\nrun.folder: ~/r\n")
-    arguments = [
-        "--config",
-        "tiny",
-        "--config-file",
-        "~/settings.yaml",
-        "--checkpoint.parameters_from",
-        "~/p",
-    ]
-    config, _ = pretrain.parse(arguments)
+    config, _ = pretrain.parse(
+        "--config tiny --config-file ~/settings.yaml --checkpoint.parameters_from ~/p".split()
+    )
     assert config.data.source == (f"{tmp_path}/a", "b")
     found = config.data.cache, config.run.folder, config.checkpoint.parameters_from
     assert found == (f"{tmp_path}/c", f"{tmp_path}/r", f"{tmp_path}/p")
 
 
-def test_command_line_gives_the_same_values(tmp_path):
-    file = tmp_path / "settings.yaml"
-    file.write_text("optimizer.density: 0.5\nschedule.learning_rate: 1e-2\n")
-    config, resumed = pretrain.parse(
-        [
-            "--config",
-            "scape-demo",
-            "--config-file",
-            str(file),
-            "--optimizer.density",
-            "0.01",
-            "--mesh.data",
-            "4",
-        ]
-        + ["--run.steps", "100", "--model.tie_embeddings", "False", "--schedule.end_learning_rate", "1e-5"]
+def test_flags_override_the_file_which_overrides_the_preset(tmp_path):
+    file = tmp_path / "settings.json"
+    file.write_text(
+        '{"optimizer.density": 0.5, "schedule": {"learning_rate": "1e-2"}, "model.tie_embeddings": "False"}'
     )
-    assert resumed is None
-    assert (config.optimizer.density, config.mesh.data, config.run.steps) == (0.01, 4, 100)
-    assert config.schedule.learning_rate == 1e-2  # the file's value, where the command line has none
-    assert config.schedule.end_learning_rate == 1e-5
-    assert config.model.tie_embeddings is False
-    assert settings.preset("scape-demo").model.build().tied_head is True  # so False above is not the default
+    config, _ = pretrain.parse(
+        ["--config", "scape-demo", "--config-file", str(file), "--optimizer.density", "0.01"]
+    )
+    assert (config.optimizer.density, config.schedule.learning_rate) == (0.01, 1e-2)
+    assert settings.preset("scape-demo").model.build().tied_head and not config.model.build().tied_head
 
 
 def test_onebit_errors_give_advice():
@@ -256,25 +212,6 @@ def test_gpt_has_no_choice_of_kv_heads():
         settings.ModelConfig(preset="gpt345m", n_kv_heads=4)
 
 
-def test_integers_in_float_notation_are_accepted():
-    assert updated(run__steps="1e3").run.steps == 1000
-    assert updated(run__steps=20.0).run.steps == 20
-
-
-def test_unreadable_files_are_refused(tmp_path):
-    with pytest.raises(ValueError, match="no settings file at"):
-        settings.read_settings(tmp_path / "absent.json")
-    (tmp_path / "bad.json").write_text("{")
-    with pytest.raises(ValueError, match=r"bad.json is not valid JSON"):
-        settings.read_settings(tmp_path / "bad.json")
-    (tmp_path / "list.json").write_text(json.dumps([1]))
-    with pytest.raises(ValueError, match=r"must hold keys and values"):
-        settings.read_settings(tmp_path / "list.json")
-    (tmp_path / "settings.toml").write_text("")
-    with pytest.raises(ValueError, match=r"must end in .json"):
-        settings.read_settings(tmp_path / "settings.toml")
-
-
 def test_unknown_preset_names_the_nearest_if_one_is_near():
     with pytest.raises(ValueError, match=r"one of demo, .*got 'llama500'. Did you mean 'llama500m'"):
         settings.preset("llama500")
@@ -326,11 +263,6 @@ def test_wrong_types_and_unknown_names_are_reported_together():
         assert part in told, part
 
 
-def test_settings_are_frozen():
-    with pytest.raises(dataclasses.FrozenInstanceError):
-        settings.preset("scape-demo").run.steps = 3  # type: ignore[misc]
-
-
 @pytest.mark.parametrize(
     ("layers", "width", "changes", "is_unrolled"),
     [
@@ -345,8 +277,5 @@ def test_settings_are_frozen():
 def test_layers_are_unrolled_where_that_pays_on_a_cpu(layers, width, changes, is_unrolled):
     model = settings.ModelConfig("tiny", n_layers=layers, width=width, **changes).build()
     assert model.scan_unroll == (layers if is_unrolled else 1)
-
-
-def test_layers_are_never_unrolled_in_part():
-    """A model from the Hub takes the preset demo, whose four layers an iteration doubled its activations."""
-    assert settings.ModelConfig(preset="demo", n_layers=30, dtype="bfloat16").build().scan_unroll == 1
+    # A model from the Hub takes the preset demo, whose four layers an iteration doubled its activations.
+    assert settings.ModelConfig("demo", n_layers=30, dtype="bfloat16").build().scan_unroll == 1

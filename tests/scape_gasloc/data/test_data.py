@@ -140,13 +140,6 @@ def test_resume_continues_with_the_next_batch(tokens_24, stop):
         assert loader.get_state()["step"] == 18
 
 
-def test_a_position_is_written_as_grain_writes_it(tokens_24):
-    """No page of grain's says what a position looks like: another version may take another form."""
-    with loader_of(tokens_24) as loader:
-        take(loader, 3)
-        assert loader._batches.get_state() == {"next_index": 3}, "see BatchLoader._seek"
-
-
 @pytest.mark.parametrize("error", [OSError, KeyboardInterrupt])
 def test_a_failed_read_loses_no_batch(tokens_24, monkeypatch, error):
     """The position stays that of the last batch handed out, also when Ctrl-C strikes inside of next()."""
@@ -186,16 +179,6 @@ def test_a_position_of_other_data_or_settings_is_refused(tokens_24, tmp_path):
         assert other.step == 0
         with pytest.raises(ValueError, match="its step is -1"):
             other.set_state(other.get_state() | {"step": -1})
-
-
-def test_a_wrong_id_stops_the_loader(tmp_path):
-    file = numbered(tmp_path, 24)
-    data = bytearray(file.path.read_bytes())
-    data[128 + 2 * 50 + 1] = 1  # token 50 becomes 306
-    file.path.write_bytes(data)
-    with loader_of(open_tokens(file.path, verify=False)) as loader:
-        with pytest.raises(ValueError, match=r"\[0, 97\).*id 306 at position 50"):
-            take(loader, 6)
 
 
 @pytest.mark.parametrize(

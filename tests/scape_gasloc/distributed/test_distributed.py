@@ -14,7 +14,6 @@ import pytest
 from scape_gasloc import distributed
 from scape_gasloc.distributed import Flags, Group, _rendezvous, describe, take_flags
 from scape_gasloc.distributed._consistency import collect_facts
-from scape_gasloc.distributed._group import NO_FLAGS
 from scape_gasloc.distributed._launchers import expand_node_list
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, free_port, options, pair, tiny, together
@@ -36,11 +35,6 @@ ALL_FLAGS = Flags("f:5", 2, 1)
 
 def without(environment, part):
     return {name: value for name, value in environment.items() if part not in name}
-
-
-def told(environment, flags=NO_FLAGS):
-    group = describe(environment, flags)
-    return group.coordinator, group.count, group.index, group.local_device_ids
 
 
 @pytest.mark.parametrize(
@@ -94,7 +88,8 @@ def told(environment, flags=NO_FLAGS):
     ],
 )  # fmt: skip
 def test_process_group_is_read_from_each_launcher(environment, flags, expected):
-    found = told(environment, flags)
+    group = describe(environment, flags)
+    found = group.coordinator, group.count, group.index, group.local_device_ids
     if found[0] and ":" not in expected[0]:  # a port derived from mpirun's job
         host, _, port = found[0].rpartition(":")
         assert 61440 <= int(port) < 65536
@@ -149,12 +144,8 @@ def test_what_is_no_node_list_is_named(nodes):
 
 
 def test_two_jobs_and_two_steps_on_a_node_take_two_ports():
-    ports = {
-        told(SLURM | {"SLURM_JOB_ID": str(job), "SLURM_STEP_ID": step})[0]
-        for job in (7, 8, 9)
-        for step in "012"
-    }
-    assert len(ports) == 9  # fmt: skip
+    steps = [SLURM | {"SLURM_JOB_ID": job, "SLURM_STEP_ID": step} for job in "789" for step in "012"]
+    assert len({describe(step).coordinator for step in steps}) == 9
 
 
 def test_flags_are_taken_from_a_command_line():
@@ -234,20 +225,8 @@ def test_missing_processes_are_named():
 
 def test_a_late_process_0_still_waits_its_own_time():
     """The others' time may be over before its own: they stay, and are told who is missing rather than that it is."""
-    port, found = free_port(), []
-
-    def run(index, secs):
-        with pytest.raises(ValueError) as caught:
-            _rendezvous.rendezvous(Group(3, index, f"127.0.0.1:{port}"), SAME, secs)
-        found.append(str(caught.value))
-
-    threads = [threading.Thread(target=run, args=given, daemon=True) for given in ((1, 1.0), (0, 2.0))]
-    threads[0].start()
-    time.sleep(0.5)
-    threads[1].start()
-    for thread in threads:
-        thread.join(60)
-    assert found[0] == found[1] and found[0].startswith("process 2 of 3 did not come")
+    one, two = met((1, SAME, {"count": 3}), (0, SAME, {"count": 3}), secs=1.5, apart_secs=0.7)
+    assert one == two and one.startswith("process 2 of 3 did not come")
 
 
 @pytest.mark.parametrize(
@@ -402,13 +381,8 @@ def test_an_abort_after_the_end_is_a_loss():
 
 def test_the_code_of_the_trainer_is_compared_and_not_that_of_a_users_folders():
     compared = {name.removeprefix("code of ") for name in collect_facts({}) if name.startswith("code of ")}
-    assert compared - {"the command"} == {
-        "scape_gasloc",
-        "scape_jax",
-        "gasloc_jax",
-        "pallas_kernels",
-        "_scape_common",
-    }
+    packages = {"scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common"}
+    assert compared - {"the command"} == packages
 
 
 def test_the_code_of_the_models_is_compared(monkeypatch):

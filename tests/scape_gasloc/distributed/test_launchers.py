@@ -172,17 +172,7 @@ def test_ctrl_c_saves_and_the_log_is_plain(cluster, project, launcher, options):
 
 
 def test_mpirun_on_one_node_needs_no_address(cluster, project):
-    settings = [
-        "--config",
-        "tiny",
-        *SMALL,
-        "--optimizer.name",
-        "adamw",
-        "--mesh.data",
-        "2",
-        "--data.source",
-        "text",
-    ]
+    settings = [*SMALL, *"--config tiny --optimizer.name adamw --mesh.data 2 --data.source text".split()]
     output = cluster.run(
         "mpirun", "--oversubscribe", "-n", "2", "python", "scripts/pretrain.py", *settings, cwd=project
     )

@@ -122,14 +122,11 @@ while True:
     assert lines == [["ready", "asked to end"], ["ready"]]
 
 
-def test_a_worker_that_is_killed_is_a_failure(run, loopback):
-    exit_code, _, failure = run("os.kill(os.getpid(), 9) if me == 0 else time.sleep(60)", loopback)
-    assert (exit_code, failure) == (137, "worker 0 was ended by SIGKILL")
-
-
-def test_a_worker_that_leaves_after_a_signal_of_its_own_is_no_failure_in_words(run):
-    exit_code, _, failure = run("sys.exit(143) if me == 0 else time.sleep(60)", True)
-    assert (exit_code, failure) == (143, "worker 0 left with exit code 143 (SIGTERM)")
+def test_a_signal_is_named_whether_it_ended_a_worker_or_the_worker_left(run, loopback):
+    killed = run("os.kill(os.getpid(), 9) if me == 0 else time.sleep(60)", loopback)
+    assert killed[::2] == (137, "worker 0 was ended by SIGKILL")
+    left = run("sys.exit(143) if me == 0 else time.sleep(60)", loopback)
+    assert left[::2] == (143, "worker 0 left with exit code 143 (SIGTERM)")
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

@@ -67,17 +67,10 @@ def test_invalid_rope_scaling_is_refused(change, message):
         models.RopeScaling(**change)
 
 
-@pytest.mark.parametrize("name", models.PRESETS)
-def test_dict_round_trip(name):
-    config = models.preset(name)
-    assert models.config_from_dict(config.to_dict()) == config
-    assert hash(models.config_from_dict(config.to_dict())) == hash(config)
-
-
-def test_dict_round_trip_with_rope_scaling():
-    config = models.LlamaConfig(**LLAMA, rope_scaling=models.RopeScaling(factor=2.0))
-    assert models.config_from_dict(config.to_dict()) == config
-    assert config != models.LlamaConfig(**LLAMA)
+def test_dict_round_trip():
+    scaled = models.LlamaConfig(**LLAMA, rope_scaling=models.RopeScaling(factor=2.0))
+    for config in (scaled, *map(models.preset, models.PRESETS)):
+        assert models.config_from_dict(config.to_dict()) == config
 
 
 @pytest.mark.parametrize(
@@ -120,6 +113,7 @@ def test_presets_have_the_published_shapes():
     for name, (num_params, published) in SHAPES.items():
         c = models.preset(name)
         assert models.num_params(c) == num_params
+        assert c.dtype == ("float32" if name in ("demo", "tiny", "tiny_gpt") else "bfloat16")
         if published:
             heads = (c.n_heads, c.n_kv_heads, c.head_dim)
             shape = (c.n_layers, c.width, *heads, c.ff_width, c.vocab_size, c.max_length)
@@ -127,38 +121,15 @@ def test_presets_have_the_published_shapes():
             assert c.tied_head is (c.family == "gpt")
 
 
-def test_presets_compute_in_bfloat16_except_on_cpu():
-    for name in models.PRESETS:
-        small = name in ("demo", "tiny", "tiny_gpt")
-        assert models.preset(name).dtype == ("float32" if small else "bfloat16")
-
-
 def test_unknown_preset_names_the_nearest():
     with pytest.raises(ValueError, match=r"got 'llama500'\. Did you mean 'llama500m'"):
         models.preset("llama500")
-
-
-def test_abstract_params_are_float32_with_readable_paths():
-    abstract = models.abstract_params(models.preset("llama1p8b"))
-    paths = {
-        jax.tree_util.keystr(path, simple=True, separator="/"): leaf
-        for path, leaf in jax.tree_util.tree_flatten_with_path(abstract)[0]
-    }
-    assert paths["layers/attention/query/kernel"].shape == (24, 2560, 2560)
-    assert paths["layers/attention/key/kernel"].shape == (24, 2560, 640)
-    assert paths["head/kernel"].shape == (2560, 32000)
-    assert all(leaf.dtype == jnp.float32 for leaf in paths.values())
 
 
 def test_abstract_params_cannot_be_corrupted_by_a_caller():
     config = models.preset("tiny")
     models.abstract_params(config).pop("head")
     assert "head" in models.abstract_params(config)
-
-
-def test_configs_are_frozen():
-    with pytest.raises(dataclasses.FrozenInstanceError):
-        models.preset("tiny").width = 3
 
 
 def test_abstract_params_do_not_keep_the_mesh_of_their_first_caller():

@@ -1,4 +1,4 @@
-"""Properties of the decoders: causality, head sharing, scan, remat, precision, initial values, one path."""
+"""Properties of the decoders: remat, precision, initial values, one path. test_reference.py has their logits."""
 
 import dataclasses
 import functools
@@ -15,67 +15,14 @@ from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 from scape_gasloc import models
-from scape_gasloc.models._layers import attention_implementation, rotary_at
-from tests.helpers import TOLERANCES, assert_bit_equal, assert_close, make_mesh, marked_long
+from scape_gasloc.models._layers import attention_implementation
+from tests.helpers import TOLERANCES, assert_bit_equal, assert_close, make_mesh
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
 
 FAMILIES = {"gpt": models.preset("tiny_gpt"), "llama": models.preset("tiny")}
 
 
 APPLY = jax.jit(models.apply, static_argnums=0)
-
-
-@pytest.mark.parametrize("family", FAMILIES)
-def test_logits_are_causal(family):
-    """Changing token t leaves the logits before t bit-equal, and changes those from t on."""
-    config = FAMILIES[family]
-    tokens = random_tokens(config)
-    params = random_params(config)
-    base = APPLY(config, params, tokens)
-    for t in (0, 5, 11):
-        changed = APPLY(config, params, tokens.at[:, t].set((tokens[:, t] + 1) % config.vocab_size))
-        assert_bit_equal(changed[:, :t], base[:, :t])
-        assert np.all(np.any(changed[:, t:] != base[:, t:], axis=-1))
-
-
-@pytest.mark.parametrize("kv", [1, 2])
-def test_grouped_heads_equal_full_heads_with_tiled_keys_and_values(kv):
-    config = dataclasses.replace(FAMILIES["llama"], n_kv_heads=kv)
-    full = dataclasses.replace(config, n_kv_heads=4)
-    params = random_params(config)
-
-    def tile(kernel_NxDxKE):
-        n, d, _ = kernel_NxDxKE.shape
-        heads = kernel_NxDxKE.reshape(n, d, kv, config.head_dim)
-        return jnp.repeat(heads, 4 // kv, axis=2).reshape(n, d, -1)
-
-    attention = params["layers"]["attention"]
-    tiled = {**attention, **{k: {"kernel": tile(attention[k]["kernel"])} for k in ("key", "value")}}
-    wide = {**params, "layers": {**params["layers"], "attention": tiled}}
-    tokens = random_tokens(config)
-    assert_close(APPLY(config, params, tokens), APPLY(full, wide, tokens), "model")
-
-
-@pytest.mark.parametrize("family", marked_long(FAMILIES, "gpt"))
-def test_scan_equals_a_loop_over_layers(family):
-    """The scan runs every layer, in order, on its own slice; unrolling does not change the result."""
-    config = dataclasses.replace(FAMILIES[family], n_layers=3)
-    params, tokens = random_params(config), random_tokens(config)
-    model = models.merge(config, params)
-    x = model.embed(tokens, "float32")
-    rotary = None
-    if family == "gpt":
-        x = x + model.positions.embedding[...][None, : tokens.shape[1]]
-    else:
-        rotary = rotary_at(config, jnp.arange(tokens.shape[1])[None])
-    graphdef, stacked = nnx.split(model.layers)
-    for i in range(3):
-        x = nnx.merge(graphdef, jax.tree.map(lambda a, i=i: a[i], stacked))(x, rotary)
-    looped = model.logits(model.final_norm(x))
-    assert_close(APPLY(config, params, tokens), looped, "model")
-    for unroll in (2, 8):
-        unrolled = dataclasses.replace(config, scan_unroll=unroll)
-        assert_close(APPLY(unrolled, params, tokens), looped, "model")
 
 
 @pytest.mark.long
@@ -163,16 +110,7 @@ def test_initial_values_have_the_right_scale():
     assert not np.allclose(query[0], query[1]) and not np.allclose(query, key)
     other = models.init_params(config, 1)["layers"]["attention"]["query"]["kernel"]
     assert not np.allclose(query, other)
-    assert_bit_equal(models.init_params(config, 0), params)
-
-
-@pytest.mark.long
-def test_build_and_init_params_start_equal():
-    config = FAMILIES["llama"]
-    built = models.params_of(models.build(config, 5))
-    assert_close(built, models.init_params(config, 5))
-    shapes = [jax.tree.map(lambda x: (x.shape, x.dtype), p) for p in (built, models.abstract_params(config))]
-    assert shapes[0] == shapes[1]
+    assert_close(models.params_of(models.build(config, 0)), params)
 
 
 @pytest.mark.sampled

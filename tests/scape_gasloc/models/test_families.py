@@ -33,9 +33,13 @@ MISTRAL = of_family("mistral", sliding_window=5)
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("attention", [None, "xla"])
-def test_documents_match_reference_around_the_window_length(attention):
-    config, ends = dataclasses.replace(QWEN3, attention=attention), [9, 12, 32]
+@pytest.mark.parametrize(
+    "config",
+    [QWEN3, dataclasses.replace(QWEN3, attention="xla"), models.preset("tiny"), models.preset("tiny_gpt")],
+    ids=["qwen3", "by xla", "no window", "gpt"],
+)
+def test_each_document_is_read_as_if_alone(config):
+    ends = [9, 12, 32]  # around the length of the window
     params, tokens = random_params(config), random_tokens(config, 1, 32)
     documents = np.searchsorted(ends, np.arange(32), side="right").astype(np.int32)[None]
 

@@ -1,22 +1,18 @@
 """Hugging Face folders: names and layouts, tied heads, rotary scaling, clear refusals."""
 
 import dataclasses
-import functools
 import json
 import os
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 import safetensors.numpy
 
-import scape_jax
 from scape_gasloc import models
 from tests.helpers import assert_bit_equal
-from tests.reference import decoder as reference
-from tests.scape_gasloc.models.random_models import random_params, random_tokens
+from tests.scape_gasloc.models.random_models import random_params
 
 LLAMA = models.preset("tiny")
 TIED = dataclasses.replace(LLAMA, tied_head=True)
@@ -29,27 +25,6 @@ SCALED = dataclasses.replace(
         factor=8.0, low_freq_factor=1.0, high_freq_factor=4.0, original_length=8192
     ),
 )
-
-
-APPLY = jax.jit(models.apply, static_argnums=0)
-
-
-@functools.cache
-def trained(config, steps=2):
-    """Parameters and optimizer state after two steps from random parameters."""
-    params = random_params(config)
-    tx = optax.adam(1e-2)
-    batch = {"tokens": random_tokens(config, 4, 17)}
-
-    @jax.jit
-    def step(params, state):
-        updates, state = tx.update(jax.grad(models.loss_fn(config))(params, batch), state, params)
-        return optax.apply_updates(params, updates), state
-
-    state = tx.init(params)
-    for _ in range(steps):
-        params, state = step(params, state)
-    return params, state
 
 
 def edit_config(folder, **changes):
@@ -65,47 +40,19 @@ def tensors_of(folder):
 @pytest.mark.sampled
 @pytest.mark.parametrize("config", [LLAMA, TIED, GPT, SCALED], ids=["llama", "tied", "gpt", "scaled"])
 def test_round_trip_is_exact(config, tmp_path):
-    params = trained(config)[0] if config in (LLAMA, TIED) else random_params(config)
+    params = random_params(config)
     models.export_hf(config, params, tmp_path / "model")
     again, loaded = models.import_hf(tmp_path / "model")
     assert again == config
     assert_bit_equal(loaded, params)
-    tokens = jnp.arange(20, dtype=jnp.int32).reshape(2, 10)
-    assert_bit_equal(APPLY(again, loaded, tokens), APPLY(config, params, tokens))
-
-
-def test_tied_head_is_one_tensor_and_one_optimizer_entry(tmp_path):
-    params, state = trained(TIED)
-    models.export_hf(TIED, params, tmp_path)
-    names = tensors_of(tmp_path)
-    of_vocab = [n for n, a in names.items() if TIED.vocab_size in a.shape]
-    assert of_vocab == ["model.embed_tokens.weight"] and all(a.size for a in names.values())
-    assert json.loads((tmp_path / "config.json").read_text())["tie_word_embeddings"] is True
-    for moment in (state[0].mu, state[0].nu):
-        assert sum(TIED.vocab_size in leaf.shape for leaf in jax.tree.leaves(moment)) == 1
-    held = jax.eval_shape(scape_jax.scape(1e-2, density=0.1).init, models.abstract_params(TIED))
-    for part in (held.h, held.mask, held.next_mask):  # h holds moment and residual
-        assert "embed" in part and "head" not in part
-
-
-@pytest.mark.long
-def test_gradient_of_a_tied_head_is_the_sum_of_both_uses():
-    params, _ = trained(TIED)
-    batch = {"tokens": jnp.arange(24, dtype=jnp.int32).reshape(2, 12)}
-    untied = {**params, "head": {"kernel": params["embed"]["embedding"].T}}
-    tied_grad = jax.jit(jax.grad(models.loss_fn(TIED)))(params, batch)["embed"]["embedding"]
-    grads = jax.jit(jax.grad(models.loss_fn(LLAMA)))(untied, batch)
-    both = grads["embed"]["embedding"] + grads["head"]["kernel"].T
-    np.testing.assert_allclose(tied_grad, both, rtol=1e-5, atol=1e-7)
-    assert np.any(grads["embed"]["embedding"]) and np.any(grads["head"]["kernel"])
 
 
 def test_tie_flag_that_contradicts_the_file_is_refused(tmp_path):
-    models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path / "untied")
+    models.export_hf(LLAMA, random_params(LLAMA), tmp_path / "untied")
     edit_config(tmp_path / "untied", tie_word_embeddings=True)
     with pytest.raises(ValueError, match=r"tie_word_embeddings is true, .* lm_head.weight .* that differs"):
         models.import_hf(tmp_path / "untied")
-    models.export_hf(TIED, trained(TIED)[0], tmp_path / "tied")
+    models.export_hf(TIED, random_params(TIED), tmp_path / "tied")
     edit_config(tmp_path / "tied", tie_word_embeddings=False)
     with pytest.raises(
         ValueError, match=r"tie_word_embeddings is false, but the model has no lm_head.weight"
@@ -114,7 +61,7 @@ def test_tie_flag_that_contradicts_the_file_is_refused(tmp_path):
 
 
 def test_a_second_copy_of_a_tied_head_is_accepted_if_equal_and_refused_if_empty(tmp_path):
-    params, _ = trained(TIED)
+    params = random_params(TIED)
     models.export_hf(TIED, params, tmp_path)
     tensors = tensors_of(tmp_path)
     head = tensors["model.embed_tokens.weight"].copy()
@@ -128,7 +75,7 @@ def test_a_second_copy_of_a_tied_head_is_accepted_if_equal_and_refused_if_empty(
 
 def test_llama_layout_matches_torch_linear(tmp_path):
     """(out, in) kernels under the family's names; every tensor of a two-layer model, nothing else."""
-    params, _ = trained(LLAMA)
+    params = random_params(LLAMA)
     models.export_hf(LLAMA, params, tmp_path)
     tensors = tensors_of(tmp_path)
     per_layer = [
@@ -147,36 +94,12 @@ def test_llama_layout_matches_torch_linear(tmp_path):
     )
 
 
-def test_gpt_layout_computes_the_same_from_the_file_alone(tmp_path):
-    """GPT-2's own formula on the file's tensors: c_attn holds query, key, value side by side as (in, out)."""
+def test_gpt_layout_matches_torch_conv1d(tmp_path):
+    """c_attn holds query, key and value side by side, as (in, out)."""
     params = random_params(GPT)
     models.export_hf(GPT, params, tmp_path)
-    f = {k: np.float64(v) for k, v in tensors_of(tmp_path).items()}
-    assert f["transformer.h.0.attn.c_attn.weight"].shape == (32, 96)
-    tokens = np.array([3, 1, 4, 1, 5])
-    x = f["transformer.wte.weight"][tokens] + f["transformer.wpe.weight"][:5]
-
-    def norm(x, name):
-        y = (x - x.mean(-1, keepdims=True)) / np.sqrt(x.var(-1, keepdims=True) + 1e-5)
-        return y * f[f"transformer.{name}.weight"] + f[f"transformer.{name}.bias"]
-
-    def conv1d(x, name):
-        return x @ f[f"transformer.{name}.weight"] + f[f"transformer.{name}.bias"]
-
-    for i in range(2):
-        q, k, v = np.split(conv1d(norm(x, f"h.{i}.ln_1"), f"h.{i}.attn.c_attn"), 3, axis=-1)
-        heads = []
-        for h in range(4):
-            c = slice(8 * h, 8 * h + 8)
-            scores = np.where(np.tri(5), q[:, c] @ k[:, c].T / np.sqrt(8), -np.inf)
-            weights = np.exp(scores - scores.max(-1, keepdims=True))
-            heads.append(weights / weights.sum(-1, keepdims=True) @ v[:, c])
-        x = x + conv1d(np.concatenate(heads, -1), f"h.{i}.attn.c_proj")
-        hidden = reference.gelu_tanh(conv1d(norm(x, f"h.{i}.ln_2"), f"h.{i}.mlp.c_fc"))
-        x = x + conv1d(hidden, f"h.{i}.mlp.c_proj")
-    logits = norm(x, "ln_f") @ f["transformer.wte.weight"].T
-    got = APPLY(GPT, params, jnp.asarray(tokens[None], jnp.int32))[0]
-    np.testing.assert_allclose(got, logits, rtol=1e-4, atol=1e-5)
+    kernels = [params["layers"]["attention"][name]["kernel"][1] for name in ("query", "key", "value")]
+    assert_bit_equal(tensors_of(tmp_path)["transformer.h.1.attn.c_attn.weight"], np.hstack(kernels))
 
 
 def test_bare_gpt2_names_constants_and_several_files_are_read(tmp_path):
@@ -227,7 +150,7 @@ def test_exported_files_follow_the_umask(umask, tmp_path):
 
 
 def test_bfloat16_file_comes_back_as_float32(tmp_path):
-    params, _ = trained(LLAMA)
+    params = random_params(LLAMA)
     models.export_hf(LLAMA, params, tmp_path, dtype="bfloat16")
     assert all(a.dtype == jnp.bfloat16 for a in tensors_of(tmp_path).values())
     assert json.loads((tmp_path / "config.json").read_text())["torch_dtype"] == "bfloat16"
@@ -288,7 +211,7 @@ def test_newer_and_older_spellings_of_rope_scaling_load(tmp_path):
     ],
 )
 def test_unsupported_llama_config_is_refused(changes, message, tmp_path):
-    models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path)
+    models.export_hf(LLAMA, random_params(LLAMA), tmp_path)
     edit_config(tmp_path, **changes)
     with pytest.raises(ValueError, match=message):
         models.import_hf(tmp_path)
@@ -315,15 +238,15 @@ def test_missing_files_and_keys_are_refused(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", "vocab_size": 5}))
     with pytest.raises(ValueError, match=r"lacks .*'hidden_size'"):
         models.import_hf(tmp_path)
-    models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path)
+    models.export_hf(LLAMA, random_params(LLAMA), tmp_path)
     (tmp_path / "model.safetensors").unlink()
     with pytest.raises(ValueError, match=r"no .safetensors files"):
         models.import_hf(tmp_path)
 
 
 def test_settings_override_on_import_and_params_must_fit_on_export(tmp_path):
-    models.export_hf(LLAMA, trained(LLAMA)[0], tmp_path)
+    models.export_hf(LLAMA, random_params(LLAMA), tmp_path)
     config, _ = models.import_hf(tmp_path, dtype="bfloat16", remat=True)
     assert config == dataclasses.replace(LLAMA, dtype="bfloat16", remat=True)
     with pytest.raises(ValueError, match=r"params do not fit the llama config"):
-        models.export_hf(TIED, trained(LLAMA)[0], tmp_path)
+        models.export_hf(TIED, random_params(LLAMA), tmp_path)

@@ -24,6 +24,7 @@ CONFIGS = {
         vocab_size=23, max_length=16, n_layers=2, width=24, n_heads=3, ff_width=40, dtype="float32"
     ),
     "llama": TINY,
+    "llama_unrolled": dataclasses.replace(TINY, n_layers=3, scan_unroll=2, n_kv_heads=1),
     "llama_tied": dataclasses.replace(TINY, tied_head=True),
     "llama_wide_heads": dataclasses.replace(TINY, head_dim=10, n_kv_heads=3, rope_theta=100.0),
     "llama_scaled": dataclasses.replace(TINY, rope_theta=50.0, head_dim=16, rope_scaling=SCALED),
@@ -75,36 +76,15 @@ def test_gradient_matches_central_differences(name):
     params = random_params(config)
     row = np.random.default_rng(3).integers(0, config.vocab_size, 9, dtype=np.int32)
     grads = jax.jit(jax.grad(models.loss_fn(config)))(params, {"tokens": row[None]})
-    along = random_params(config, seed=4)
-    want_terms = {}
-    for path, leaf in jax.tree_util.tree_flatten_with_path(params)[0]:
+    leaves, tree = jax.tree.flatten(jax.tree.map(np.float64, params))
+    directions, h = jax.tree.leaves(random_params(config, seed=4)), 1e-5
 
-        def shifted(step, path=path, leaf=leaf):
-            return jax.tree_util.tree_map_with_path(
-                lambda p, x: np.float64(x) + (step * np.float64(_at(along, p)) if p == path else 0), params
-            )
+    def loss_with(i, leaf):
+        return reference.token_losses(
+            config, tree.unflatten([*leaves[:i], leaf, *leaves[i + 1 :]]), row
+        ).mean()
 
-        h = 1e-5
-        above, below = (reference.token_losses(config, shifted(s), row).mean() for s in (h, -h))
-        want_terms[jax.tree_util.keystr(path)] = (above - below) / (2 * h)
-    got_terms = {
-        jax.tree_util.keystr(path): np.vdot(np.float64(g), np.float64(_at(along, path)))
-        for path, g in jax.tree_util.tree_flatten_with_path(grads)[0]
-    }
-    for path, want in want_terms.items():
-        np.testing.assert_allclose(got_terms[path], want, rtol=2e-4, atol=2e-5, err_msg=path)
-
-
-def _at(tree, path):
-    for key in path:
-        tree = tree[key.key]
-    return tree
-
-
-def test_label_is_the_next_token():
-    """A model that always predicts its input token has loss 0 on a constant row and a large one otherwise."""
-    vocab = 5
-    z = 20.0 * jax.nn.one_hot(jnp.array([[1, 2, 3]]), vocab)
-    assert_close(models.token_losses(z, jnp.array([[1, 2, 3]])), np.full((1, 3), np.log1p(4 * np.exp(-20.0))),
-                 dtype=jnp.float32)  # fmt: skip
-    assert np.all(models.token_losses(z, jnp.array([[2, 3, 4]])) > 19)
+    for i, (path, grad) in enumerate(jax.tree.leaves_with_path(grads)):
+        along = np.float64(directions[i])
+        want = (loss_with(i, leaves[i] + h * along) - loss_with(i, leaves[i] - h * along)) / (2 * h)
+        np.testing.assert_allclose(np.vdot(grad, along), want, rtol=2e-4, atol=2e-5, err_msg=str(path))

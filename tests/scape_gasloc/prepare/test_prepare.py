@@ -1,6 +1,7 @@
 """Data preparation: what is in the files, the same bytes after any end, bad input named and never a wrong token."""
 
 import contextlib
+import functools
 import gzip
 import itertools
 import json
@@ -96,8 +97,7 @@ def test_every_kind_of_file_gives_all_documents(tmp_path, name, monkeypatch):
     assert all_texts(tmp_path / "out") == sorted(twice)
     train, validation = (texts_of(tmp_path / "out", split) for split in ("train", "validation"))
     assert not set(train) & set(validation)
-    order = [text for text in twice if text in train]
-    assert train == order
+    assert train == [text for text in twice if text in train]
     assert manifest["parts"]["train"]["documents"] == len(train)
     assert manifest["parts"]["train"]["text_bytes"] == sum(len(text.encode()) for text in train)
     assert not manifest["notes"]
@@ -168,9 +168,6 @@ def test_unknown_source_leaves_no_output(tmp_path, monkeypatch):
     ):
         run("no/such", tmp_path / "out")
     assert not (tmp_path / "out").exists()
-
-
-# What cases.md asks: ids beyond 65535, empty documents, broken text.
 
 
 def test_ids_beyond_65535_get_a_wider_dtype(tmp_path):
@@ -296,17 +293,11 @@ def test_a_very_long_line_takes_little_memory(tmp_path):
         "told = prepare(Settings(source=sys.argv[1], out=pathlib.Path(sys.argv[2]), workers=1, validation_fraction=0.2))\n"
         "print(told['notes'], resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)"
     )
-    done = subprocess.run(
-        [sys.executable, "-c", code, path, tmp_path / "out"],
-        env=runs_for_tests.environment(), capture_output=True, text=True, timeout=100, check=True,
-    )  # fmt: skip
+    done = runs_for_tests.python("-c", code, path, tmp_path / "out")
     notes, kilobytes = done.stdout.rsplit(None, 1)
     assert notes == "{'too long': {'count': 1, 'first': ['a.jsonl:61']}}"
     assert int(kilobytes) < 90_000
     assert all_texts(tmp_path / "out") == sorted([*TEXTS, "after"])
-
-
-# Other calls, other ends.
 
 
 def test_a_folder_of_another_call_is_left_alone(tmp_path):
@@ -409,21 +400,18 @@ def test_killed_preparation_resumes_to_the_same_bytes(tmp_path):
         killed += process.poll() is None
         process.kill()
         process.wait()
-        deadline = time.monotonic() + 20
-        while alive(process.pid):
-            assert time.monotonic() < deadline, "a process that encodes outlives the one that started it"
-            time.sleep(0.05)
+        runs_for_tests.wait_for(functools.partial(is_gone, process.pid))  # nor does one that encodes stay
     assert killed > kills // 2
     assert start("broken", 3).wait(300) == 0
     assert contents(tmp_path / "whole") == contents(tmp_path / "broken")
 
 
-def alive(group):
+def is_gone(group):
     try:
         os.killpg(group, 0)
     except ProcessLookupError:
-        return False
-    return True
+        return True
+    return False
 
 
 def test_prepare_command_succeeds(tmp_path, capsys):

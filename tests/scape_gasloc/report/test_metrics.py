@@ -27,11 +27,12 @@ def test_round_trip_of_numbers(tmp_path):
         json.loads(line, parse_constant=pytest.fail)  # NaN and Infinity are not JSON
 
 
-def test_line_is_on_disk_at_once(tmp_path):
-    writer = MetricsWriter(tmp_path, tensorboard=False)
-    writer.write({"step": 1, "loss": 1.0})
-    assert [r["step"] for r in metrics.read(tmp_path)] == [1]
-    writer.close()
+def test_a_line_is_on_disk_at_once_with_the_time_of_the_whole_run(tmp_path):
+    write(tmp_path, [5])  # of an earlier run, which a new one replaces
+    with MetricsWriter(tmp_path, tensorboard=False, secs=100.0) as writer:
+        writer.write({"step": 1})
+        (record,) = metrics.read(tmp_path)
+    assert record["step"] == 1 and 100 <= record["secs"] < 160
 
 
 def test_resume_drops_the_steps_that_are_done_again(tmp_path):
@@ -55,17 +56,6 @@ def test_damaged_line_is_named(tmp_path):
     (tmp_path / "metrics.jsonl").write_text('{"step": 1}\nnonsense\n{"step": 3}\n')
     with pytest.raises(ValueError, match=r"metrics.jsonl line 2 is not valid JSON"):
         metrics.read(tmp_path)
-
-
-def test_new_run_starts_with_an_empty_file(tmp_path):
-    write(tmp_path, [5])
-    write(tmp_path, [1])
-    assert [r["step"] for r in metrics.read(tmp_path)] == [1]
-
-
-def test_series_skips_records_without_the_key(tmp_path):
-    records = [{"step": 1, "a": 1.0}, {"step": 2, "b": 2.0}, {"step": 3, "a": 3.0}]
-    assert metrics.series(records, "a") == ([1, 3], [1.0, 3.0])
 
 
 def test_tensorboard_holds_the_same_scalars(tmp_path):
@@ -101,12 +91,6 @@ def test_custom_tracker_is_loaded_by_name(tmp_path, monkeypatch):
     with MetricsWriter(tmp_path, tensorboard=False, trackers=[tracker]) as writer:
         writer.write({"step": 7, "loss": 1.5, "local_steps": [1, 2]})
     assert tracker.seen == [(7, {"loss": 1.5}), "closed"]
-
-
-def test_records_tell_the_time_of_the_whole_run(tmp_path):
-    with MetricsWriter(tmp_path, tensorboard=False, secs=100.0) as writer:
-        writer.write({"step": 7})
-    assert 100 <= metrics.read(tmp_path)[0]["secs"] < 160
 
 
 def test_event_files_stay_small_and_sort_by_step(tmp_path, monkeypatch):

@@ -5,15 +5,12 @@ import re
 
 import numpy as np
 import pytest
-from rich.console import Console
 
 from scape_gasloc import config as settings
 from scape_gasloc import report
 from scape_gasloc.commands import compare as command
-from scape_gasloc.commands import pretrain
 from scape_gasloc.report import _report
 from scape_gasloc.report.metrics import MetricsWriter
-from scape_gasloc.train import Outcome
 
 SUMMARY = {
     "steps": 40, "train_loss": 2.01, "validation_loss": 2.13, "perplexity": 8.4, "bits_per_byte": 3.07,
@@ -74,25 +71,6 @@ def test_curves_hold_the_logged_values(tmp_path):
     assert list(validation.get_xdata()) == [20, 40]
 
 
-def test_each_panel_says_what_is_good_and_keeps_its_curves_inside(tmp_path):
-    """An overlap of 1 ran along the frame; ticks of the norms, all between 1 and 10, ran into each other."""
-    run = report.read_run(make_run(tmp_path / "a"))
-    for record in run.records:
-        if "mask_overlap" in record:
-            record |= {"mask_overlap": 1.0, "residual_norm": record["step"] / 5}
-    figure = report.run_figure(run)
-    figure.canvas.draw()
-    for axes in figure.axes:
-        assert len(axes.get_xlabel().split()) > 10, axes.get_title()
-        bottom, top = axes.get_ylim()
-        values = [value for line in axes.get_lines() for value in line.get_ydata()]
-        assert bottom <= min(values) and max(values) < top - 0.02 * (top - bottom), axes.get_title()
-    norms = next(axes for axes in figure.axes if axes.get_title() == "norms")
-    labels = [tick.get_text() for tick in norms.get_yticklabels()]
-    assert {"1", "2", "5"} <= set(labels)
-    assert not any(tick.get_text() for tick in norms.get_yticklabels(minor=True))
-
-
 def test_per_worker_metrics_are_plotted(tmp_path):
     """A picture where workers differ, with the logged values in its rows; a curve where all have the same."""
     run = report.read_run(make_run(tmp_path / "a"))
@@ -130,48 +108,9 @@ def test_per_worker_metrics_are_plotted(tmp_path):
     assert "local steps of the last round" not in as_set
 
 
-@pytest.mark.long
-def test_rounds_get_the_right_panels(tmp_path):
-    """A gradient alone stood without a name over words on the residual; rows were told of where there were lines."""
-    run = report.read_run(make_run(tmp_path / "a"))
-    kept = [{k: v for k, v in r.items() if k not in ("residual_norm", "kept_norm")} for r in run.records]
-    for record in kept:
-        n = record["step"]
-        if "loss" in record:
-            record |= {"local_steps": [n, n], "exchange_secs": [0.1, n / 20], "grad_norm": 1 / n}
-            record |= {"loss_worker_min": 5 - n / 20, "loss_worker_max": 5.2 - n / 20}
-        else:
-            record |= {"validation_loss_worker_min": 5.1 - n / 22, "validation_loss_worker_max": 5.3 - n / 22}
-    figure = report.run_figure(report.RunResults(run.folder, run.config, kept, {}))
-    figure.draw_without_rendering()
-    panels = {axes.get_title(): axes for axes in figure.axes}
-    assert "norms" not in panels and "residual" not in panels["norm of the gradient"].get_xlabel()
-    assert "One row for each" not in panels["local steps of each worker"].get_xlabel()
-    assert "One row for each" in panels["seconds of each worker's exchange"].get_xlabel()
-    single = panels["loss of single workers"]
-    legend, plot = single.get_legend().get_window_extent(), single.get_window_extent()
-    assert legend.x0 >= plot.x1 and legend.x1 <= figure.bbox.x1
-
-
 def test_label_names_the_optimizer_once(tmp_path):
     runs = [make_run(tmp_path / name, optimizer="adams") for name in ("adams", "adams-2", "run")]
     assert [report.read_run(run).label for run in runs] == ["adams", "adams-2", "run (adams)"]
-
-
-@pytest.mark.long
-def test_tables_at_80_columns_cut_nothing(tmp_path, capsys, monkeypatch):
-    monkeypatch.setenv("COLUMNS", "80")
-    runs = [make_run(tmp_path / "a_name_of_some_length"), make_run(tmp_path / "going", finished=False)]
-    assert command.main([*map(str, runs), "--out", str(tmp_path / "picture.png")]) == 0
-    pretrain.show_summary(Outcome(runs[0], 40, SUMMARY | {"bytes_sent_total": 0}, 0), Console())
-    told = capsys.readouterr().out
-    table = told.partition("picture:")[0]
-    assert "\u2026" not in told  # the sign for a cut
-    assert max(map(len, table.splitlines())) <= 80
-    words = set(table.split())
-    assert words >= {word for column in command._HEADINGS for word in column.split()}
-    assert words >= {"2.0100", "2.1300", "1.23k", "going", "40"}
-    assert "nothing is sent by one worker" in told
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._state import abstract_state, restore, save, start
 from scape_gasloc.train.optimizers import make_optimizer
 from tests.helpers import long, make_mesh
-from tests.scape_gasloc.runs_for_tests import BITS, restored, tiny, train_in, write_corpus
+from tests.scape_gasloc.runs_for_tests import BITS, losses_of, restored, tiny, write_corpus
 
 ISLANDS = {"outer.name": "gasloc", "outer.local_steps": 2, "mesh.worker": 2}
 
@@ -101,18 +101,11 @@ def test_switching_bits_keeps_moments_step_and_data_position(tmp_path, before, a
     assert f"bits is now {'off' if config.optimizer.bits else 'on'}" in new.told
 
 
-def losses_of(config, folder, resume=False):
-    outcome, records, told = train_in(build(config), folder, resume=resume)
-    assert outcome.exit_code == 0
-    assert f"adamw in {config.optimizer.bits} bit" in told
-    return [record["loss"] for record in records if "loss" in record]
-
-
 @long
 @pytest.mark.parametrize("more", [{}, {"mesh.fsdp": 2}, ISLANDS], ids=["plain", "fsdp", "islands"])
 def test_a_run_learns_and_resumes_exactly_or_with_other_bits_and_workers(tmp_path, more):
     config, folder = tiny(write_corpus(tmp_path), **BITS, **more, **{"mesh.data": 2}), tmp_path / "run"
-    losses = losses_of(config, folder)
+    losses = losses_of(config, folder, says="adamw in 2 bit")
     assert losses[-1] < 0.95 * losses[0]
 
     def resumed(**changes):

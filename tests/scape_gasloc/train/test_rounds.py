@@ -29,7 +29,7 @@ from scape_gasloc.train.outer import local_step, make_outer
 from scape_gasloc.train.summary import startup_text
 from tests import helpers
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import pretrain, restored, saved_state, tiny, train_in
+from tests.scape_gasloc.runs_for_tests import logged, pretrain, restored, saved_state, tiny, train_in
 
 ROUNDS = {
     "optimizer.name": "adamw", "outer.name": "gasloc", "mesh.worker": 4, "mesh.data": 1, "outer.local_steps": 4,
@@ -53,28 +53,19 @@ def whole(corpus, tmp_path_factory):
     return folder, setup, *train_in(setup, folder)
 
 
-@long
 def test_run_ends_in_mid_round_and_says_so(whole):
-    _, _, outcome, records, told = whole
-    logged = [r for r in records if "loss" in r]
-    assert [r["step"] for r in logged] == [4, 8, 10]
-    assert [r["local_steps"] for r in logged] == [[4, 4, 4, 3]] * 2 + [[2, 2, 2, 2]]
+    _, setup, outcome, records, told = whole
+    assert logged(records, "local_steps") == [[4, 4, 4, 3]] * 2 + [[2, 2, 2, 2]]
     assert outcome.step == 10 and "last round takes the 2 steps that are left" in told
-    assert "last round 2 steps" in told
+    assert outcome.summary["bytes_per_step"] == 4 * setup.parameters / 2  # two steps shared them, not four
+    assert outcome.summary["local_steps"] != outcome.summary["local_steps_set"] == [4, 4, 4, 3]
 
 
 def test_start_names_the_graph_and_its_bytes(whole):
     _, setup, _, _, told = whole
     params = models.abstract_params(setup.model)
     assert make_outer(setup.config).describe(params, 4) in told
-    for words in (
-        "4 islands of 1 x cpu",
-        "spectral gap",
-        "bytes sent by a worker in a round",
-        "(4, 4, 4, 3) steps a round",
-        "no exchange inside an island",
-    ):
-        assert words in told, words
+    assert "4 islands of 1 x cpu" in told and "(4, 4, 4, 3) steps a round" in told
 
 
 def test_start_warns_of_workers_that_drift_apart_by_themselves(corpus):
@@ -85,16 +76,16 @@ def test_start_warns_of_workers_that_drift_apart_by_themselves(corpus):
 
 def test_round_metrics_are_logged(whole):
     _, setup, outcome, records, told = whole
-    logged = [r for r in records if "loss" in r]
-    for r in logged:
+    lines = [r for r in records if "loss" in r]
+    for r in lines:
         assert r["loss_worker_min"] < r["loss"] < r["loss_worker_max"]
     # One worker left out one of its sequences of two rows in each of the two whole rounds.
-    assert [r["sequences_left_out"] for r in logged] == [2, 4, 4]
+    assert [r["sequences_left_out"] for r in lines] == [2, 4, 4]
     sent = 4 * setup.parameters  # one partner, float32
-    assert [r["bytes_sent_total"] for r in logged] == [sent, 2 * sent, 3 * sent]
-    assert logged[-1]["dense_bytes_total"] == 10 * 2 * 3 / 4 * 4 * setup.parameters
+    assert [r["bytes_sent_total"] for r in lines] == [sent, 2 * sent, 3 * sent]
+    assert lines[-1]["dense_bytes_total"] == 10 * 2 * 3 / 4 * 4 * setup.parameters
     np.testing.assert_allclose(
-        [r["lr"] for r in logged], [float(setup.schedule(c)) for c in (3, 7, 9)], rtol=1e-6
+        [r["lr"] for r in lines], [float(setup.schedule(c)) for c in (3, 7, 9)], rtol=1e-6
     )
     checked = [r for r in records if "validation_loss" in r]
     assert [r["step"] for r in checked] == [4, 8, 10]
@@ -103,7 +94,7 @@ def test_round_metrics_are_logged(whole):
         assert r["validation_loss_worker_min"] < r["validation_loss_worker_max"]
     summary = outcome.summary
     assert summary["consensus_distance"] == checked[-1]["consensus_distance"] and summary["workers"] == 4
-    assert summary["validation_loss"] < logged[0]["loss"] - 0.02  # it learns
+    assert summary["validation_loss"] < lines[0]["loss"] - 0.02  # it learns
     assert "of the mean model, single workers" in told and "consensus distance" in told
 
 
@@ -113,14 +104,6 @@ def test_metrics_of_a_round_wait_for_nobody(whole):
     x, n = (jax.device_put(np.zeros(4, dtype), sharding) for dtype in (np.float32, np.int32))
     program = method._metrics.program.lower({"loss": x}, n, n, n).compile()
     assert not re.search("all-|collective|permute", program.as_text())
-
-
-def test_last_round_s_bytes_are_over_its_own_steps(whole):
-    """Two steps shared them, not four."""
-    _, setup, outcome, records, _ = whole
-    assert outcome.summary["bytes_per_step"] == 4 * setup.parameters / 2
-    assert outcome.summary["local_steps"] != outcome.summary["local_steps_set"] == [4, 4, 4, 3]
-    assert [r["skipped"] for r in records if "loss" in r] == [0, 0, 0]
 
 
 @long
@@ -142,9 +125,9 @@ def test_non_finite_worker_is_dropped_and_named(corpus, tmp_path):
         setup, step=gasloc_jax.make_round(step, make_outer(setup.config), setup.mesh, "worker")
     )
     outcome, records, told = train_in(setup, tmp_path / "run")
-    logged = [r for r in records if "loss" in r]
-    assert [(r["skipped"], r["dropped_workers"]) for r in logged] == [(1, [2]), (1, [])]
-    for r in logged:
+    lines = [r for r in records if "loss" in r]
+    assert [(r["skipped"], r["dropped_workers"]) for r in lines] == [(1, [2]), (1, [])]
+    for r in lines:
         assert r["loss_worker_min"] < r["loss"] < r["loss_worker_max"] and r["loss"] == r["loss_mean"]
     assert told.count("worker 2: parameters not finite, its round was dropped") == 1
     assert "1 rounds x workers dropped" in told and outcome.summary["skipped"] == 1
@@ -159,12 +142,8 @@ def test_metrics_match_the_workers_that_count():
     line = _worker_metrics._reduce_metrics(found, _worker_metrics._healthy_workers(found))
     assert [line[name] for name in ("loss", "grad_norm", "clip_factor")] == [1.5, 2.0, 0.75]
     assert [line[name] for name in ("loss_worker_min", "loss_worker_max", "skipped_steps")] == [1.0, 2.0, 3]
-    assert _worker_metrics._healthy_workers(found | {"dropped": np.array([1, 0, 0, 0])}).tolist() == [
-        False,
-        False,
-        False,
-        True,
-    ]
+    healthy = _worker_metrics._healthy_workers(found | {"dropped": np.array([1, 0, 0, 0])})
+    assert np.flatnonzero(healthy).tolist() == [3]
     assert np.isnan(_worker_metrics._reduce_metrics(found, np.zeros(4, bool))["loss_worker_max"])
 
 
@@ -253,12 +232,9 @@ def test_resume_in_a_new_process_is_bit_exact(whole, tmp_path):
     ended = pretrain("--resume", str(half), cwd=tmp_path)
     assert ended.returncode == 0, ended.stderr
     assert "resuming from step 4" in ended.stdout
-    for item in ("params", "opt_state", "data_state"):
-        one, two = (getattr(saved_state(setup, where, 10), item) for where in (half, folder))
-        if item == "data_state":
-            assert one == two and one["step"] == 10 and one["method"]["sequences_left_out"] == 4
-        else:
-            helpers.assert_bit_equal(one, two)
+    one, two = (saved_state(setup, where, 10) for where in (half, folder))
+    helpers.assert_bit_equal((one.params, one.opt_state), (two.params, two.opt_state))
+    assert one.data_state == two.data_state and one.data_state["method"]["sequences_left_out"] == 4
     times = ("secs", "tokens_per_sec", "local_secs", "exchange_secs", "memory_bytes")
     timeless = [
         [{k: v for k, v in r.items() if k not in times} for r in kept]
@@ -300,14 +276,14 @@ def test_scape_trains_inside_islands(corpus, tmp_path):
     ]
     assert any(x.shape[:2] == (2, 2) for x in kernels)  # a residual for each device of each island
     assert "2 islands of 2 x cpu" in told and "scape, density 0.1" in told and "per device and step" in told
-    logged = [r for r in records if "loss" in r]
+    lines = [r for r in records if "loss" in r]
     inner = [setup.tx.wire(models.abstract_params(setup.model), num_workers=2, step=s) for s in range(1, 5)]
-    assert logged[-1]["island_bytes_total"] == sum(w.total_bytes for w in inner)
+    assert lines[-1]["island_bytes_total"] == sum(w.total_bytes for w in inner)
     assert outcome.summary["validation_loss"] < np.log(61)
     expected = mask_figures(found.opt_state.inner)
     assert expected["mask_overlap"] > 0.1
     for name, value in expected.items():
-        assert logged[-1][name] == pytest.approx(value, rel=1e-5), name
+        assert lines[-1][name] == pytest.approx(value, rel=1e-5), name
 
 
 def mask_figures(inner):

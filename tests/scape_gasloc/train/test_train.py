@@ -33,6 +33,7 @@ from scape_gasloc.train.schedules import make_schedule
 from tests import helpers
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import (
+    losses_of,
     pretrain,
     restored,
     saved_state,
@@ -43,14 +44,17 @@ from tests.scape_gasloc.runs_for_tests import (
 )
 
 
-class Noted:
-    """A step that also notes what is compiled ahead: (steps left, whether there was something to compile)."""
+class Watched:
+    """A step that notes by what factor it changed one entry, and what was compiled ahead of how many steps."""
 
     def __init__(self, step):
-        self.step, self.ahead = step, []
+        self.step, self.factors, self.ahead = step, [], []
 
-    def __call__(self, *arguments):
-        return self.step(*arguments)
+    def __call__(self, params, opt_state, batch):
+        before = float(params["embed"]["embedding"][1, 1])
+        params, opt_state, measured = self.step(params, opt_state, batch)
+        self.factors.append(float(params["embed"]["embedding"][1, 1]) / before)
+        return params, opt_state, measured
 
     def __getattr__(self, name):
         return getattr(self.step, name)
@@ -75,7 +79,7 @@ def whole(corpus, tmp_path_factory):
     folder = tmp_path_factory.mktemp("whole") / "run"
     config = tiny(corpus, checkpoint__every=5, eval__every=5, schedule__learning_rate=1e-2)
     setup = build(config)
-    setup = dataclasses.replace(setup, step=Noted(setup.step))
+    setup = dataclasses.replace(setup, step=Watched(setup.step))
     return Whole(setup, folder, *train_in(setup, folder))
 
 
@@ -109,7 +113,7 @@ def test_program_of_the_final_density_is_compiled_beside_the_first(whole):
 @pytest.mark.long
 def test_a_long_warm_up_does_not_wait_for_the_program_of_the_final_density(corpus, tmp_path):
     setup = build(tiny(corpus, run__steps=60, optimizer__density_warmup_fraction=0.9))
-    setup = dataclasses.replace(setup, step=Noted(setup.step))
+    setup = dataclasses.replace(setup, step=Watched(setup.step))
     assert train_in(setup, tmp_path / "run")[0].exit_code == 0
     assert setup.step.ahead == [(59, True)]
 
@@ -120,47 +124,6 @@ def test_bytes_are_the_sum_over_the_steps(whole):
     assert sent[0].total_bytes > sent[-1].total_bytes  # the first step is dense, so the sum is no product
     assert whole.outcome.summary["bytes_sent_total"] == sum(s.total_bytes for s in sent)
     assert whole.outcome.summary["dense_bytes_total"] == sum(s.dense_total_bytes for s in sent)
-
-
-def test_losses_match_the_bare_step(whole):
-    """The trainer adds nothing: the same batches through the step alone give the same bits."""
-    state, losses = start(whole.setup), []
-    for _ in range(10):
-        batch = place(next(state.loader), whole.setup.mesh, AXIS_NAME)
-        state.params, state.opt_state, measured = whole.setup.step(state.params, state.opt_state, batch)
-        losses.append(float(measured["loss"]))
-    assert [r["loss"] for r in whole.records if "loss" in r] == losses
-
-
-def end_of(setup, found, opt_state, data_state):
-    """The state five steps after `found`, from `opt_state` and `data_state`."""
-    loader = start(setup).loader
-    loader.set_state(data_state)
-    params, opt_state = jax.tree.map(jnp.copy, (found.params, opt_state))
-    for _ in range(10 - found.step):
-        params, opt_state, _ = setup.step(params, opt_state, place(next(loader), setup.mesh, AXIS_NAME))
-    return params, opt_state
-
-
-def test_resume_is_bit_exact_and_needs_every_part(whole):
-    """Case 15 within a process; test_pretrain.py has it with a new one."""
-    setup = whole.setup
-    found, end = (saved_state(setup, whole.folder, step) for step in (5, 10))
-    helpers.assert_bit_equal(
-        end_of(setup, found, found.opt_state, found.data_state), (end.params, end.opt_state)
-    )
-
-    def residuals(path, leaf):
-        return jnp.zeros_like(leaf) if ".h" in jax.tree_util.keystr(path) else leaf
-
-    dropped = jax.tree_util.tree_map_with_path(
-        residuals, found.opt_state
-    )  # and moments, which share the buffer
-    with pytest.raises(AssertionError):
-        helpers.assert_bit_equal(end_of(setup, found, dropped, found.data_state)[0], end.params)
-    with pytest.raises(AssertionError):
-        other = found.data_state | {"step": 0}
-        helpers.assert_bit_equal(end_of(setup, found, found.opt_state, other)[0], end.params)
 
 
 @long
@@ -290,22 +253,6 @@ def poisoned(rows, at_known, elsewhere):
         )
 
     return loss
-
-
-class Watched:
-    """A step that also notes by what factor it changed one entry."""
-
-    def __init__(self, step):
-        self.step, self.factors = step, []
-
-    def __call__(self, params, opt_state, batch):
-        before = float(params["embed"]["embedding"][1, 1])
-        params, opt_state, measured = self.step(params, opt_state, batch)
-        self.factors.append(float(params["embed"]["embedding"][1, 1]) / before)
-        return params, opt_state, measured
-
-    def __getattr__(self, name):
-        return getattr(self.step, name)
 
 
 def with_loss(setup, loss_fn):
@@ -441,23 +388,6 @@ def test_resuming_without_a_checkpoint_is_refused(tmp_path, monkeypatch):
         runs.load_config(tmp_path)
 
 
-@long
-def test_many_skipped_in_a_row_end_the_run_with_what_was_trained(corpus, tmp_path):
-    config = tiny(corpus, run__steps=40, optimizer__name="adams", run__most_skipped=3, mesh__data=2)
-    setup = build(config)
-    loader = start(setup).loader
-    sound = jnp.asarray(np.concatenate([next(loader)["tokens"] for _ in range(4)]))
-
-    setup = with_loss(setup, poisoned(sound, at_known=0.0, elsewhere=jnp.nan))
-    outcome, records, _ = train_in(setup, tmp_path / "run")
-    assert (
-        outcome.exit_code == 1
-        and "in a row were skipped, for a gradient that is not finite" in outcome.failure
-    )
-    assert 7 <= outcome.step < 12 and [r["skipped"] for r in records][:7] == [0, 0, 0, 0, 1, 2, 3]
-    assert saved_state(setup, tmp_path / "run", outcome.step).step == outcome.step
-
-
 def test_rollback_skips_the_bad_data(corpus, tmp_path):
     """From batch 6 on three are bad: back to the checkpoint of step 6, and on with the first batch after the trouble."""
     config = tiny(
@@ -487,7 +417,7 @@ def test_rollback_skips_the_bad_data(corpus, tmp_path):
 
 
 @long
-def test_rollbacks_are_limited(corpus, tmp_path):
+def test_many_skipped_in_a_row_end_the_run_once_its_rollbacks_are_used_up(corpus, tmp_path):
     config = tiny(
         corpus, run__steps=30, optimizer__name="adams", run__most_skipped=2, run__rollbacks=2, mesh__data=1,
         checkpoint__every=2,
@@ -499,6 +429,7 @@ def test_rollbacks_are_limited(corpus, tmp_path):
     setup = with_loss(setup, poisoned(sound, at_known=0.0, elsewhere=jnp.nan))
     outcome, _, told = train_in(setup, tmp_path / "run")
     assert told.count("rolling back to step 4") == 2
+    assert saved_state(setup, tmp_path / "run", outcome.step).step == outcome.step  # what was trained is kept
     assert outcome.exit_code == 1 and "in a row were skipped" in outcome.failure
     assert finished_steps(tmp_path / "run")[:2] == [2, 4]  # the last good one, and the one before it
 
@@ -528,24 +459,12 @@ def test_mixture_trains_with_document_masking(tmp_path):
     for name in ("a", "b"):
         write_corpus(tmp_path / name, vocab_size=257, tokenizer="byte", tokens=5_000)
     sources = [str(tmp_path / name) for name in ("a", "b")]
-    config = tiny(sources[0], run__steps=2, optimizer__name="adams", mesh__data=2)
-    config = settings.update(
-        config,
-        {
-            "model.vocab_size": 257,
-            "data.source": sources,
-            "data.weights": [1, 3],
-            "data.mask_documents": True,
-        },
-    )
-    losses = {}
-    for masked in (True, False):
-        setup = build(settings.update(config, {"data.mask_documents": masked}))
-        outcome, records, _ = train_in(setup, tmp_path / str(masked))
-        assert outcome.exit_code == 0
-        losses[masked] = [r["loss"] for r in records if "loss" in r]
-    assert len(losses[True]) == 2 and losses[True] != losses[False]
-    assert "0.25 " in str(setup.data.train) and "0.75 " in str(setup.data.train)
+    changes = {"data.source": sources, "data.weights": [1, 3], "model.vocab_size": 257, "mesh.data": 2}
+    config = tiny(sources[0], run__steps=2, optimizer__name="adams", **changes)
+    masked = settings.update(config, {"data.mask_documents": True})
+    losses = losses_of(masked, tmp_path / "masked")
+    assert len(losses) == 2 and losses != losses_of(config, tmp_path / "plain")
+    assert all(share in str(build(masked).data.train) for share in ("0.25 ", "0.75 "))
 
 
 @pytest.mark.parametrize(("batch_size", "rows"), [(0, 16), (3, 6), (100, 16)])

@@ -7,12 +7,11 @@ import pytest
 import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.train import build
 from scape_gasloc.train._hardware import DEVICES, flops_per_token, whitening_secs
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train.optimizers import make_optimizer
 from tests.helpers import long, make_mesh
-from tests.scape_gasloc.runs_for_tests import tiny, train_in, write_corpus
+from tests.scape_gasloc.runs_for_tests import losses_of, tiny, write_corpus
 
 WHITEN = {"optimizer.whiten": True}
 
@@ -53,19 +52,12 @@ def test_whitening_has_the_state_and_bytes_of_the_chain():
     assert txs[0].wire(like, num_workers=4, step=None) == txs[1].wire(like, num_workers=4, step=None)
 
 
-def losses_of(config, folder, resume=False):
-    outcome, records, told = train_in(build(config), folder, resume=resume)
-    assert outcome.exit_code == 0
-    assert "whitened onebit" in told
-    return [record["loss"] for record in records if "loss" in record]
-
-
 @long
 @pytest.mark.parametrize("fsdp", [1, 2])
 def test_a_run_learns_and_resumes_with_other_workers_unless_they_are_sharded(tmp_path, fsdp):
     changes = {"optimizer.name": "onebit", "optimizer.density": 1.0, "mesh.fsdp": fsdp, "mesh.data": 2}
     config = tiny(write_corpus(tmp_path), **WHITEN, **changes)
-    losses = losses_of(config, tmp_path / "run")
+    losses = losses_of(config, tmp_path / "run", says="whitened onebit")
     assert losses[-1] < 0.95 * losses[0]
     other = settings.update(config, {"mesh.data": 4, "run.steps": 14})
     if fsdp > 1:
