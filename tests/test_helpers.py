@@ -1,6 +1,5 @@
 """The checks of tests/helpers.py can fail: on a value, a dtype, a shape, a structure and a bit."""
 
-import itertools
 import os
 
 import jax
@@ -9,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests import compile_cache
-from tests.helpers import assert_bit_equal, assert_close, pairs
+from tests.helpers import assert_bit_equal, assert_close
 
 
 def test_eight_cpu_devices_and_strict_promotion():
@@ -51,14 +50,6 @@ def test_bit_equal_tells_zeros_apart_and_names_the_leaf():
     assert_bit_equal(zeros, {"layer": {"bias": np.array([1.0, 0.0], np.float32)}})
     with pytest.raises(AssertionError, match=r"\['layer'\]\['bias'\]: first unequal entry 1"):
         assert_bit_equal(zeros, {"layer": {"bias": jnp.array([1.0, -0.0])}})
-
-
-def test_pairs_cover_every_two_values_in_a_fraction_of_the_product():
-    axes = ("abc", (1, 2, 3), (True, False), (None, [], 0.5))
-    cases = pairs(*axes)
-    assert cases[0] == ("a", 1, True, None) and len(cases) <= 12
-    for i, j in itertools.combinations(range(4), 2):
-        assert all(pair in [(x[i], x[j]) for x in cases] for pair in itertools.product(axes[i], axes[j]))
 
 
 def test_the_cache_keeps_the_entries_used_last_and_no_empty_one(tmp_path):

@@ -55,20 +55,13 @@ def test_noise_within_the_hysteresis_moves_nothing(noise):
     assert set(seen) == {10}
 
 
-def test_a_lasting_change_is_followed_in_one_round_and_stays():
+def test_only_a_lasting_change_of_its_own_speed_is_followed():
     adapt = AdaptiveLocalSteps(nominal=10)
-    assert adapt.choose(10, [0.2] * 3, [0.5], 1.5) == 5
-    assert adapt.choose(5, [0.2] * 3, [0.5], 1.5) == 5
+    assert adapt.choose(10, [0.2] * 3, [0.5], 1.5) == adapt.choose(5, [0.2] * 3, [0.5], 1.5) == 5
     assert adapt.choose(5, [0.1] * 3, [0.5], 1.5) == 10
-
-
-def test_one_slow_round_is_not_a_change():
-    assert AdaptiveLocalSteps(nominal=10).choose(10, [0.1, 0.1, 0.5], [0.5], 1.5) == 10
-
-
-def test_waiting_for_a_peer_does_not_make_a_worker_do_less():
-    """Exchange times of a fast worker hold the wait for a slow one: only the least is its own."""
-    assert AdaptiveLocalSteps(nominal=10).choose(10, [0.1], [2.0, 0.5, 1.7], 1.5) == 10
+    assert adapt.choose(10, [0.1, 0.1, 0.5], [0.5], 1.5) == 10, "one slow round is no change"
+    # Exchange times of a fast worker hold the wait for a slow one: only the least is its own.
+    assert adapt.choose(10, [0.1], [2.0, 0.5, 1.7], 1.5) == 10
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ def step(anchors, velocity, momentum, matrix):
     return np.stack([x["w"] for x in new]), np.stack([x["w"] for x in rule.m])
 
 
-def expected_growth(pool, momentum, rounds=100):
+def expected_growth(pool, momentum, one_round=step, rounds=100):
     """The mean factor over the second half of the rounds, the expectation over the pool's graphs taken exactly in each.
 
     The columns of `factor` are as many entries of a model; their second moments are all that the next round needs.
@@ -26,13 +26,12 @@ def expected_growth(pool, momentum, rounds=100):
     factor = np.random.default_rng(0).standard_normal((2 * workers, 2 * workers))
     growth = []
     for _ in range(rounds):
-        factor -= (
-            factor.reshape(2, workers, -1).mean(1).repeat(workers, 0)
-        )  # rounding, of which the mean forgets nothing
+        # Rounding errors would add up in the mean, which forgets nothing.
+        factor -= factor.reshape(2, workers, -1).mean(1).repeat(workers, 0)
         moments = np.zeros((2 * workers, 2 * workers))
         before = np.sum(factor[:workers] ** 2)
         for graph in pool.graphs:
-            new = np.concatenate(step(factor[:workers], factor[workers:], momentum, graph.matrix()))
+            new = np.concatenate(one_round(factor[:workers], factor[workers:], momentum, graph.matrix()))
             moments += new @ new.T / len(pool.graphs)
         growth.append(np.trace(moments[:workers, :workers]) / before)
         values, vectors = np.linalg.eigh(moments / np.trace(moments))

@@ -64,9 +64,13 @@ def test_the_mean_model_stays(before, after, payload):
     assert jax.tree.map(lambda x: (x.shape, x.dtype), got) == jax.tree.map(
         lambda x: (x.shape, x.dtype), jax.device_get(new.init(params()))
     )
+    assert_bit_equal(jax.device_get(old.resize(held)), held)
     for name, x in means(held.params).items():
         np.testing.assert_allclose(means(got.params)[name], x, rtol=0, atol=3e-7)
     if after > before:
+        # A copy of worker 0's momentum would move the mean model in every later round.
+        momenta = (optax.tree.get(x.outer, "trace")["w"] for x in (got, held))
+        np.testing.assert_allclose(*map(means, momenta), rtol=1e-5, atol=1e-7)
         for name, x in held.params.items():
             np.testing.assert_array_equal(got.params[name][:before], x)
             np.testing.assert_allclose(
@@ -116,27 +120,3 @@ def test_resizing_works_with_fragments_and_delays():
             np.testing.assert_allclose(means(other)[name], x, rtol=0, atol=3e-7)
     _, metrics = trained(new, 3, new.resize(held), seed=2)
     assert np.isfinite(np.asarray(metrics["loss"])).all()
-
-
-@long
-def test_the_same_number_of_workers_changes_nothing():
-    run = make(4, "int8")
-    held = jax.device_get(trained(run)[0])
-    assert_bit_equal(jax.device_get(run.resize(held)), held)
-
-
-@long
-def test_only_whole_rounds_can_be_resized():
-    run = make(2, delay=1)
-    state = run.exchange(run.init(params()))
-    with pytest.raises(ValueError, match="between the two halves of a round"):
-        make(4, delay=1).resize(state)
-
-
-def test_joining_workers_keep_the_mean_outer_state():
-    """A copy of worker 0's momentum would move the mean model in every later round."""
-    state, _ = trained(make(4))
-    (before,) = [x for x in jax.tree.leaves(jax.device_get(state.outer)) if x.shape == (4, 6, 4)]
-    (after,) = [x for x in jax.tree.leaves(make(5).resize(state).outer) if x.shape == (5, 6, 4)]
-    assert not np.allclose(before[0], means(before))
-    np.testing.assert_allclose(means(after), means(before), rtol=1e-5, atol=1e-7)

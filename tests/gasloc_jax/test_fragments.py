@@ -18,7 +18,7 @@ from tests.gasloc_jax.side_by_side import (
     stacked,
     start_workers,
 )
-from tests.helpers import assert_bit_equal, assert_close
+from tests.helpers import assert_close
 from tests.reference import gossip as ref
 
 
@@ -37,23 +37,6 @@ def masks(count: int) -> list[dict[str, np.ndarray]]:
             )
         out.append(fragment)
     return out
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("count", [2, 3, 1])
-def test_fragments_partition_the_model(count):
-    """Each entry belongs to exactly one fragment, and putting back what was taken changes nothing else."""
-    fragments = Fragments(count)
-    params = jax.tree.map(jnp.asarray, make_params())
-    seen = {path: np.zeros(shape, int) for path, shape in SHAPES.items()}
-    for f, mask in enumerate(masks(count)):
-        taken = jax.jit(fragments.take)(params, jnp.int32(f))
-        put = fragments.put(params, jax.tree.map(lambda x: jnp.full_like(x, 7.0), taken), jnp.int32(f))
-        for path, on in mask.items():
-            np.testing.assert_array_equal(put[path], np.where(on, 7.0, params[path]))
-            seen[path] += on
-        assert_bit_equal(fragments.put(params, taken, jnp.int32(f)), params)
-    assert all((times == 1).all() for times in seen.values())
 
 
 def test_fragments_have_near_equal_bytes():

@@ -26,12 +26,12 @@ from tests.helpers import assert_bit_equal, assert_close, long
 SCAPE = {"density": 0.25, "block_size": 32, "clip_norm": 1.0}
 
 
-def averaging(tx: Any, axis: str = "data") -> gj.LocalStep:
+def averaging(tx: Any) -> gj.LocalStep:
     """An inner step that averages gradients over the island by itself."""
 
     def step(params, state, batch):
         loss, grads = jax.value_and_grad(loss_fn)(params, batch)
-        updates, state = tx.update(lax.pmean(grads, axis), state, params)
+        updates, state = tx.update(lax.pmean(grads, "data"), state, params)
         return optax.apply_updates(params, updates), state, {"loss": loss}
 
     return gj.LocalStep(tx.init, step)
@@ -131,22 +131,6 @@ def test_island_residuals_have_a_fragment_axis():
     abstract = round.abstract_state(make_params())
     for a, b in zip(jax.tree.leaves(abstract), jax.tree.leaves(state), strict=True):
         assert a.shape == b.shape and a.sharding.is_equivalent_to(b.sharding, b.ndim)
-
-
-def test_an_island_whose_devices_go_apart_is_refused():
-    """AdamW on each device's own rows would leave four different models on one worker, silently."""
-    round = make_round(gj.gasloc(axis_name="worker"), 2, optax.adamw(0.02), island_size=2)
-    with pytest.raises(ValueError, match=r"average its gradients over the island's axis 'data'.*scape"):
-        run(round, 2)
-
-
-def test_a_local_step_that_waits_for_other_workers_is_refused():
-    step = averaging(optax.sgd(0.1), axis="worker")
-    round = gj.make_round(step, gj.gasloc(axis_name="worker"), gj.make_mesh(2, devices=jax.devices()[:2]))
-    with pytest.raises(
-        ValueError, match=r"must not communicate over the workers' axis 'worker'.*axis_name=None"
-    ):
-        run(round, 2)
 
 
 def test_an_outer_optimizer_that_does_not_exchange_is_refused():

@@ -36,15 +36,11 @@ def test_offloading_is_bit_exact_and_uses_host_memory(fragments):
     assert kinds(states[1]) == kinds(away.abstract_state(make_params())) == wanted
     for t in range(4):
         batches = make_batches(2, STEPS, seed=t)
-        if t < 2:
-            states = [
-                round(state, batches, STEPS)[0] for round, state in zip((plain, away), states, strict=True)
-            ]
-        else:  # by halves
-            states = [
-                round.exchange(round.local(state, batches, STEPS)[0])
-                for round, state in zip((plain, away), states, strict=True)
-            ]
+        for i, round in enumerate((plain, away)):
+            whole_or_half = round if t < 2 else round.local
+            states[i], _ = whole_or_half(states[i], batches, STEPS)
+            if t >= 2:
+                states[i] = round.exchange(states[i])
         assert kinds(states[1]) == wanted
     assert_bit_equal(*map(on_host, states))
 

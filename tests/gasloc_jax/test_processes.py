@@ -18,14 +18,10 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def free_port() -> int:
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
-
-
 def start(num_processes: int, folder: Path) -> list[subprocess.Popen]:
-    port, environment = free_port(), {k: v for k, v in os.environ.items() if k != "XLA_FLAGS"} | ENVIRONMENT
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    environment = {k: v for k, v in os.environ.items() if k != "XLA_FLAGS"} | ENVIRONMENT
     command = [sys.executable, "-m", "tests.gasloc_jax.gossip_process", str(port), str(num_processes)]
     return [
         subprocess.Popen(

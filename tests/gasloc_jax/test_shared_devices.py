@@ -101,6 +101,7 @@ def test_a_hundred_workers_mix_by_the_matrix_of_the_round():
     assert_close(state.params, outer.pool(100).matrix(0) @ moves, "params", dtype=jnp.float32)
 
 
+@pytest.mark.parametrize("mesh_of", [make_mesh, shared])
 @pytest.mark.parametrize(
     ("inner", "island", "message"),
     [
@@ -108,7 +109,9 @@ def test_a_hundred_workers_mix_by_the_matrix_of_the_round():
         (optax.adamw(0.1), 2, "does not average its gradients"),
     ],
 )
-def test_what_a_cluster_refuses_is_refused(inner, island, message):
-    round = gj.make_round(gj.make_local_step(loss_fn, inner), GASLOC(), shared(2, island))
+def test_a_step_that_waits_for_other_workers_or_lets_an_island_go_apart_is_refused(
+    inner, island, message, mesh_of
+):
+    round = gj.make_round(gj.make_local_step(loss_fn, inner), GASLOC(), mesh_of(2, island))
     with pytest.raises(ValueError, match=message):
         round(round.init(make_params()), make_batches(2, 2), 2)

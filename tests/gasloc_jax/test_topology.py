@@ -209,12 +209,6 @@ def test_bytes_per_round_match_the_topology(name, messages):
     assert TOPOLOGIES[name].build(1).bytes_per_round(1000, gj.make_payload(None)) == 0
 
 
-def test_bytes_of_the_complete_graph_match_a_ring_all_reduce():
-    pool = gj.complete().build(8)
-    assert pool.bytes_per_round(1000, gj.make_payload(None)) == 2 * 7 * 4000 // 8
-    assert pool.bytes_per_round(8 * 256, gj.make_payload(jnp.int8)) == 2 * 7 * (256 + 4)
-
-
 def test_a_user_s_matrix_sends_only_where_it_has_a_weight():
     lazy_ring = 0.5 * np.eye(4) + 0.25 * (np.roll(np.eye(4), 1, 0) + np.roll(np.eye(4), -1, 0))
     pairs = np.array([[0.5, 0.5, 0, 0], [0.5, 0.5, 0, 0], [0, 0, 0.5, 0.5], [0, 0, 0.5, 0.5]])

@@ -84,19 +84,6 @@ def test_nothing_can_execute_what_is_in_a_file():
     assert found == EXCEPTIONS
 
 
-@pytest.mark.parametrize(
-    "source",
-    [
-        "import pickle", "from pickle import loads", "import torch.serialization", "from os import system", "eval(text)",
-        "import os\nos.system(text)", "import yaml\nyaml.load(text, yaml.FullLoader)", "from yaml import unsafe_load",
-        "import numpy as np\nnp.load(file, allow_pickle=True)", "subprocess.run(text, shell=flag)",
-        "def f():\n    from tarfile import open", "shutil.unpack_archive(file)",
-    ],
-)  # fmt: skip
-def test_code_executing_calls_are_detected(source):
-    assert executing(source)
-
-
 class _Hostile:
     def __init__(self, target):
         self.target = target

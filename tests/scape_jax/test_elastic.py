@@ -11,7 +11,7 @@ import pytest
 import scape_jax
 from _scape_common.arrays.resize import resize_worker_axis
 from pallas_kernels.bits import unpack
-from tests.helpers import assert_bit_equal, long
+from tests.helpers import assert_bit_equal, assert_close, long
 from tests.scape_jax import side_by_side
 from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, next_mask, one_program
 
@@ -85,64 +85,34 @@ def test_resizing_loses_no_residual(before, after, codec):
     assert np.isfinite(losses).all()
 
 
-@long
-def test_as_many_workers_change_nothing():
-    _, state = trained(scape(), 4)
-    assert_bit_equal(jax.device_get(scape_jax.resize_workers(state, 4, block_size=BLOCK)), state)
-
-
-@long
-def test_the_next_exchange_sends_what_it_would_have_sent():
-    """On the same data the mean of gradient and residual is the same on 4 workers and on 2, and so is the step."""
-    tx = scape()
-    params, state = trained(tx, 4)
-    _, on_four, _ = go_on(tx, 4, params, state, steps=1)
-    new = jax.device_get(scape_jax.resize_workers(state, 2, block_size=BLOCK))
-    _, on_two, _ = go_on(tx, 2, params, new, steps=1)
-    lost = new._replace(
-        h=jax.tree.map(
-            lambda h, e: h - e.reshape(h.shape).astype(h.dtype),
-            new.h,
-            {n: e for n, (e, _) in residuals(new).items()},
-        )
-    )
-    _, without, _ = go_on(tx, 2, params, lost, steps=1)
-    for name, x in on_four.items():
-        np.testing.assert_allclose(on_two[name], x, rtol=1e-5, atol=1e-6)
-    assert any(not np.allclose(without[name], x, rtol=1e-5, atol=1e-6) for name, x in on_four.items())
-
-
-@long
-@pytest.mark.parametrize("options", [dict(sharded=True), dict(rule="replay_adam")], ids=str)
-def test_rows_go_to_their_new_owners(options):
-    tx = scape(weight_decay=0.1, **options)
-    params, state = trained(tx, 4)
-    new = jax.device_get(scape_jax.resize_workers(state, 2, block_size=BLOCK))
-    assert_bit_equal(make_step(tx, 2).weights(params, new), make_step(tx, 4).weights(params, state))
-    _, on_four, after_four = go_on(tx, 4, params, state, steps=1)
-    _, on_two, after_two = go_on(tx, 2, params, new, steps=1)
-    exact = [make_step(tx, n).weights(p, s) for n, p, s in ((4, on_four, after_four), (2, on_two, after_two))]
-    for name, x in exact[0].items():
-        np.testing.assert_allclose(exact[1][name], x, rtol=1e-5, atol=1e-6)
+# Its workers clip their own gradients, so only without clipping is a step independent of how the batch is divided.
+ROTATING = {"rule": "compensated", "density_warmup_steps": 0, "clip_norm": None}
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("before", "after", "options"),
-    [(3, 2, {}), (2, 4, {"sharded": True}), (4, 3, {"mask_every": 3})],
+    [
+        (3, 2, ROTATING),
+        (2, 4, ROTATING | {"sharded": True}),
+        (4, 3, ROTATING | {"mask_every": 3}),
+        (4, 2, {}),
+        (4, 2, {"sharded": True, "weight_decay": 0.1}),
+        (4, 2, {"rule": "replay_adam", "weight_decay": 0.1}),
+    ],
     ids=str,
 )
-def test_rotating_owners_hand_over_their_masks(before, after, options):
-    """Without clipping, the next step does not depend on how the batch is divided."""
-    tx = scape(rule="compensated", density_warmup_steps=0, clip_norm=None, **options)
+def test_the_next_step_is_the_one_that_the_old_workers_would_have_taken(before, after, options):
+    tx = scape(**options)
     params, state = trained(tx, before)
+    assert_bit_equal(jax.device_get(scape_jax.resize_workers(state, before, block_size=BLOCK)), state)
     new = jax.device_get(scape_jax.resize_workers(state, after, block_size=BLOCK))
+    assert_bit_equal(make_step(tx, after).weights(params, new), make_step(tx, before).weights(params, state))
     wanted, found = (
         make_step(tx, n).weights(*go_on(tx, n, params, x, steps=1)[1:])
         for n, x in ((before, state), (after, new))
     )
-    for name, x in wanted.items():
-        np.testing.assert_allclose(found[name], x, rtol=1e-5, atol=1e-6)
+    assert_close(found, wanted, "params")
 
 
 @long

@@ -14,6 +14,7 @@ from tests.scape_jax.side_by_side import linear_loss
 # 1 M parameters in whole blocks of 4096 for 8 workers, so that the formulas hold to the byte.
 PARAMS = {"embedding": np.zeros((256, 1024), np.float32), "kernel": np.zeros((768, 1024), np.float32)}
 P = 1024 * 1024
+AGES = {"staleness_power": 1.0}  # which cost a byte a parameter
 SCALARS = 4 + 4 * 4  # count; loss, gradient norm, clip factor, skipped
 
 
@@ -27,27 +28,22 @@ def state_bytes_per_device(tx: Any, num_workers: int) -> list[int]:
     return list(total.values())
 
 
-@pytest.mark.parametrize("density", [0.01, 0.1])
-def test_one_worker_needs_4_bytes_and_2_bits_a_parameter(density: float) -> None:
-    tx = scape_jax.scape(1e-3, density, axis_name="data")
-    assert state_bytes_per_device(tx, 1) == [4 * P + 2 * P // 8 + SCALARS]
-
-
-def test_state_size_is_the_same_without_an_axis() -> None:
-    state = scape_jax.scape(1e-3, 0.1).init(PARAMS)
-    assert sum(x.nbytes for x in jax.tree.leaves(state)) == 4 * P + 2 * P // 8 + SCALARS
-
-
-@pytest.mark.parametrize("options", [dict(), dict(density_warmup_steps=100, mask_every=4, codec="index")])
-def test_eight_workers_share_the_mask_being_selected(options: dict) -> None:
-    """4 bytes and 1 bit on each, and an eighth of a bit: a worker keeps only the rows it selected."""
-    tx = scape_jax.scape(1e-3, 0.1, axis_name="data", **options)
-    assert state_bytes_per_device(tx, 8) == [4 * P + P // 8 + P // 64 + SCALARS] * 8
-
-
-def test_staleness_costs_one_byte_a_parameter() -> None:
-    tx = scape_jax.scape(1e-3, 0.1, axis_name="data", staleness_power=1.0)
-    assert state_bytes_per_device(tx, 8) == [5 * P + P // 8 + P // 64 + SCALARS] * 8
+@pytest.mark.parametrize(
+    ("workers", "options"),
+    [
+        (1, {"density": 0.01}),
+        (8, {}),
+        (8, dict(density_warmup_steps=100, mask_every=4, codec="index")),
+        (8, AGES),
+    ],
+)
+def test_scape_needs_4_bytes_a_parameter_and_its_masks(workers: int, options: dict) -> None:
+    """One bit for the mask in use. Of the next mask a worker keeps only the rows that it selected."""
+    expected = (4 + (options == AGES)) * P + P // 8 + P // 8 // workers + SCALARS
+    assert (
+        state_bytes_per_device(scape_jax.scape(1e-3, axis_name="data", **options), workers)
+        == [expected] * workers
+    )
 
 
 @pytest.mark.sampled

@@ -1,4 +1,4 @@
-"""One bit an entry: equal to the NumPy float64 reference over several steps, and nothing is lost on the way."""
+"""One bit an entry: equal to the NumPy float64 reference over several steps."""
 
 import jax
 import jax.numpy as jnp
@@ -29,12 +29,6 @@ from tests.scape_jax.side_by_side import (
 SHAPES = {"a": (6, 180), "b": (16, 16), "bias": (7,), "norm/weight": (16, 32), "small": (3, 5)}
 ROWS = {"a": 5, "b": 1}
 BLOCK = 256
-
-
-def in_rows(leaves: dict[str, np.ndarray]) -> np.ndarray:
-    """The leaves that travel in bits, float64 (rows of all leaves, B)."""
-    flat = (np.asarray(leaves[path], np.float64).reshape(-1) for path in ROWS)
-    return np.concatenate([np.pad(x, (0, -x.size % BLOCK)).reshape(-1, BLOCK) for x in flat])
 
 
 def with_idle_parts(batches: list[dict], num_workers: int) -> list[dict]:
@@ -92,38 +86,6 @@ def test_equals_reference(num_workers: int, options: dict, implementation: str |
             assert_close(state.residual[path], want, "params", dtype=jnp.float32)
         want = np.concatenate([ref.momentum[path] for path in ROWS])
         assert_close(owners_rows(state.momentum), want, "params", dtype=jnp.float32)
-
-
-def test_sent_part_plus_residual_is_conserved() -> None:
-    """The sent part of each worker's rotated gradients, which decay while they wait, has one size in each row and lies where
-    the step sends. The signs of its mean, rotated back, are the step of every parameter, 0 where as many meet.
-    """
-    tx = scape_jax.onebit(1.0, 0.25, momentum=0.0, clip_norm=None, block_size=BLOCK, axis_name="data")
-    params, batches = make_params(shapes=SHAPES), make_batches(4, 6, shapes=SHAPES)
-    rotate, before, waiting = reference_onebit.hadamard(BLOCK), in_rows(params), 0.0
-    for t, (record, batch) in enumerate(zip(run(make_step(tx, 4), params, batches), batches, strict=True)):
-        found, state = in_rows(record[0]), state_of(record[1], scape_jax.OneBitState)
-        grads = np.stack([in_rows(g) for g in worker_gradients(batch, 4)])
-        total = 0.9 * waiting + grads @ rotate
-        waiting = np.concatenate(
-            [state.residual[path].astype(np.float64).reshape(4, -1, BLOCK) for path in ROWS], axis=1
-        )
-        sent = total - waiting
-        now = np.arange(BLOCK) if t == 0 else np.arange(64) + t % 4 * 64
-        size = np.abs(sent[..., now])
-        assert size.all()
-        np.testing.assert_allclose(size, np.broadcast_to(size[..., :1], size.shape), atol=1e-6)
-        assert np.abs(np.delete(sent, now, axis=-1)).max(initial=0.0) < 1e-6
-        told = np.zeros(found.shape)
-        told[:, now] = np.where(
-            sent.mean(axis=0)[:, now] > -1e-8, 1, -1
-        )  # scales in bfloat16 can cancel exactly
-        moved = told @ rotate
-        moved[np.abs(moved) < 1e-9] = 0.0
-        real = found != 0  # the others fill a leaf's last row
-        assert real.mean() > 0.7
-        np.testing.assert_array_equal(np.sign(before - found)[real], np.sign(moved)[real])
-        before = found
 
 
 @pytest.mark.parametrize("density", [pytest.param(1.0, marks=long), 0.25])

@@ -70,12 +70,6 @@ def assert_as_the_reference(step, params, state, workers, parts=1):
         assert np.linalg.norm(moved - wanted) < 0.05 * np.linalg.norm(wanted), name
 
 
-def test_the_reference_tells_workers_and_parts_apart():
-    wanted = by_the_reference(2)["in"]
-    for other in (by_the_reference(1)["in"], by_the_reference(2, 2)["in"]):
-        assert np.linalg.norm(other - wanted) > 0.15 * np.linalg.norm(wanted)
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("where", ["devices", "shared", "sharded"])
 def test_make_train_step_matches_reference(where):

@@ -32,11 +32,6 @@ def test_a_run_survives_faults_bit_for_bit(tmp_path, kinds):
     assert result["kept"] and not (tmp_path / "work").exists()
 
 
-def test_unknown_kinds_are_refused(tmp_path):
-    with pytest.raises(ValueError, match="kinds must be among 'kill one'"):
-        chaos.main(chaos.Settings(out=tmp_path, kinds=("earthquake",)))
-
-
 @pytest.mark.weekly
 def test_a_swarm_continues(tmp_path, monkeypatch):
     """The verdicts on time and loss belong to the long run."""

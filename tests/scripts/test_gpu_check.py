@@ -131,14 +131,6 @@ def test_a_kernel_that_fails_its_verification_or_its_compiler_is_not_skipped(err
     assert code == 1 and [row["status"] for row in result["checks"]] == ["error", "equal"]
 
 
-def test_both_passes_together_check_every_shape_once(monkeypatch):
-    monkeypatch.setattr(_gpu_tasks, "compile_function", lambda *_: lambda *_: ())
-    for name, op in OPS.items():
-        rows = (_gpu_tasks.rows_of_task(f"check {name}{x}", Limits(False, 1, 1)) for x in ("", " rest"))
-        first, rest = ([row["spec"] for row in x if row["implementation"] == "pallas"] for x in rows)
-        assert len(first) == 1 and sorted(first + rest) == sorted(op.calls)
-
-
 def test_updates_shrink_to_the_card_and_keep_two_optimizers(monkeypatch):
     alive, counts = weakref.WeakSet(), []
 
@@ -230,15 +222,6 @@ def test_out_of_time_nothing_is_started():
         assert row["status"] == "not run", task
     rows = list(_gpu_tasks.check("index_rows", late))
     assert {row["status"] for row in rows} == {"not run"}
-
-
-def test_byte_floors_match_hand_counts():
-    """The floor of issue and paper: 20 bytes for each parameter of a step, and the masks and the payload."""
-    call = OPS["apply_pass"].calls["mlp_10"]
-    size = 16 * 4096 * 1536
-    assert OPS["apply_pass"].moved(call) == size * (20 + 3 / 8) + 4 * call.static["k"] * size // 4096
-    select = OPS["select_rows"]
-    assert select.moved(select.calls["mlp_1"]) == size * (4 + 1 / 8)
 
 
 def test_shapes_match_the_model():

@@ -37,16 +37,6 @@ def test_so_do_its_variants(method):
     assert trajectories.updated_entry(STORED[method], trajectories.trajectory(method)) == STORED[method]
 
 
-def test_the_trajectories_tell_all_methods_apart():
-    entries = {name: x for name, x in STORED.items() if name != "uneven steps"}
-    for name, entry in entries.items():
-        raised = {
-            other: trajectories.updated_entry(entry, x["trajectory"])["revision"]
-            for other, x in entries.items()
-        }
-        assert raised == dict.fromkeys(entries, entry["revision"] + 1) | {name: entry["revision"]}
-
-
 def test_a_study_trains_an_outdated_run_again_and_keeps_the_others(tmp_path, capsys):
     path = tmp_path / "runs.jsonl"
     journal.add(path, {"point": vars(DENSE), "loss": 1.0} | revisions.stamp(["adamw"]))

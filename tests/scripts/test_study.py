@@ -8,6 +8,7 @@ import shutil
 import pytest
 
 from scripts.bench import (
+    chaos,
     compress,
     demo,
     finetune,
@@ -99,6 +100,7 @@ def test_so_does_the_table_of_public_scripts(tmp_path, monkeypatch):
         (whitening, {"methods": ("adam",)}, "methods must be among 'AdamW', "),
         (whitening, {"text": RESULTS}, r"has no manifest\.json"),
         (compress, {"sizes": (2.0,)}, "sizes must be among"),
+        (chaos, {"kinds": ("earthquake",)}, "kinds must be among 'kill one'"),
         (finetune, {"methods": ("x",)}, "methods must be among"),
         (public_scripts, {"scripts": ("rnn",)}, "'Haiku rnn'.*got 'rnn'"),
         (straggler, {"shares": (0.0,)}, "shares must be in"),
@@ -107,7 +109,7 @@ def test_so_does_the_table_of_public_scripts(tmp_path, monkeypatch):
 )
 def test_wrong_settings_are_refused_before_anything_runs(tmp_path, bench, given, said):
     with pytest.raises(ValueError, match=said):
-        bench.main(bench.Settings(tmp_path, **given))
+        bench.main(bench.Settings(out=tmp_path, **given))
     assert not any(tmp_path.iterdir())
 
 

@@ -62,48 +62,23 @@ def test_data_parallel_run_resumes_with_other_workers(four_workers, tmp_path):
 
 
 @long
-def test_run_in_rounds_resumes_with_other_workers(corpus, tmp_path):
-    workers = 2
-    before = tiny(corpus, **ROUNDS)
-    setup, _, _ = run(before, tmp_path / "run")
-    old = saved_state(setup, tmp_path / "run", 4)
-    after = settings.update(
-        before, {"mesh.worker": workers, "run.steps": 8, "outer.local_steps": [2] * workers}
-    )
-    state = restored(build(after), tmp_path / "run")
-    mean = lambda tree: jax.tree.map(lambda x: np.asarray(x, np.float64).mean(0), jax.device_get(tree))  # noqa: E731
-    jax.tree.map(
-        lambda x, y: np.testing.assert_allclose(x, y, rtol=0, atol=1e-6), mean(state.params), mean(old.params)
-    )
-    _, records, told = run(after, tmp_path / "run", resume=True)
-    assert f"of 4 x 1 workers, for {workers} x 1" in told and read_rows(tmp_path / "run") == {4: 4, 8: 8}
-    assert all(np.isfinite(r["loss"]) for r in records if "loss" in r)
-
-
-@long
-def test_the_pseudo_gradient_of_islands_that_leave_can_be_dropped(corpus, tmp_path):
-    before = tiny(corpus, **ROUNDS)
-    setup, _, _ = run(before, tmp_path / "run")
-    old = saved_state(setup, tmp_path / "run", 4)
-    after = settings.update(before, {"mesh.worker": 2, "outer.leaving_drift": "drop"})
-    state = restored(build(after), tmp_path / "run")
-    assert "workers that stay keep their own" in state.told
-    helpers.assert_bit_equal(state.params, jax.tree.map(lambda x: x[:2], old.params))
-
-
-@long
-def test_run_resumes_with_another_island_size(corpus, tmp_path):
-    """SCAPE over an island, GASLoC between them: both numbers change at once."""
-    changes = ROUNDS | {
-        "optimizer.name": "scape",
-        "mesh.worker": 2,
-        "mesh.data": 4,
-    }
-    before = tiny(corpus, **changes)
-    run(before, tmp_path / "run")
-    after = settings.update(before, {"mesh.worker": 4, "mesh.data": 2, "run.steps": 8})
-    _, records, told = run(after, tmp_path / "run", resume=True)
-    assert "of 2 x 4 workers, for 4 x 2" in told
+@pytest.mark.parametrize(
+    ("inner", "islands"), [("adams", (1, 1)), ("scape", (2, 4))], ids=["single", "islands"]
+)
+def test_run_in_rounds_resumes_with_other_workers(inner, islands, corpus, tmp_path):
+    """With SCAPE the size of an island changes too."""
+    before = tiny(corpus, **ROUNDS | {"optimizer.name": inner, "mesh.data": islands[0]})
+    folder = tmp_path / "run"
+    old = saved_state(run(before, folder)[0], folder, 4).params
+    changes = {"mesh.worker": 2, "mesh.data": islands[1], "run.steps": 8, "outer.local_steps": [2, 2]}
+    after = settings.update(before, changes)
+    mean = lambda tree: jax.tree.map(lambda x: np.asarray(x, np.float64).mean(0), tree)  # noqa: E731
+    helpers.assert_close(mean(restored(build(after), folder).params), mean(old), "params")
+    dropped = restored(build(settings.update(after, {"outer.leaving_drift": "drop"})), folder)
+    assert "workers that stay keep their own" in dropped.told
+    helpers.assert_bit_equal(dropped.params, jax.tree.map(lambda x: np.asarray(x)[:2], old))
+    _, records, told = run(after, folder, resume=True)
+    assert "of 4 x {} workers, for 2 x {}".format(*islands) in told and read_rows(folder) == {4: 4, 8: 8}
     assert all(np.isfinite(r["loss"]) for r in records if "loss" in r)
 
 

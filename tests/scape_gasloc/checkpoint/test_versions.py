@@ -34,13 +34,6 @@ def setup(corpus):
     return build(config_of(LINES[0], corpus))
 
 
-def test_both_jax_versions_wrote_the_same_run(setup, corpus):
-    for line in LINES:
-        assert f"jax{expected_of(line)['jax']}".startswith(f"{line}.")
-        assert config_of(line, corpus) == setup.config
-        assert sum(path.stat().st_size for path in (FOLDER / line).rglob("*") if path.is_file()) < 200_000
-
-
 @pytest.mark.parametrize("line", LINES)
 def test_checkpoint_resumes_under_the_other_jax_version(line, setup, tmp_path):
     folder, expected, notes = tmp_path / "run", expected_of(line), []

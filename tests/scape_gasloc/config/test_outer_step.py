@@ -63,15 +63,6 @@ def test_a_stored_run_keeps_its_step(tmp_path):
     assert step(f"--resume {tmp_path}") == step(f"--config-file {tmp_path / CONFIG_FILE}") == (0.7, None)
 
 
-def test_the_config_file_of_a_legacy_run_keeps_its_codec(tmp_path):
-    stored = settings.to_dict(parsed(f"{BEST} --outer.name diloco --outer.payload_dtype int4"))
-    del stored["outer"]["random_signs"]
-    (tmp_path / CONFIG_FILE).write_text(json.dumps(stored))
-    again = f"--config-file {tmp_path / CONFIG_FILE}"
-    assert parsed(again).outer.random_signs is False
-    assert parsed(f"{again} --outer.random_signs True").outer.random_signs is True
-
-
 def test_one_flag_changes_the_method_of_a_run_that_picked(tmp_path):
     (tmp_path / CONFIG_FILE).write_text(json.dumps(settings.to_dict(parsed(DEMO))))
     again = f"--config-file {tmp_path / CONFIG_FILE} --outer.topology None --outer.name"

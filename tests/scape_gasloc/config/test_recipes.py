@@ -9,11 +9,10 @@ import pytest
 from scape_gasloc import config as settings
 from scape_gasloc.commands.pretrain import parse
 from scape_gasloc.config.presets import PRESETS
-from scape_gasloc.train import build
 from scape_gasloc.train.schedules import make_schedule
 from scape_jax._scape.options import COMPENSATED_WARMUP_STEPS
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import train_in
+from tests.scape_gasloc.runs_for_tests import losses_of
 
 SCAPE = {
     "run.steps": 100_000, "optimizer.name": "scape", "optimizer.b1": 0.9, "optimizer.clip_norm": 1.0,
@@ -105,14 +104,10 @@ def shrunk(name, corpus):
     "name", [*PUBLISHED, "llama500m-onebit", "llama500m-whitened", "llama134m", "llama551m"]
 )
 def test_the_recipe_trains(name, corpus, tmp_path):
-    outcome, records, _ = train_in(build(shrunk(name, corpus)), tmp_path / "run")
-    assert outcome.exit_code == 0
-    losses = [r["loss"] for r in records if "loss" in r]
+    losses = losses_of(shrunk(name, corpus), tmp_path / "run")
     # From a uniform guess downwards, in bfloat16 as published.
     assert np.isfinite(losses).all() and abs(losses[0] - np.log(61)) < 0.3
-    assert np.mean(losses[-3:]) < np.mean(
-        losses[:3]
-    )  # of several batches, which differ by more than a step gains
+    assert np.mean(losses[-3:]) < np.mean(losses[:3]), "single batches differ by more than a step gains"
 
 
 @pytest.mark.parametrize("name", PRESETS)

@@ -9,7 +9,6 @@ import pytest
 
 from scape_gasloc.data import corpus
 from scape_gasloc.data.corpus import (
-    decode_source,
     default_cache_folder,
     prepare_stdlib,
     split_of,
@@ -27,7 +26,7 @@ FILES = {
     "copy.py": b"x = 2\ny = 3\nz = 4\n",
     "latin.py": "# -*- coding: latin-1 -*-\ns = 'é'\n".encode("latin-1"),
     "broken.py": b"s = '\xff'\n",
-    "unknown.py": b"# coding: no-such-encoding\n",
+    "unknown.py": b"# coding: no-such-encoding\n\xff",
     "bom.py": b"\xef\xbb\xbfv = 1\n",
     "notes.txt": b"no source\n",
     "_sysconfigdata_x.py": b"prefix = '/home/me'\n",
@@ -64,16 +63,7 @@ def test_documents_are_the_sources_in_the_order_of_their_paths(library):
     assert documents["b/mod.py"] == "x = 2\ny = 3\nz = 4\n"
     assert documents["latin.py"] == "# -*- coding: latin-1 -*-\ns = 'é'\n"
     assert documents["broken.py"] == "s = '\ufffd'\n"
-    assert documents["bom.py"] == "v = 1\n"
-
-
-@pytest.mark.parametrize(
-    "data", [b"\xff", b"# coding: utf-8\n\xc3", b"# coding: ascii\n\xe9", b"# coding: x\n\xff"]
-)
-def test_broken_encodings_are_replaced_and_reported(data):
-    text, broken = decode_source(data)
-    assert broken
-    assert text.endswith("\ufffd")
+    assert documents["unknown.py"].endswith("\ufffd") and documents["bom.py"] == "v = 1\n"
 
 
 def test_stdlib_sources_are_sorted_and_unique():

@@ -165,14 +165,12 @@ def test_transformers_reads_what_is_saved(tokenizer, tmp_path):
     transformers = pytest.importorskip("transformers", reason="transformers is not installed: make ecosystem")
     tokenizer.save(tmp_path)
     theirs = transformers.AutoTokenizer.from_pretrained(tmp_path)
-    text = "def f(x):\n    return  'né' # 日本"
-    assert theirs.encode(text, add_special_tokens=False) == tokenizer.encode(text).tolist()
+    # The words of the byte tokenizer's control token are text there, too.
+    text = "  def f(x):\n\treturn  'né' # 日本 a\0b" + END * (tokenizer is not GPT2)
+    assert theirs(text)["input_ids"] == tokenizer.encode(text).tolist()
     assert theirs.decode(tokenizer.encode(text)) == text
-    assert (theirs.eos_token, theirs.eos_token_id, len(theirs)) == (
-        END,
-        tokenizer.end_of_text,
-        tokenizer.vocab_size,
-    )
+    assert (theirs.eos_token, theirs.eos_token_id) == (END, tokenizer.end_of_text)
+    assert len(theirs) == tokenizer.vocab_size
 
 
 def test_gpt2_vocab_and_merges_files_load(tmp_path):

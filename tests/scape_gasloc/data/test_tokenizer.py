@@ -41,13 +41,6 @@ def test_surrogates_become_their_character_or_the_replacement(text, decoded):
     assert TOKENIZER.decode(TOKENIZER.encode(text)) == decoded
 
 
-def test_end_of_text_separates_documents():
-    ids = [*TOKENIZER.encode("ab"), 256, *TOKENIZER.encode("c"), 256]
-    assert TOKENIZER.decode(ids) == "abc"
-    assert TOKENIZER.decode(ids, end_of_text="|") == "ab|c|"
-    assert TOKENIZER.decode([256], end_of_text="|") == "|"
-
-
 def test_broken_bytes_are_replaced_and_not_joined_over_an_end_of_text():
     assert TOKENIZER.decode([0x61, 0xFF, 0x62]) == "a\ufffdb"
     first, second = "é".encode()

@@ -76,10 +76,7 @@ def test_the_others_end_when_one_is_killed_and_the_run_continues(corpus, start, 
 @pytest.mark.parametrize(
     "where",
     [
-        {
-            "log.every": 3,
-            "checkpoint.every": 0,
-        },  # lines and evaluations far apart: nobody waits for one of them
+        {"log.every": 3, "checkpoint.every": 0},  # nobody waits for a line or an evaluation
         {"eval.every": 1, "eval.batches": 0, "checkpoint.every": 1, "checkpoint.keep": 100},
         OVERLAP | {"checkpoint.every": 0},
     ],

@@ -158,17 +158,8 @@ def test_own_steps_refuse_hosts_that_begin_from_other_parameters(tmp_path):
 def test_host_without_compiler_and_with_skewed_clock_trains(corpus, tmp_path):
     """A kernel has one calendar, so only Python's is set back, by 400 days. The time since boot is the kernel's own."""
     site = at_start(tmp_path, "import time\nnow = time.time\ntime.time = lambda: now() - 400 * 86400\n")
-    other = {
-        "variables": {"CC": "no-such-compiler", **site},
-        "inside": [
-            "unshare",
-            "--time",
-            "--monotonic=1000000",
-            "--boottime=1000000",
-            "--fork",
-            "--kill-child",
-        ],
-    }
+    booted_earlier = "unshare --time --monotonic=1000000 --boottime=1000000 --fork --kill-child".split()
+    other = {"variables": {"CC": "no-such-compiler", **site}, "inside": booted_earlier}
     onebit = STEPS | {"optimizer.name": "onebit", "optimizer.density": 1.0}
     told = trained(tmp_path, arguments_of(corpus, onebit), two(tmp_path, second=other), own_caches=True)
     assert "the faster CPU kernels are missing in process 1" in told[0]

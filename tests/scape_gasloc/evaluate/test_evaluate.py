@@ -10,7 +10,7 @@ from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.data._loader import eval_batches
 from scape_gasloc.data.token_file import open_tokens
-from scape_gasloc.evaluate import Evaluation, evaluate, place
+from scape_gasloc.evaluate import Evaluation, evaluate
 from tests import helpers
 from tests.scape_gasloc.runs_for_tests import write_corpus
 
@@ -28,12 +28,9 @@ def params():
     return models.init_params(MODEL, 0)
 
 
-def loss_of(held_out, params, workers, global_batch, **options):
-    batches = eval_batches(held_out, global_batch, LENGTH, num_workers=workers, **options)
-    return evaluate(MODEL, params, batches, helpers.make_mesh(workers), AXIS_NAME)
-
-
-def test_every_token_but_the_first_counts_once(held_out, params):
+@pytest.mark.sampled
+@pytest.mark.parametrize(("workers", "global_batch"), [(4, 8), (1, 3), (8, 16)])
+def test_every_token_but_the_first_counts_once(held_out, params, workers, global_batch):
     """Against one window after the other, with the tail of 500 - 31 * 16 tokens as a window of its own."""
     tokens = held_out.read_windows(np.zeros(1, np.int64), len(held_out))[0]
     apply, total = jax.jit(models.apply, static_argnums=0), 0.0
@@ -41,24 +38,10 @@ def test_every_token_but_the_first_counts_once(held_out, params):
         window = tokens[None, first : first + LENGTH + 1]
         logits = apply(MODEL, params, window[:, :-1])
         total += float(models.token_losses(logits, window[:, 1:]).sum())
-    found = loss_of(held_out, params, workers=4, global_batch=8)
+    batches = eval_batches(held_out, global_batch, LENGTH, num_workers=workers)
+    found = evaluate(MODEL, params, batches, helpers.make_mesh(workers), AXIS_NAME)
     assert found.tokens == len(tokens) - 1 == 499
     np.testing.assert_allclose(found.loss, total / 499, rtol=1e-5)
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(("workers", "global_batch"), [(1, 3), (8, 16)])
-def test_batches_and_workers_do_not_matter(held_out, params, workers, global_batch):
-    whole = loss_of(held_out, params, workers=4, global_batch=8)
-    found = loss_of(held_out, params, workers=workers, global_batch=global_batch)
-    assert found.tokens == whole.tokens
-    np.testing.assert_allclose(found.loss, whole.loss, rtol=1e-5)
-
-
-def test_rows_are_sharded_over_the_workers():
-    mesh = helpers.make_mesh(4)
-    placed = place({"tokens": np.arange(8).reshape(8, 1)}, mesh, AXIS_NAME)["tokens"]
-    assert [s.data.ravel().tolist() for s in placed.addressable_shards] == [[0, 1], [2, 3], [4, 5], [6, 7]]
 
 
 def test_stop_leaves_no_half_result(held_out, params):

@@ -112,14 +112,7 @@ def test_text_is_printed_once_characters_are_whole():
 @long
 def test_training_starts_from_a_hugging_face_model(exported, byte_corpus, capsys):
     """With its shape, whatever the configuration's own is; settings on the command line still count."""
-    arguments = [
-        "--config",
-        "demo",
-        "--data.source",
-        str(byte_corpus),
-        "--checkpoint.parameters_from",
-        str(exported),
-    ]
+    arguments = ["--config=demo", f"--data.source={byte_corpus}", f"--checkpoint.parameters_from={exported}"]
     config, _ = pretrain.parse([*arguments, "--model.remat", "True", "--mesh.data", "1"])
     built, (own, params) = config.model.build(), models.import_hf(exported)
     assert built == dataclasses.replace(own, remat=True, scan_unroll=4) and config.data.length == 32
@@ -174,19 +167,6 @@ def test_folders_that_hold_no_model_are_refused(run, exported, tmp_path):
         export_hf.main(export_hf.Settings(run=run[0], out=run[0]))
     with pytest.raises(ValueError, match="in Hugging Face format already"):
         export_hf.main(export_hf.Settings(run=exported, out=tmp_path))
-
-
-@long
-def test_byte_tokenizer_matches_in_transformers(tmp_path):
-    """The same ids and text, and the words of a control token in a text are text."""
-    transformers = pytest.importorskip("transformers", reason="transformers is not installed: make ecosystem")
-    ByteTokenizer().save(tmp_path)
-    assert get_tokenizer(tmp_path) == ByteTokenizer()
-    theirs = transformers.AutoTokenizer.from_pretrained(tmp_path)
-    assert (len(theirs), theirs.eos_token_id) == (257, 256)
-    for text in ("  néßx\n\tdef é😀 <|endoftext|> a\0b  ", " a", bytes(range(128)).decode()):
-        ids = theirs(text)["input_ids"]
-        assert ids == ByteTokenizer().encode(text).tolist() and theirs.decode(ids) == text
 
 
 @long

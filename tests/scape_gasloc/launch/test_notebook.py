@@ -47,6 +47,8 @@ def test_a_cell_runs_on_all_and_what_it_leaves_stays(group, capsys):
     group.run("def f(n):\n    return x + n\nf(1)")
     assert printed(capsys) == ["[0] 1", "[1] 11"]
     assert group.fetch("f(2)") == [2, 12]
+    # 7 MB of text, while a line of the launcher holds 1 MB.
+    np.testing.assert_array_equal(group.fetch("np.arange(700_000, dtype=np.int64)"), [np.arange(700_000)] * 2)
 
 
 @long
@@ -61,13 +63,6 @@ def test_jax_is_one_group(group):
     for array, own in zip(group.fetch("[y, total]"), (0, 1), strict=True):
         np.testing.assert_array_equal(array[0], [[own] * 3])  # of a global array its own part
         np.testing.assert_array_equal(array[1], [1] * 3)
-
-
-@long
-def test_large_array_is_fetched_intact(group):
-    size = 700_000  # 7 MB of text; a line of the launcher holds 1
-    for found in group.fetch(f"np.arange({size}, dtype=np.int64)"):
-        np.testing.assert_array_equal(found, np.arange(size))
 
 
 def test_fetched_values_round_trip():

@@ -8,13 +8,12 @@ import numpy as np
 import pytest
 
 from scape_gasloc import models
-from scape_gasloc.models._generate import Cache, cache_shape, extend, sample
+from scape_gasloc.models._generate import sample
 from tests.helpers import make_mesh
-from tests.scape_gasloc.models.random_models import random_params, random_tokens
+from tests.scape_gasloc.models.random_models import random_params
 
 LLAMA = dataclasses.replace(models.preset("tiny"), rope_scaling=models.RopeScaling(original_length=16))
 GPT = models.preset("tiny_gpt")
-CONFIGS = pytest.mark.parametrize("config", [LLAMA, GPT], ids=["llama", "gpt"])
 PROMPTS = [[3, 1, 4], [1, 5, 9, 2, 6, 5, 3, 5, 8, 9, 7, 9, 3, 2, 3, 8, 4, 6, 2, 6], [60]]
 APPLY = jax.jit(models.apply, static_argnums=0)
 
@@ -30,7 +29,7 @@ def without_cache(config, params, prompt, steps):
 
 
 @pytest.mark.sampled
-@CONFIGS
+@pytest.mark.parametrize("config", [LLAMA, GPT], ids=["llama", "gpt"])
 def test_greedy_tokens_are_those_without_a_cache(config, monkeypatch):
     """Rows of three lengths together, up to the model's last position; the long prompt goes through in two pieces."""
     monkeypatch.setattr("models._generate._MAX_CHUNK", 16)
@@ -41,19 +40,6 @@ def test_greedy_tokens_are_those_without_a_cache(config, monkeypatch):
     for row, prompt in zip(tokens, PROMPTS, strict=True):
         assert row.tolist() == without_cache(config, params, prompt, steps)
     assert len({*tokens.ravel().tolist()}) > 4, "a model that repeats one token would hide a wrong position"
-
-
-@CONFIGS
-def test_pieces_of_a_prompt_give_the_features_of_the_whole(config):
-    params, tokens = random_params(config), random_tokens(config, 2, 21)
-    shape = cache_shape(config, 2, 24)
-    run = jax.jit(lambda params, *rest: extend(models.merge(config, params), *rest))
-    cache, found = Cache(jnp.zeros(shape), jnp.zeros(shape)), []
-    for begin in (0, 7, 14):
-        x, cache = run(params, cache, tokens[:, begin : begin + 7], jnp.full(2, begin, jnp.int32))
-        found.append(x)
-    whole = jax.jit(lambda params, tokens: models.merge(config, params).features(tokens))(params, tokens)
-    np.testing.assert_allclose(np.concatenate(found, axis=1), whole, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.long

@@ -53,20 +53,15 @@ def assert_stretched(before: Any, plain: Any, found: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", marked_long(("adamw", "onebit", "scape", "sparseloco"), "onebit", "scape", "sparseloco")
+    "name",
+    marked_long(("adamw", "chained adamw", "onebit", "scape", "sparseloco"), "onebit", "scape", "sparseloco"),
 )
-def test_the_embedding_moves_that_many_times_as_far(name):
-    plain, found = (after_steps(optimizer(name, factor), GRADS) for factor in (1.0, FACTOR))
+def test_the_embedding_moves_that_many_times_as_far_and_not_in_a_skipped_step(name):
+    txs = (optimizer(name.removeprefix("chained "), factor) for factor in (1.0, FACTOR))
+    plain, found = (
+        after_steps(optax.chain(tx) if "chained" in name else tx, GRADS, np.inf * GRADS) for tx in txs
+    )
     assert_stretched(PARAMS, plain, found)
-
-
-def test_updates_are_stretched_as_parameters_are():
-    plain, found = (after_steps(optax.chain(optimizer("adamw", factor)), GRADS) for factor in (1.0, FACTOR))
-    assert_stretched(PARAMS, plain, found)
-
-
-def test_a_skipped_step_moves_nothing():
-    assert_bit_equal(after_steps(optimizer("adamw", FACTOR), np.full_like(GRADS, np.inf)), PARAMS)
 
 
 def test_the_optimizer_still_knows_its_exchange():

@@ -1,5 +1,6 @@
 """What a run's settings say of its workers: whether they can stay together."""
 
+import functools
 import re
 
 import numpy as np
@@ -8,7 +9,7 @@ import pytest
 from gasloc_jax import make_payload
 from scape_gasloc import config as settings
 from scape_gasloc.train.outer import disagreement_growth, growth_warning, make_outer
-from tests.reference.gossip import Optax, Sgd
+from tests.gasloc_jax.test_consensus import expected_growth, nesterov_step
 
 
 def config_of(name, workers, **outer):
@@ -16,31 +17,12 @@ def config_of(name, workers, **outer):
     return settings.update(settings.preset("tiny"), changes | {f"outer.{k}": v for k, v in outer.items()})
 
 
-def second_moments_of_nesterov(pool, rate, momentum, rounds=100):
-    """Mean factor of the squared disagreement over the last half of the rounds, over all graphs of the pool in each."""
-    n = pool.num_workers
-    factor, growth = np.random.default_rng(0).standard_normal((2 * n, 2 * n)), []
-    for _ in range(rounds):
-        factor -= factor.reshape(2, n, -1).mean(1).repeat(n, 0)
-        moments = np.zeros((2 * n, 2 * n))
-        for graph in pool.graphs:
-            rule = Optax(lambda: Sgd(rate, momentum, nesterov=True), n)
-            for one, trace in zip(rule.rules, factor[n:], strict=True):
-                one.trace = {"w": trace}
-            zero = [{"w": np.zeros(2 * n)}] * n
-            params = rule.step([{"w": x} for x in factor[:n]], zero, graph.matrix())
-            new = np.stack([p["w"] for p in params] + [one.trace["w"] for one in rule.rules])
-            moments += new @ new.T / len(pool.graphs)
-        growth.append(np.trace(moments[:n, :n]) / np.sum(factor[:n] ** 2))
-        values, vectors = np.linalg.eigh(moments / np.trace(moments))
-        factor = vectors * np.sqrt(np.maximum(values, 0))
-    return np.exp(np.mean(np.log(growth[rounds // 2 :])))
-
-
 @pytest.mark.parametrize(("rate", "momentum"), [(0.7, 0.9), (1.0, 0.9), (1.0, 0.0)])
 def test_growth_of_nesterov_is_the_reference_s(rate, momentum):
     config = config_of("gasloc", 8, learning_rate=rate, momentum=momentum)
-    expected = second_moments_of_nesterov(make_outer(config).pool(8), rate, momentum)
+    expected = expected_growth(
+        make_outer(config).pool(8), momentum, functools.partial(nesterov_step, rate=rate)
+    )
     np.testing.assert_allclose(disagreement_growth(config), expected, rtol=1e-3)
 
 

@@ -37,11 +37,7 @@ def test_wsd_is_flat_then_linear():
 
 
 def test_constant_stays():
-    assert np.all(rates("constant")[9:] == 1.0)
-
-
-def test_without_warmup_the_first_step_has_the_peak():
-    assert rates("constant", warmup_fraction=0.0)[0] == 1.0
+    assert np.all(rates("constant")[9:] == 1.0) and np.all(rates("constant", warmup_fraction=0.0) == 1.0)
 
 
 @pytest.mark.parametrize("name", ["cosine", "constant", "wsd"])

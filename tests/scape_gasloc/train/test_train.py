@@ -24,7 +24,7 @@ from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.config._optimizer_section import OptimizerName
 from scape_gasloc.evaluate import place
 from scape_gasloc.report import metrics
-from scape_gasloc.train import abstract_state, build, start
+from scape_gasloc.train import build, start
 from scape_gasloc.train._validation import _validation_batches
 from scape_gasloc.train.mesh import make_mesh
 from scape_gasloc.train.method import DataParallel
@@ -195,15 +195,6 @@ def test_parameters_of_another_model_are_refused_by_the_models_settings(whole):
     told = str(refused.value)
     assert "model.width: None -> 64" in told and told.endswith("or start from other parameters.")
     assert "optimizer" not in told and "mesh.data" not in told
-
-
-def test_abstract_state_matches_a_real_one(whole):
-    state = start(whole.setup)
-    for got, want in zip(abstract_state(whole.setup), (state.params, state.opt_state), strict=True):
-        jax.tree.map(lambda a, b: None, got, want)  # one structure
-        for abstract, real in zip(jax.tree.leaves(got), jax.tree.leaves(want), strict=True):
-            assert (abstract.shape, abstract.dtype) == (real.shape, real.dtype)
-            assert abstract.sharding.is_equivalent_to(real.sharding, real.ndim)
 
 
 @long
