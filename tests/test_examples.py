@@ -1,8 +1,12 @@
-"""Every example in a docstring of scape_jax and pallas_kernels runs and prints what it says."""
+"""Every example in a docstring of scape_jax and pallas_kernels prints what it says, and the mixture of experts trains."""
 
 import doctest
 import importlib
 import pkgutil
+import re
+import subprocess
+import sys
+from pathlib import Path
 
 import jax.numpy as jnp
 import pytest
@@ -31,3 +35,14 @@ def test_docstring_examples_pass(name):
     for test in examples_of(name):
         runner.run(test)
     assert runner.failures == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("method", ["scape", "gasloc"])
+def test_the_mixture_of_experts_trains_and_sends_little(method):
+    script = Path(__file__).parents[1] / "examples" / "train_experts.py"
+    command = [sys.executable, script, "--method", method, "--steps", "40"]
+    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=600).stdout
+    sent = int(re.search(r"steady step +([\d,]+)", output)[1].replace(",", ""))
+    # Chance is 5.5 nats, and a dense step sends 1.6 MB.
+    assert float(re.search(r"validation loss ([\d.]+)", output)[1]) < 3.2 and sent < 150_000

@@ -233,7 +233,7 @@ class Builder:
         return [effect]
 
     def _draws(self, name: str, inputs: list[Value], outputs: list[Value]) -> str | None:
-        """Says for what a primitive must draw other random numbers from one key: each "part", each "micro-batch", or None."""
+        """Says for what a primitive must draw anew from one key: each "part", each "micro-batch", or None."""
         if name not in ("random_bits", "random_split") or inputs[0].axis is not None:
             return None
         if outputs[0].axis is not None:

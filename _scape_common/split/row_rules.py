@@ -174,7 +174,7 @@ def _follow_sort(inputs: Sequence[Value], outputs: Sequence[Value]) -> None:
     """Follows a sort along the rows. Each part sorts alone, which is right if its rows are restored afterwards."""
     key = inputs[0].layout
     # A sort is known by the place that calls it, which stays the same when `remat` repeats it.
-    place = tuple(str(eqn.source_info.traceback) for eqn in outputs[0].source)
+    place = tuple(eqn.source_info.traceback for eqn in outputs[0].source)
     # Sorting a permutation restores the order that it indexes.
     order = place if key.points_to in (None, OWN_ROW) else key.points_to
     for x, out in zip(inputs, outputs, strict=True):

@@ -1,4 +1,4 @@
-"""Packs and unpacks bit masks in plain JAX, which defines the format and runs on CPUs.
+"""Packs and unpacks bit masks in plain JAX, which defines the format.
 
 Entry i of a mask is bit i % 32 (lowest first) of word i // 32. A mask of n entries has ceil(n / 32) words; the pad bits
 of the last word are written as zero and ignored when read.
@@ -54,10 +54,6 @@ def ones_mask(size: int) -> jax.Array:
     return words.at[-1].set((1 << size % WORD_BITS) - 1) if size % WORD_BITS else words
 
 
-def popcount(words: jax.Array, size: int | None = None) -> jax.Array:
-    """Counts the set bits among the first `size` entries of a packed mask, or among all by default."""
-    if size is not None:
-        words = words[: num_words(size)]
-        if size % WORD_BITS:
-            words = words & ones_mask(size)
+def popcount(words: jax.Array) -> jax.Array:
+    """Counts the set bits of a packed mask."""
     return jnp.sum(lax.population_count(words).astype(jnp.int32), dtype=jnp.int32)

@@ -17,7 +17,7 @@ def step(anchors, velocity, momentum, matrix):
     return np.stack([x["w"] for x in new]), np.stack([x["w"] for x in rule.m])
 
 
-def expected_growth(pool, momentum, rounds=100):
+def expected_growth(pool, momentum, one_round=step, rounds=100):
     """The mean factor over the second half of the rounds, the expectation over the pool's graphs taken exactly in each.
 
     The columns of `factor` are as many entries of a model; their second moments are all that the next round needs.
@@ -26,13 +26,12 @@ def expected_growth(pool, momentum, rounds=100):
     factor = np.random.default_rng(0).standard_normal((2 * workers, 2 * workers))
     growth = []
     for _ in range(rounds):
-        factor -= (
-            factor.reshape(2, workers, -1).mean(1).repeat(workers, 0)
-        )  # rounding, of which the mean forgets nothing
+        # Rounding errors would add up in the mean, which forgets nothing.
+        factor -= factor.reshape(2, workers, -1).mean(1).repeat(workers, 0)
         moments = np.zeros((2 * workers, 2 * workers))
         before = np.sum(factor[:workers] ** 2)
         for graph in pool.graphs:
-            new = np.concatenate(step(factor[:workers], factor[workers:], momentum, graph.matrix()))
+            new = np.concatenate(one_round(factor[:workers], factor[workers:], momentum, graph.matrix()))
             moments += new @ new.T / len(pool.graphs)
         growth.append(np.trace(moments[:workers, :workers]) / before)
         values, vectors = np.linalg.eigh(moments / np.trace(moments))
@@ -77,9 +76,6 @@ def test_growth_of_the_explicit_forms_matches_reference(momentum, gamma):
     assert (outer.growth(8) > 1) is (gamma == 0.9)
 
 
-# Graphs in turn, of which one alone is the simplest case -------------------------------------------------------
-
-
 def nesterov_step(anchors, trace, momentum, matrix, rate=0.7):
     """One round of Algorithm 1 without drift, as `step`."""
     rule = Optax(lambda: Sgd(rate, momentum, nesterov=True), len(anchors))
@@ -111,7 +107,10 @@ def growth_by_powers(one_round, pool, momentum):
 @pytest.mark.parametrize("momentum", [0.5, 0.9])
 @pytest.mark.parametrize(
     ("topology", "workers"),
-    [*((gj.exponential(), n) for n in (4, 5, 6, 8, 16)), (gj.ring(), 8), (gj.complete(), 4), (gj.random_pairs(), 2)],
+    [
+        *((gj.exponential(), n) for n in (4, 5, 6, 8, 16)), (gj.ring(), 8), (gj.complete(), 4), (gj.random_pairs(), 2),
+        (gj.mixing_matrix(0.6 * np.eye(5) + 0.4 * np.roll(np.eye(5), 1, axis=0)), 5),  # complex eigenvalues
+    ],
 )  # fmt: skip
 def test_growth_in_turn_matches_the_whole_cycle(topology, workers, momentum):
     pool = topology.build(workers)
@@ -121,13 +120,6 @@ def test_growth_in_turn_matches_the_whole_cycle(topology, workers, momentum):
     ):
         expected = growth_by_powers(one_round, pool, momentum)
         np.testing.assert_allclose(pool.growth(*recursion), expected, rtol=1e-4)
-
-
-def test_growth_of_a_matrix_that_is_not_symmetric_matches_reference():
-    """Messages one way round: eigenvalues are complex, and one matrix of second moments would be an estimate."""
-    pool = gj.mixing_matrix(0.6 * np.eye(5) + 0.4 * np.roll(np.eye(5), 1, axis=0)).build(5)
-    expected = growth_by_powers(nesterov_step, pool, 0.9)
-    np.testing.assert_allclose(pool.growth(*nesterov_recursion(0.9)), expected, rtol=1e-4)
 
 
 def test_documented_growth_factors_hold():

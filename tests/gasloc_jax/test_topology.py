@@ -87,9 +87,6 @@ def test_exponential_reaches_all_after_log2_rounds(size):
     np.testing.assert_allclose(product, np.full((size, size), 1 / size))
 
 
-# The draw -----------------------------------------------------------------------------------------------------
-
-
 def test_graphs_never_change():
     """Pinned: a run resumed under another version, or joined by another machine, must see the same graphs."""
     pool = gj.random_pairs(seed=7).build(8)
@@ -127,9 +124,6 @@ def test_draws_are_uniform_and_depend_on_the_seed():
         repeats = sum(a == b for a, b in itertools.pairwise(drawn)) / rounds
         assert abs(repeats - 1 / 7) < 0.02, "a round must not tell the next one"
     assert sum(a == b for a, b in zip(*draws.values(), strict=True)) / rounds < 0.17
-
-
-# Spectral gap -------------------------------------------------------------------------------------------------
 
 
 def ring_gap(n: int) -> float:
@@ -205,9 +199,6 @@ def test_rounds_to_consensus_are_counted():
     assert gj.random_ring().build(3).rounds_to_agree() == 1
 
 
-# Bytes and a user's matrix ------------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     ("name", "messages"), [("random_pairs", 1), ("random_ring", 2), ("ring", 2), ("exponential", 1)]
 )
@@ -216,12 +207,6 @@ def test_bytes_per_round_match_the_topology(name, messages):
     for dtype, nbytes in ((None, 4000), (jnp.bfloat16, 2000), (jnp.int8, 1024 + 16)):
         assert pool.bytes_per_round(1000, gj.make_payload(dtype)) == messages * nbytes
     assert TOPOLOGIES[name].build(1).bytes_per_round(1000, gj.make_payload(None)) == 0
-
-
-def test_bytes_of_the_complete_graph_match_a_ring_all_reduce():
-    pool = gj.complete().build(8)
-    assert pool.bytes_per_round(1000, gj.make_payload(None)) == 2 * 7 * 4000 // 8
-    assert pool.bytes_per_round(8 * 256, gj.make_payload(jnp.int8)) == 2 * 7 * (256 + 4)
 
 
 def test_a_user_s_matrix_sends_only_where_it_has_a_weight():

@@ -8,9 +8,9 @@ from tests.gpu_compile import compile_cards, deviceless
 from tests.helpers import long
 
 pytestmark = long
-IN_MOSAIC = ("pack_rows", "unpack_rows", "compact_rows", "scatter_rows", "index_rows", "mask_rows")
+IN_MOSAIC = ("index_rows", "mask_rows")
 # These cards have the instructions of 8.6, and at least its shared memory. So a kernel of each language is enough.
-SAMPLES = dict.fromkeys(("8.0", "8.9"), ("compact_rows", "decode_strips"))
+SAMPLES = dict.fromkeys(("8.0", "8.9"), ("index_rows", "decode_strips"))
 
 
 @pytest.mark.parametrize("capability", compile_cards.CARDS)
@@ -21,7 +21,7 @@ def test_every_kernel_compiles_or_falls_back(compiler, capability):
     for line in lines:
         assert "error" not in line
         gives_way = line["op"] in IN_MOSAIC and not _pallas.has_backend() and capability != "9.0"
-        assert (line["op"].replace("window", "rows") in line["operations"]) != gives_way, line
+        assert (line["op"] in line["operations"]) != gives_way, line
         assert line["shared_bytes"] <= compile_cards.CARDS[capability][1], line
     if not deviceless.has_own_plugin():
         pytest.skip("Mosaic GPU passed; the kernels in Triton need the GPU compiler of this very JAX")

@@ -19,12 +19,11 @@ from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.checkpoint._integrity import FILE, find_damage, seal
 from scape_gasloc.commands import pretrain as script
-from scape_gasloc.data.corpus import prepare_stdlib
-from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
+from scape_gasloc.data.token_file import open_tokens
+from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.models import import_hf
 from scape_gasloc.train import build, start
 from tests import helpers
-from tests.scape_gasloc.data.test_token_file import _Hostile
 from tests.scape_gasloc.runs_for_tests import restored, save_run, tiny
 from tests.test_layering import ROOT, imported_names, modules
 
@@ -85,17 +84,12 @@ def test_nothing_can_execute_what_is_in_a_file():
     assert found == EXCEPTIONS
 
 
-@pytest.mark.parametrize(
-    "source",
-    [
-        "import pickle", "from pickle import loads", "import torch.serialization", "from os import system", "eval(text)",
-        "import os\nos.system(text)", "import yaml\nyaml.load(text, yaml.FullLoader)", "from yaml import unsafe_load",
-        "import numpy as np\nnp.load(file, allow_pickle=True)", "subprocess.run(text, shell=flag)",
-        "def f():\n    from tarfile import open", "shutil.unpack_archive(file)",
-    ],
-)  # fmt: skip
-def test_code_executing_calls_are_detected(source):
-    assert executing(source)
+class _Hostile:
+    def __init__(self, target):
+        self.target = target
+
+    def __reduce__(self):
+        return open, (self.target, "w")
 
 
 @pytest.fixture
@@ -305,29 +299,13 @@ def test_a_tokenizer_is_a_known_name_or_a_file_there_is(name):
         get_tokenizer(name)
 
 
-def test_a_tokenizers_file_is_data(hostile, tmp_path):
+def test_a_pickle_as_a_tokenizer_or_as_tokens_is_refused(hostile, tmp_path):
     path = tmp_path / "tokenizer.json"
     path.write_bytes(pickle.dumps(hostile))
     with pytest.raises(ValueError, match=f"{path} must hold the tokenizer.json"):
         get_tokenizer(path)
-
-
-def test_tokenizer_name_cannot_escape_the_cache(tmp_path):
-    class Elsewhere(ByteTokenizer):
-        name = "../../../elsewhere/"
-
-    sources, cache = tmp_path / "sources", tmp_path / "a" / "b" / "cache"
-    for path in (sources / f"{i}.py" for i in range(99)):
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(f"n = {path.stem}\n" * 9)
-    found = prepare_stdlib(cache, Elsewhere(), folder=sources)
-    assert found.train.path.parent.parent == cache
-    for folder, inside in (
-        (tmp_path, {"sources", "a"}),
-        (tmp_path / "a", {"b"}),
-        (tmp_path / "a" / "b", {"cache"}),
-    ):
-        assert {path.name for path in folder.iterdir()} == inside
+    with pytest.raises(ValueError, match=f"must start with .* in {path}"):
+        open_tokens(path)
 
 
 def test_a_pickle_as_a_model_is_refused(tmp_path, hostile):

@@ -138,7 +138,7 @@ ADDITIVE = {name: of_errors(mean) for name, mean in MEANS.items()} | {
     "logged": logged,
     "layers": layers,
     "a kernel": kernel,
-    "sorted experts": sorted_experts,
+    "sorted experts": jax.checkpoint(sorted_experts),
     "scattered experts": scattered_experts,
     "an embedding": lambda w, batch: (jnp.mean(w[batch["mask"].sum(1)] ** 2 * batch["x"][:, 0]), ()),
     "a convolution": lambda w, batch: (jnp.mean(lax.conv(batch["x"], w[:, :6, None], (1,), "SAME") ** 2), ()),

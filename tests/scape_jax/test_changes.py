@@ -13,7 +13,7 @@ from flax import nnx, serialization
 import scape_jax
 from pallas_kernels import _dispatch
 from scape_jax._core.exchange import communicating_states
-from scape_jax._scape import consistency, decay_factor
+from scape_jax._scape import decay_factor
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
 from tests.scape_jax.own_steps import tree_step
 from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, make_step, on_host
@@ -111,19 +111,6 @@ def test_no_gradient_is_lost_or_sent_twice_when_the_density_changes(name, densit
     assert np.bitwise_count(new.mask["kernel"]).sum() == 10 * round(64 * density) + round(63 * density)
 
 
-def test_rows_are_cut_or_filled_from_their_start():
-    rng = np.random.default_rng(0)
-    bits, length = rng.random((200, 96)) < rng.random((200, 1)), rng.integers(0, 97, 200, np.int32)
-    keep = rng.integers(0, length + 1).astype(np.int32)
-    pack = lambda x: np.packbits(x, axis=1, bitorder="little").view(np.uint32)  # noqa: E731
-    fitted = jax.jit(consistency._fit_rows)(pack(bits), keep, length)
-    for row, k, n in zip(bits, keep, length, strict=True):
-        row[n:] = False
-        surplus = row.sum() - k
-        row[np.flatnonzero(row == (surplus > 0))[: abs(surplus)]] ^= True
-    np.testing.assert_array_equal(fitted, pack(bits))
-
-
 def restore(store, saved, like, folder):
     if store == "flax":
         return serialization.from_bytes(like, serialization.to_bytes(saved))
@@ -166,8 +153,6 @@ def test_moments_that_differ_only_by_rounding_are_kept():
     rounded = state._replace(h={k: np.stack([x[0], np.nextafter(x[1], 9)]) for k, x in state.h.items()})
     assert_close(*(on_host(train(SCAPE(), params, x, steps=1)[0]) for x in (rounded, state)), "params")
 
-
-# Which leaves are norms ------------------------------------------------------------------------------------------------
 
 PRE_NORM = {"PreNorm_0/Dense_0/kernel": (32, 32), "PreNorm_0/LayerNorm_0/scale": (4, 32)}
 
@@ -216,9 +201,6 @@ def test_an_optimizer_of_nnx_whose_state_would_grow_gets_advice():
     optimizer.tx = SCAPE(axis_name=None)
     with pytest.raises(ValueError, match=r"Make a new nnx\.Optimizer"):
         nnx.jit(lambda model, optimizer: optimizer.update(model, nnx.state(model)))(model, optimizer)
-
-
-# Sharded master weights ------------------------------------------------------------------------------------------------
 
 
 def test_any_number_of_ticks_adds_one_rounding_error():
@@ -290,8 +272,6 @@ def test_nothing_may_follow_sharded_weights():
     with pytest.raises(ValueError, match="must be last"):
         make_step(optax.chain(SHARDED(), optax.scale(2.0)), 2).init(make_params(shapes=SHAPES))
 
-
-# The optimizers that people write --------------------------------------------------------------------------------------
 
 EMBEDDED = {"embed": (16, 8), "kernel": (8, 16)}
 

@@ -37,9 +37,6 @@ def trained(model: nnx.Module, workers: int, accumulate: int, steps: int = 2) ->
     return losses, opt_state
 
 
-# By hand ----------------------------------------------------------------------------------------------------
-
-
 def draw_as_workers(monkeypatch: Any, workers: int) -> None:
     """Makes dropout draw each worker's rows from that worker's key. Worker 0 has the model's own."""
     bernoulli = jax.random.bernoulli
@@ -140,9 +137,6 @@ def test_multi_device_workers_match_single_device_workers():
             model, opt_state, _ = step(model, opt_state, make_batch(seed))
         ends.append(values(model))
     assert_close(*ends, "params")
-
-
-# What is trained --------------------------------------------------------------------------------------------
 
 
 class Adapted(nnx.Module):

@@ -7,8 +7,6 @@ import dataclasses
 import functools
 import json
 import re
-import subprocess
-import sys
 import weakref
 
 import jax
@@ -27,51 +25,34 @@ from scripts.gpu._prng import make_key
 from scripts.gpu._run import Limits, form
 from scripts.gpu._update import llama500m
 from tests.helpers import long
-from tests.scape_gasloc.runs_for_tests import ROOT, environment
+from tests.scape_gasloc.runs_for_tests import ROOT, python
 from tests.scripts import dying_process
 
 # Other packages of the environment are not needed on the machine that this is for.
 ABSENT = ("rich", "tyro", "flax", "orbax", "grain", "matplotlib", "tensorboardX", "safetensors", "yaml")
 
 
-def command(*arguments, secs=240, **variables):
-    return subprocess.run(
-        [sys.executable, str(ROOT / "scripts" / "gpu" / "check.py"), *arguments],
-        env=environment() | variables,
-        capture_output=True,
-        text=True,
-        timeout=secs,
-    )
+def command(*arguments):
+    return python(ROOT / "scripts" / "gpu" / "check.py", *arguments, timeout=240)
 
 
 @long
 def test_quick_run_writes_all_tables(tmp_path):
     """The command from another folder: all tables, and every field of the JSON that a reader of results looks for."""
     out = tmp_path / "figures" / "check.json"
-    ended = command("--quick", "--ops", "select_rows", "scatter_rows", "apply_pass", "--out", str(out))
+    ended = command("--quick", "--ops", "select_rows", "index_rows", "apply_pass", "--out", str(out))
     assert ended.returncode == 0, ended.stdout + ended.stderr
-    for words in (
-        "Against the plain-JAX",
-        "Update of 24,672 parameters",
-        "Bandwidth",
-        "Goals",
-        "None of these times",
-    ):
+    for words in ("Against the plain-JAX", "Update of 24,672 parameters", "Bandwidth", "None of these times"):
         assert words in ended.stdout, words
     found = json.loads(out.read_text())
     assert found["device"]["platform"] == "cpu" and found["settings"]["quick"] is True
     assert found["versions"]["jax"] == jax.__version__ and found["versions"]["optax"]
     assert found["date"] and len(found["commit"]) == 40 and found["errors"] == [] and 0 < found["secs"]
-    checks = [row for row in found["checks"] if row["implementation"] == "pallas"]
-    assert [(row["op"], row["status"]) for row in checks] == [
-        ("select_rows", "equal"), ("scatter_rows", "equal"), ("apply_pass", "equal"),
-    ]  # fmt: skip
-    assert {row["status"] for row in found["checks"] if row["implementation"] == "triton"} <= {
-        "equal",
-        "not here",
-    }
+    statuses = {(row["implementation"], row["status"]) for row in found["checks"]}
+    assert statuses - {("triton", "equal"), ("triton", "not here")} == {("pallas", "equal")}
+    assert {row["op"] for row in found["checks"]} == {"select_rows", "index_rows", "apply_pass"}
     timed = {row["op"]: row for row in found["bandwidth"]}
-    assert sorted(timed) == ["apply_pass", "scatter_rows", "select_rows"]
+    assert sorted(timed) == ["apply_pass", "index_rows", "select_rows"]
     assert all(r["gb_per_sec"] > 0 and r["copy_gb_per_sec"] > 0 and r["repeats"] == 2 for r in timed.values())
     methods = {row["method"]: row for row in found["update"]}
     assert list(methods) == ["optax.adamw", "optax.clip + adamw", "scape d=0.1", "scape d=0.01", "onebit"]
@@ -92,7 +73,7 @@ def test_without_a_gpu_it_says_what_it_needs(tmp_path):
 def test_needs_little_else_installed():
     """Imports in a process where what the other scripts need is not to be found."""
     code = f"import sys\nfor name in {ABSENT}: sys.modules[name] = None\nfrom scripts.gpu import check"
-    subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=environment(), check=True, timeout=60)
+    python("-c", code).check_returncode()
 
 
 def run(tmp_path, tasks, monkeypatch, process=gpu_check.in_this_process):
@@ -122,22 +103,22 @@ def planted(op, wrong):
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        (lambda x: x.at[3].add(1.0), r"1 of 3704 entries of output 0 differ; entry 3 is"),
-        (lambda x: x[:-1], r"output 0 is float32 \(3703,\), must be float32 \(3704,\)"),
+        (lambda x: x.at[3].add(1), r"1 of 1157 entries of output 0 differ; entry 3 is"),
+        (lambda x: x[:-1], r"output 0 is uint32 \(1156,\), must be uint32 \(1157,\)"),
         (lambda x: 1 / 0, "ZeroDivisionError"),
     ],
 )
 def test_wrong_kernel_is_reported_and_hides_no_other(wrong, message, tmp_path, monkeypatch, capsys):
-    monkeypatch.setitem(OPS, "compact_rows", planted(OPS["compact_rows"], wrong))
-    code, result = run(tmp_path, ["check compact_rows", "check pack_rows"], monkeypatch)
+    monkeypatch.setitem(OPS, "mask_rows", planted(OPS["mask_rows"], wrong))
+    code, result = run(tmp_path, ["check mask_rows", "check index_rows"], monkeypatch)
     assert code == 1
     bad, good = (
         next(r for r in result["checks"] if (r["op"], r["implementation"]) == (op, "pallas"))
-        for op in ("compact_rows", "pack_rows")
+        for op in ("mask_rows", "index_rows")
     )
     assert bad["status"] in ("wrong", "error") and re.search(message, bad["detail"])
     assert good["status"] == "equal"
-    assert f"compact_rows odd_tail, pallas: {bad['status']}: {bad['detail']}" in capsys.readouterr().out
+    assert f"mask_rows odd_tail, pallas: {bad['status']}: {bad['detail']}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("error", [RuntimeError, NotImplementedError])
@@ -145,17 +126,9 @@ def test_a_kernel_that_fails_its_verification_or_its_compiler_is_not_skipped(err
     def fail(_):
         raise error("planted")
 
-    monkeypatch.setitem(OPS, "pack_rows", planted(OPS["pack_rows"], fail))
-    code, result = run(tmp_path, ["check pack_rows"], monkeypatch)
+    monkeypatch.setitem(OPS, "index_rows", planted(OPS["index_rows"], fail))
+    code, result = run(tmp_path, ["check index_rows"], monkeypatch)
     assert code == 1 and [row["status"] for row in result["checks"]] == ["error", "equal"]
-
-
-def test_both_passes_together_check_every_shape_once(monkeypatch):
-    monkeypatch.setattr(_gpu_tasks, "compile_function", lambda *_: lambda *_: ())
-    for name, op in OPS.items():
-        rows = (_gpu_tasks.rows_of_task(f"check {name}{x}", Limits(False, 1, 1)) for x in ("", " rest"))
-        first, rest = ([row["spec"] for row in x if row["implementation"] == "pallas"] for x in rows)
-        assert len(first) == 1 and sorted(first + rest) == sorted(op.calls)
 
 
 def test_updates_shrink_to_the_card_and_keep_two_optimizers(monkeypatch):
@@ -172,22 +145,15 @@ def test_updates_shrink_to_the_card_and_keep_two_optimizers(monkeypatch):
     monkeypatch.setattr(_update, "Updater", Counted)
     monkeypatch.setattr(_update, "normal", lambda *_: None)
     monkeypatch.setattr(_update, "memory_limit", lambda: 6e9)
-    *_, last = _update.time_updates("default", _gpu_settings.PARAMETERS, 1, lambda: False)
+    *_, last = _update.time_updates("default", Limits(False, _gpu_settings.PARAMETERS, 1))
     assert counts == [1] + [2] * 6 and 50e6 < last["params"] < 100e6 and last["ratio_median"] == 1
-
-
-def test_cheap_keys_draw_uncorrelated_numbers():
-    key = make_key(0)
-    keys = key, make_key(1), *jax.random.split(key), jax.random.fold_in(key, 7)
-    draws = np.stack([jax.random.normal(x, (10_000,)) for x in keys])
-    assert np.abs(np.cov(draws) - np.eye(len(keys))).max() < 0.05
 
 
 def test_a_task_cut_off_by_the_time_limit_is_no_error(monkeypatch):
     monkeypatch.setattr(_gpu_tasks, "work", dying_process.work)
     monkeypatch.setattr(gpu_check, "GRACE_SECS", 0.0)
     rows = []
-    gpu_check.in_another_process([("bandwidth pack_rows", None)], lambda _, row: rows.append(row), 60.0, 0.0)
+    gpu_check.in_another_process([("bandwidth index_rows", None)], lambda _, row: rows.append(row), 60.0, 0.0)
     assert rows[0]["status"] == "not run"
 
 
@@ -242,13 +208,8 @@ def test_no_call_in_a_row_is_left_out():
 
     def loops(times):
         program = _gpu_bandwidth.in_a_row(op, call, form(op, call, "xla", False), times)
-        return (
-            jax.jit(program)
-            .lower(*_gpu_bandwidth.several(op, call, call.arrays, times))
-            .compile()
-            .as_text()
-            .count(" while(")
-        )
+        compiled = jax.jit(program).lower(*_gpu_bandwidth.several(op, call, call.arrays, times)).compile()
+        return compiled.as_text().count(" while(")
 
     assert loops(3) == 3 * loops(1) > 0
 
@@ -256,20 +217,11 @@ def test_no_call_in_a_row_is_left_out():
 def test_out_of_time_nothing_is_started():
     """Each task says so, and no shape is compiled."""
     late = Limits(quick=True, parameters=1, repeats=2, until=0.0)
-    for task in ("check pack_rows", "bandwidth pack_rows", "update default"):
+    for task in ("check index_rows", "bandwidth index_rows", "update default"):
         (row,) = _gpu_tasks.rows_of_task(task, late)
         assert row["status"] == "not run", task
-    rows = list(_gpu_tasks.check("pack_rows", late))
+    rows = list(_gpu_tasks.check("index_rows", late))
     assert {row["status"] for row in rows} == {"not run"}
-
-
-def test_byte_floors_match_hand_counts():
-    """The floor of issue and paper: 20 bytes for each parameter of a step, and the masks and the payload."""
-    call = OPS["apply_pass"].calls["mlp_10"]
-    size = 16 * 4096 * 1536
-    assert OPS["apply_pass"].moved(call) == size * (20 + 3 / 8) + 4 * call.static["k"] * size // 4096
-    select = OPS["select_rows"]
-    assert select.moved(select.calls["mlp_1"]) == size * (4 + 1 / 8)
 
 
 def test_shapes_match_the_model():

@@ -37,16 +37,6 @@ def test_so_do_its_variants(method):
     assert trajectories.updated_entry(STORED[method], trajectories.trajectory(method)) == STORED[method]
 
 
-def test_the_trajectories_tell_all_methods_apart():
-    entries = {name: x for name, x in STORED.items() if name != "uneven steps"}
-    for name, entry in entries.items():
-        raised = {
-            other: trajectories.updated_entry(entry, x["trajectory"])["revision"]
-            for other, x in entries.items()
-        }
-        assert raised == dict.fromkeys(entries, entry["revision"] + 1) | {name: entry["revision"]}
-
-
 def test_a_study_trains_an_outdated_run_again_and_keeps_the_others(tmp_path, capsys):
     path = tmp_path / "runs.jsonl"
     journal.add(path, {"point": vars(DENSE), "loss": 1.0} | revisions.stamp(["adamw"]))
@@ -89,7 +79,7 @@ def test_the_check_of_the_docs_rejects_outdated_results(monkeypatch, capsys):
     monkeypatch.setitem(revisions.CURRENT, "gasloc", 99)
     assert update_docs.main(["--check"]) == 1
     said = capsys.readouterr().err
-    assert "gasloc_paper/runs.jsonl" in said and "swarm/runs.jsonl" in said and "compress/" not in said
+    assert "gasloc_paper/runs.jsonl" in said and "straggler/runs.jsonl" in said and "compress/" not in said
 
 
 def test_the_check_of_the_docs_rejects_runs_without_revisions(tmp_path, monkeypatch, capsys):

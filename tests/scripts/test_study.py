@@ -8,14 +8,15 @@ import shutil
 import pytest
 
 from scripts.bench import (
+    chaos,
     compress,
     demo,
     finetune,
     gasloc_paper,
     nodes,
+    public_scripts,
     scape_paper,
     straggler,
-    swarm,
     whitening,
 )
 from scripts.bench._lib.english import bind_to_text
@@ -34,7 +35,6 @@ TABLES = {
     "scape_paper/long": {"long_runs": scape_paper.long_runs},
     "scape_paper/rule": {f"rule_{name}": table for name, table in rule_runs.TABLES.items()},
     "straggler/runs": {"straggler": lambda study: straggler.table(study, [0.1])},
-    "swarm/runs": {"faults": swarm.faults, "faults_loss": swarm.faults_loss},
     "whitening/runs": whitening_tables.TABLES,
 }
 
@@ -86,20 +86,30 @@ def test_the_stored_tables_follow_from_the_stored_runs(name, tmp_path):
     assert json.loads((tmp_path / "tables.json").read_text()) == {x: stored[x] for x in TABLES[name]}
 
 
+def test_so_does_the_table_of_public_scripts(tmp_path, monkeypatch):
+    monkeypatch.setattr("scape_jax.keep_heap", lambda: None)
+    stored = RESULTS / "public_scripts"
+    shutil.copy(stored / "runs.jsonl", tmp_path)
+    public_scripts.main(public_scripts.Settings(tmp_path))
+    assert (tmp_path / "tables.json").read_text() == (stored / "tables.json").read_text()
+
+
 @pytest.mark.parametrize(
     ("bench", "given", "said"),
     [
         (whitening, {"methods": ("adam",)}, "methods must be among 'AdamW', "),
         (whitening, {"text": RESULTS}, r"has no manifest\.json"),
         (compress, {"sizes": (2.0,)}, "sizes must be among"),
+        (chaos, {"kinds": ("earthquake",)}, "kinds must be among 'kill one'"),
         (finetune, {"methods": ("x",)}, "methods must be among"),
+        (public_scripts, {"scripts": ("rnn",)}, "'Haiku rnn'.*got 'rnn'"),
         (straggler, {"shares": (0.0,)}, "shares must be in"),
         *((bench, {}, "has no runs yet") for bench in (whitening, compress, finetune, scape_paper)),
     ],
 )
 def test_wrong_settings_are_refused_before_anything_runs(tmp_path, bench, given, said):
     with pytest.raises(ValueError, match=said):
-        bench.main(bench.Settings(tmp_path, **given))
+        bench.main(bench.Settings(out=tmp_path, **given))
     assert not any(tmp_path.iterdir())
 
 

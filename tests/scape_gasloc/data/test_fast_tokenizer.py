@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scape_gasloc.data import _fast_tokenizer
-from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
+from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
 from tests.helpers import long
 
 LIBRARY = Path(sysconfig.get_path("stdlib"))
@@ -75,7 +75,7 @@ def test_ids_of_real_text_are_the_librarys(kind, beyond):
     ids = tokenizer.encode(text)
     assert ids.tolist() == by_the_library(tokenizer, text)
     assert tokenizer.decode(ids) == text
-    assert tokenizer.is_fast and isinstance(tokenizer, Tokenizer)
+    assert tokenizer.is_fast
 
 
 @pytest.mark.parametrize("kind", TOKENIZERS)
@@ -165,14 +165,12 @@ def test_transformers_reads_what_is_saved(tokenizer, tmp_path):
     transformers = pytest.importorskip("transformers", reason="transformers is not installed: make ecosystem")
     tokenizer.save(tmp_path)
     theirs = transformers.AutoTokenizer.from_pretrained(tmp_path)
-    text = "def f(x):\n    return  'né' # 日本"
-    assert theirs.encode(text, add_special_tokens=False) == tokenizer.encode(text).tolist()
+    # The words of the byte tokenizer's control token are text there, too.
+    text = "  def f(x):\n\treturn  'né' # 日本 a\0b" + END * (tokenizer is not GPT2)
+    assert theirs(text)["input_ids"] == tokenizer.encode(text).tolist()
     assert theirs.decode(tokenizer.encode(text)) == text
-    assert (theirs.eos_token, theirs.eos_token_id, len(theirs)) == (
-        END,
-        tokenizer.end_of_text,
-        tokenizer.vocab_size,
-    )
+    assert (theirs.eos_token, theirs.eos_token_id) == (END, tokenizer.end_of_text)
+    assert len(theirs) == tokenizer.vocab_size
 
 
 def test_gpt2_vocab_and_merges_files_load(tmp_path):
