@@ -43,9 +43,9 @@ _CALLS = (
 )
 # Only differentiation needs these, and the evaluator says itself what varies over the workers.
 _TYPE_CASTS = ("pvary", "preduced", "reduced_vary_cast_p", "vary_unreduced_cast_p")
-# The parameters that hold sizes, which are extrapolated to a part, and those that hold a function of scalars.
+# The parameters that hold sizes, which are extrapolated to a part, and those for scalars, which may not compare equal.
 _SIZES = ("shape", "new_sizes", "sizes", "slice_sizes", "start_indices", "limit_indices", "padding_config")
-_SCALAR_FUNCTIONS = ("update_jaxpr", "select_jaxpr", "scatter_jaxpr", "computation")
+_SCALARS = ("update_jaxpr", "select_jaxpr", "scatter_jaxpr", "computation", "fill_value")
 OTHER_OPERATIONS = "runs other operations for another batch size, as a Python loop over the rows does"
 
 
@@ -297,7 +297,7 @@ def _skeleton(jaxpr: Any) -> list[Any]:
 
 
 def _has_same_params(eqn: JaxprEqn, twin: JaxprEqn) -> bool:
-    keys = [key for key in eqn.params if key not in _SIZES + _SCALAR_FUNCTIONS]
+    keys = [key for key in eqn.params if key not in _SIZES + _SCALARS]
     with contextlib.suppress(ValueError):  # arrays among them
         return eqn is twin or all(eqn.params[key] == twin.params[key] for key in keys)
     return False

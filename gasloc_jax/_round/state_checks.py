@@ -96,11 +96,11 @@ def per_worker_structs(tree: PyTree) -> Any:
 
 def _non_trainable_structs(state: RoundState) -> Rest:
     """Returns the ShapeDtypeStructs of one device's non-trainable model state."""
-    return (
-        per_worker_structs(per_worker_structs(state.inner.rest))
-        if isinstance(state.inner, InnerState)
-        else EMPTY_REST
-    )
+    if not isinstance(state.inner, InnerState):
+        return EMPTY_REST
+    # Its arrays have an axis of the workers, and then one of an island's devices.
+    of_worker = per_worker_structs(state.inner.rest)
+    return per_worker_structs(of_worker)
 
 
 def _outer_state_structure(outer: OptState) -> list[Any]:

@@ -128,31 +128,53 @@ def assemble_result(parts: tuple[Any, Any], state: Sequence[Any]) -> Any:
 
 
 def _extract_state(state: list[Any], result: PyTree, holder: int) -> tuple[list[Any], Any]:
-    """Splits a step's result into the new state and the rest, matching each state argument by its structure."""
+    """Finds each state argument in a step's result by its structure.
+
+    For the state [params, opt_state] and the result (new params, new opt_state, loss) it returns
+    ([new params, new opt_state], (StatePlaceholder(0), StatePlaceholder(1), loss)).
+    """
     is_state_itself = any(_has_same_structure(result, x) for x in state)
-    found, treedef = flatten_one_level([result] if is_state_itself else result)
-    if not all(is_nnx_object(old) or any(_has_same_structure(x, old) for _, x in found) for old in state):
-        # As in `return (params, opt_state), loss`.
-        is_part = lambda x: type(x) not in (tuple, list) or any(_has_same_structure(x, old) for old in state)  # noqa: E731
-        found, treedef = (found, treedef) if is_part(result) else jax.tree.flatten_with_path(result, is_part)
-    parts, new = [x for _, x in found], list(state)
+    parts, treedef = _result_parts(state, [result] if is_state_itself else result)
+    new = list(state)
     # Exact matches go first, since adapters may have the structure of a frozen model that is not returned.
-    exact = [any(_has_same_types(x, old) for x in parts) for old in state]
-    for position in sorted(range(len(state)), key=lambda i: not exact[i]):
+    is_exact = [any(_has_same_types(x, old) for x in parts) for old in state]
+    for position in sorted(range(len(state)), key=lambda i: not is_exact[i]):
         old = state[position]
-        matches = [i for i, x in enumerate(parts) if _has_same_structure(x, old)]
-        # A counter and a loss have one structure. Where none has the types too, a later error names the leaf that changed.
-        matches.sort(key=lambda i: not is_nnx_object(old) and _leaf_types(parts[i]) != _leaf_types(old))
-        if not is_nnx_object(old):
-            _check_unambiguous(old, position, [parts[i] for i in matches], state[position:])
-        if matches:
-            new[position], parts[matches[0]] = parts[matches[0]], StatePlaceholder(position)
-        elif not is_nnx_object(old) and (position == holder or exact[position] or _may_contain(parts, old)):
+        match = _find_match(old, position, parts, state[position:])
+        if match is not None:
+            new[position], parts[match] = parts[match], StatePlaceholder(position)
+        elif not is_nnx_object(old) and (
+            position == holder or is_exact[position] or _may_contain(parts, old)
+        ):
             raise TypeError(
                 f"the step must return each argument that was given to step.init, but no part of its result has the "
                 f"structure of argument {position}, a {type(old).__name__}. Return it, as in `return state, loss`."
             )
     return new, parts[0] if is_state_itself else treedef.unflatten(parts)
+
+
+def _result_parts(state: list[Any], result: PyTree) -> tuple[list[Any], Any]:
+    """Returns the items of a result and their treedef. It looks into nested tuples if a state argument is not an item."""
+
+    def is_part(x: Any) -> bool:
+        return type(x) not in (tuple, list) or any(_has_same_structure(x, old) for old in state)
+
+    items, treedef = flatten_one_level(result)
+    parts = [x for _, x in items]
+    has_all = all(is_nnx_object(old) or any(_has_same_structure(x, old) for x in parts) for old in state)
+    if has_all or is_part(result):
+        return parts, treedef
+    return jax.tree.flatten(result, is_part)  # as in `return (params, opt_state), loss`
+
+
+def _find_match(old: Any, position: int, parts: list[Any], unmatched: list[Any]) -> int | None:
+    """Returns the index of the part that is the new value of a state argument, or None."""
+    matches = [i for i, x in enumerate(parts) if _has_same_structure(x, old)]
+    if not is_nnx_object(old):
+        # A counter and a loss have one structure. Where none has the types too, a later error names the leaf that changed.
+        matches.sort(key=lambda i: _leaf_types(parts[i]) != _leaf_types(old))
+        _check_unambiguous(old, position, [parts[i] for i in matches], unmatched)
+    return matches[0] if matches else None
 
 
 def _check_unambiguous(old: PyTree, position: int, like: list[Any], unmatched: list[Any]) -> None:

@@ -39,45 +39,62 @@ class Slots:
         self.names, self._leaves, trees = structure.names(), leaves, structure.index_trees()
         self.floats = {i for i, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.floating)}
         self.restorable = {i for i, x in enumerate(select_backups(structure.trees(leaves))) if x is not None}
-        paths = wrt if _is_path_list(wrt) else None
-        names_entry = isinstance(wrt, str | int) and not is_nnx_object(args[0])
-        optimizers = [x for x in args if is_nnx_object(x) and holds_optimizer(x) and hasattr(x, "wrt")]
-        filters = [x.wrt for x in optimizers] or [None] if wrt is None or paths or names_entry else [wrt]
-        selected = [_filter_variables(tree, x) for tree in trees for x in filters]
-        self.candidates = self.floats & _indices(selected) - _indices(find_nodes(trees, is_optax_state))
         self._below = collections.defaultdict(set)
         for i in self.floats:
             for prefix in _prefixes(self.names[i]):
                 self._below[prefix].add(i)
 
+        # `wrt` is None, a list of paths, the name of an entry, or a filter of flax.nnx.
+        paths = wrt if _is_path_list(wrt) else None
+        names_entry = isinstance(wrt, str | int) and not is_nnx_object(args[0])
+        optimizer_filters = [
+            x.wrt for x in args if is_nnx_object(x) and holds_optimizer(x) and hasattr(x, "wrt")
+        ]
+        is_filter = wrt is not None and not paths and not names_entry
+        filters = [wrt] if is_filter else optimizer_filters or [None]
+        selected = [_filter_variables(tree, x) for tree in trees for x in filters]
+        self.candidates = self.floats & _indices(selected) - _indices(find_nodes(trees, is_optax_state))
+
         first_model = self._first_model(args[0], trees[0], None if paths else wrt, filters[0])
-        tracked, wanted = self._tracked_shapes(args), _indices(first_model)
+        tracked = self._tracked_shapes(args)
         if paths:
-            wanted = set().union(*map(self._select, paths))
-        elif not names_entry and (not wanted or len(optimizers) > 1 or not tracked <= self._shapes(wanted)):
-            wanted = {i for i in self.candidates if leaves[i].shape in (*tracked, ())}
-            wanted = wanted if tracked and len(optimizers) < 2 else self.candidates
-        if not wanted and wrt is None and self._below.get("0"):
+            self.indices = set().union(*map(self._select, paths))
+        elif names_entry:
+            self.indices = _indices(first_model)
+        else:
+            self.indices = self._guess_trained(_indices(first_model), tracked, len(optimizer_filters))
+        self._check_not_empty(args[0], wrt)
+        # Stored states have the layout of the first model, and an outer optimizer's mask may follow it.
+        self.is_first_model = self.indices == _indices(first_model)
+        self.tree = first_model if self.is_first_model else {self.names[i]: i for i in self.indices}
+        self.plausible = {i for i in self.indices if not tracked or leaves[i].shape in (*tracked, ())}
+        self._flat = (sum(leaves[i].size for i in self.indices),)  # as optax.flatten has it
+        has_flat_moments = any(leaves[i].shape == self._flat for i in self.floats - self.restorable)
+        untracked_shapes = set(self._shapes(self.indices) - tracked) - {()}
+        self.are_all_tracked = has_flat_moments or (bool(tracked) and not untracked_shapes)
+
+    def _guess_trained(
+        self, first_model: set[int], tracked: collections.Counter, num_optimizers: int
+    ) -> set[int]:
+        """Returns the arrays that the step may train, given the shapes for which its optimizers hold moments."""
+        if num_optimizers > 1:
+            return self.candidates
+        if first_model and tracked <= self._shapes(first_model):
+            return first_model
+        return {i for i in self.candidates if not tracked or self._leaves[i].shape in (*tracked, ())}
+
+    def _check_not_empty(self, first_argument: Any, wrt: Filter) -> None:
+        if not self.indices and wrt is None and self._below.get("0"):
             raise ValueError(
                 "the step's first argument has no parameters outside of an optimizer's state. Name the weights to exchange, "
                 f"as in wrt={sorted(x for x in self._below if x.startswith('0/') and x.count('/') == 1)}."
             )
-        if not wanted:
+        if not self.indices:
             raise ValueError(
-                f"the step's state, a {type(args[0]).__name__}, has no floating-point "
+                f"the step's state, a {type(first_argument).__name__}, has no floating-point "
                 f"parameters{'' if wrt is None else f' in wrt={wrt!r}'}. Pass the model to step.init, or name its "
                 "parameters by wrt=."
             )
-        # Stored states have the layout of the first model, and an outer optimizer's mask may follow it.
-        self.is_first_model = wanted == _indices(first_model)
-        self.tree = first_model if self.is_first_model else {self.names[i]: i for i in wanted}
-        self.indices = wanted
-        self.plausible = {i for i in wanted if not tracked or leaves[i].shape in (*tracked, ())}
-        self._flat = (sum(leaves[i].size for i in wanted),)  # as optax.flatten has it
-        has_flat_moments = any(leaves[i].shape == self._flat for i in self.floats - self.restorable)
-        self.are_all_tracked = has_flat_moments or (
-            bool(tracked) and set(self._shapes(wanted) - tracked) <= {()}
-        )
 
     def dtypes(self) -> dict[int, Any]:
         """Returns each slot's dtype. It is float32 where a master weight may have to take the slot of its copy."""
