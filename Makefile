@@ -313,7 +313,7 @@ example-maxtext: .venv-maxtext/.complete
 		base_emb_dim=128 base_mlp_dim=512 base_num_decoder_layers=2 base_num_query_heads=4 base_num_kv_heads=4 head_dim=32 \
 		dataset_type=synthetic vocab_size=256 max_target_length=64 per_device_batch_size=4 \
 		steps=20 learning_rate_schedule_steps=20 learning_rate=2e-3 \
-		ici_data_parallelism=-1 ici_fsdp_parallelism=$(MAXTEXT_FSDP) gradient_clipping_threshold=0 sharding_tolerance=1.0
+		ici_data_parallelism=-1 ici_fsdp_parallelism=$(MAXTEXT_FSDP) gradient_clipping_threshold=0 sharding_tolerance=1.0 $(MAXTEXT_FLAGS)
 
 # The stamp is younger than what it was made from, so the install runs again only when a dependency changes.
 # Without build isolation the pinned setuptools builds the package; an isolated build would fetch any version.

@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from fractions import Fraction
@@ -86,8 +87,7 @@ class Builder:
     def add_jaxpr(self, program: Any, twin: Any, arguments: Sequence[Value]) -> list[Value]:
         """Adds the equations of an open or closed jaxpr, and returns its outputs."""
         (jaxpr, consts), (twin, twin_consts) = open_jaxpr(program), open_jaxpr(twin)
-        if _skeleton(jaxpr) != _skeleton(twin):
-            raise SplitError(OTHER_OPERATIONS)
+        _check_correspondence(jaxpr, twin)
         constants = map(self._constant, jaxpr.constvars, twin.constvars, consts, twin_consts)
         values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *arguments], strict=True))
 
@@ -288,12 +288,20 @@ class Builder:
         )
 
 
-def _skeleton(jaxpr: Any) -> list[Any]:
-    """Returns what must be equal in two traces for their equations to correspond."""
-    equations = [
-        (x.primitive, len(x.invars), len(x.outvars), x.params.get("dimension_numbers")) for x in jaxpr.eqns
-    ]
-    return [len(jaxpr.constvars), len(jaxpr.invars), len(jaxpr.outvars), *equations]
+def _check_correspondence(jaxpr: Any, twin: Any) -> None:
+    """Raises SplitError, with the line of the first difference, unless two jaxprs have the same operations."""
+
+    def skeleton(eqn: JaxprEqn | None) -> Any:
+        return eqn and (eqn.primitive, len(eqn.invars), len(eqn.outvars), eqn.params.get("dimension_numbers"))
+
+    for eqn, other in itertools.zip_longest(jaxpr.eqns, twin.eqns):
+        if skeleton(eqn) != skeleton(other):
+            line = source_info_util.summarize((eqn or other).source_info)
+            raise SplitError(f"{OTHER_OPERATIONS}, at {line}" if line else OTHER_OPERATIONS)
+    if any(
+        len(getattr(jaxpr, side)) != len(getattr(twin, side)) for side in ("constvars", "invars", "outvars")
+    ):
+        raise SplitError(OTHER_OPERATIONS)
 
 
 def _has_same_params(eqn: JaxprEqn, twin: JaxprEqn) -> bool:

@@ -150,7 +150,9 @@ class Tracing:
         num_workers = math.prod(self._workers.values())
         # The body of a shard_map comes from the first trace, so that has one micro-batch of each worker if it can.
         pairs = [(whole // accumulate, whole)] if 1 < accumulate < whole else []
-        pairs += [(whole, 2 * whole), (whole, 3 * whole)]
+        # A smaller batch is tried first, since trainers cut a larger one to the size of their settings.
+        pairs += [(whole, whole // 2)] if whole > 2 and num_workers * accumulate % 2 == 0 else []
+        pairs += [(whole, 2 * whole), (whole, whole // num_workers if 1 < num_workers < whole else 3 * whole)]
         errors = []
         for base, twin in pairs:
             sizes = Sizes(whole, base, twin, whole // num_workers // accumulate)

@@ -53,6 +53,7 @@ MEANS = {
     "chunks of tokens": functools.partial(in_chunks, shape=lambda x: x.reshape(-1, 3)),
     "two chunks": functools.partial(in_chunks, shape=lambda x: x.reshape(2, -1)),
     "a custom rule": fused_mean,
+    "cut to the size of the settings": lambda e, m: masked(e[:16], m[:16]),
     "a branch": lambda e, m: lax.cond(m.any(), masked, lambda e, m: 0.0, e, m),
     "a mask for the last rows": lambda e, m: masked(e.mean(1), jnp.arange(len(e)) < 11),
     "two terms and an unmasked one": lambda e, m: masked(e, m) + masked(e**2, ~m) + e.mean(),
