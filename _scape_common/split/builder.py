@@ -19,7 +19,6 @@ from _scape_common.jaxpr_interpreter import all_equations, named_axes, open_jaxp
 from _scape_common.split import row_rules
 from _scape_common.split.graph import (
     ORIGINAL,
-    OWN_ROW,
     Apply,
     Barrier,
     Bind,
@@ -72,7 +71,7 @@ class Builder:
         self.names = source_info_util.NameStack()
         self.calls: tuple[JaxprEqn, ...] = ()
         self.predicates: tuple[Value, ...] = ()
-        self.is_per_device = self.in_while = False
+        self.is_per_device = self.is_backward = self.in_while = False
         self.worker_sizes: dict[str, int] | None = None
 
     def enter(self, **changes: Any) -> "Builder":
@@ -84,6 +83,9 @@ class Builder:
     def source(self, eqn: JaxprEqn) -> tuple[JaxprEqn, ...]:
         return (*self.calls, eqn)
 
+    def is_forward(self, eqn: JaxprEqn) -> bool:
+        return not self.is_backward and "transpose(" not in str(self.names + eqn.source_info.name_stack)
+
     def add_jaxpr(self, program: Any, twin: Any, arguments: Sequence[Value]) -> list[Value]:
         """Adds the equations of an open or closed jaxpr, and returns its outputs."""
         (jaxpr, consts), (twin, twin_consts) = open_jaxpr(program), open_jaxpr(twin)
@@ -91,15 +93,17 @@ class Builder:
         constants = map(self._constant, jaxpr.constvars, twin.constvars, consts, twin_consts)
         values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *arguments], strict=True))
 
-        def read(x: Any, other: Any) -> Value:
-            if isinstance(x, Literal) != isinstance(other, Literal):
+        def read(atoms: Sequence[Any], twins: Sequence[Any]) -> list[Value]:
+            literals, others = ([x for x in xs if isinstance(x, Literal)] for xs in (atoms, twins))
+            if len(literals) != len(others):
                 raise SplitError(OTHER_OPERATIONS)
-            return self._constant(x, other, x.val, other.val) if isinstance(x, Literal) else values[x]
+            constants = (self._constant(x, y, x.val, y.val) for x, y in zip(literals, others, strict=True))
+            return [next(constants) if isinstance(x, Literal) else values[x] for x in atoms]
 
         for eqn, other in zip(jaxpr.eqns, twin.eqns, strict=True):
-            inputs = list(map(read, eqn.invars, other.invars))
-            values.update(zip(eqn.outvars, self._add_equation(eqn, other, inputs), strict=False))
-        return list(map(read, jaxpr.outvars, twin.outvars))
+            outputs = self._add_equation(eqn, other, read(eqn.invars, other.invars))
+            values.update(zip(eqn.outvars, outputs, strict=True))
+        return read(jaxpr.outvars, twin.outvars)
 
     def new_value(self, var: Any, twin: Any, **fields: Any) -> Value:
         """Adds the value for a variable of the base trace and its twin, and finds its rows."""
@@ -161,8 +165,10 @@ class Builder:
             return value
         x, other = value.constant = np.asarray(x, var.aval.dtype), np.asarray(other, var.aval.dtype)
         if value.axis is not None:
-            is_arange = row_rules.is_integer(value) and np.array_equal(x.ravel(), np.arange(x.size))
-            value.layout = Layout(Fraction(1), ORIGINAL, OWN_ROW if is_arange else None)
+            is_arange = row_rules.is_integer(value) and np.array_equal(
+                x.ravel(), np.arange(x.shape[value.axis])
+            )
+            value.layout = row_rules.arange_layout(value) if is_arange else Layout(Fraction(1), ORIGINAL)
         elif x.size == 1 and x != other and np.isfinite(x * other) and x * other:
             sizes = self.graph.sizes
             value.degree = round(math.log(abs(other.item() / x.item()), sizes.twin / sizes.base))
@@ -212,13 +218,16 @@ class Builder:
         self.append(
             Bind, eqn, outputs + self._effects(eqn, inputs), params, self._draws(name, inputs, outputs)
         )
+        if any(map(row_rules.is_grouped, inputs)) and self.is_forward(eqn):
+            for out in (x for x in outputs if not row_rules.treats_groups_alike(name, eqn.params, inputs, x)):
+                out.refusal = row_rules.GROUPS
         if not has_rows:
             return outputs
         if self.is_per_device or any(x.is_per_device for x in inputs):
             return self._follow_per_device(eqn, inputs, outputs)
         for out in outputs:
             out.forms = row_rules.input_forms(name, eqn.params, inputs, is_kernel)
-        row_rules.follow_rows(name, eqn.params, inputs, outputs)
+        row_rules.follow_rows(name, eqn.params, inputs, outputs, self.graph.sizes, self.is_forward(eqn))
         return [
             x if x.has_rows else self.reduce(eqn, x, row_rules.REDUCTIONS.get(name), start) for x in outputs
         ]
@@ -289,18 +298,27 @@ class Builder:
 
 
 def _check_correspondence(jaxpr: Any, twin: Any) -> None:
-    """Raises SplitError, with the line of the first difference, unless two jaxprs have the same operations."""
+    """Raises SplitError, with the line of the first difference, unless two jaxprs have the same operations.
+
+    Calls and loops may differ in their operands, since the body of a `shard_map` may keep other residuals at another size.
+    """
 
     def skeleton(eqn: JaxprEqn | None) -> Any:
-        return eqn and (eqn.primitive, len(eqn.invars), len(eqn.outvars), eqn.params.get("dimension_numbers"))
+        if eqn is None or eqn.primitive.name in (
+            *_CALLS,
+            "scan",
+            "cond",
+            "shard_map",
+            "optimization_barrier",
+        ):
+            return eqn and eqn.primitive
+        return eqn.primitive, len(eqn.invars), len(eqn.outvars), eqn.params.get("dimension_numbers")
 
     for eqn, other in itertools.zip_longest(jaxpr.eqns, twin.eqns):
         if skeleton(eqn) != skeleton(other):
             line = source_info_util.summarize((eqn or other).source_info)
             raise SplitError(f"{OTHER_OPERATIONS}, at {line}" if line else OTHER_OPERATIONS)
-    if any(
-        len(getattr(jaxpr, side)) != len(getattr(twin, side)) for side in ("constvars", "invars", "outvars")
-    ):
+    if len(jaxpr.constvars) != len(twin.constvars):
         raise SplitError(OTHER_OPERATIONS)
 
 

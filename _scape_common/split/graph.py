@@ -55,12 +55,14 @@ class Layout(NamedTuple):
       cycles: how often the axis runs through the batch: 2 after `concatenate([x, y])`, and 1/2 after `x.reshape(2, -1)`.
       order: ORIGINAL, or the sort that has permuted the rows.
       points_to: for indices of rows, the order of the rows that they index, or OWN_ROW.
+      span: the number of rows over which these indices range.
       is_repeated: it is a residual of a `shard_map`, and equal on all workers.
     """
 
     cycles: Fraction | None = None
     order: Any = None
     points_to: Any = None
+    span: Fraction | None = None
     is_repeated: bool = False
 
 

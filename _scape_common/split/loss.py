@@ -1,5 +1,6 @@
 """Chooses how a loss is split: by the rule that keeps its results, or as the mean of the parts' own losses."""
 
+import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -78,6 +79,11 @@ def split_loss(
             return loss
         return _GlobalLoss(split, model, program, is_local)
     except SplitError as error:
+        if program and not is_per_worker and _is_loss_exact(program, is_local):
+            raise ValueError(
+                f"an auxiliary value or a state of the loss function {error}, which no worker can do with its own rows. "
+                "Return a value for each row, and reduce that outside of the loss function."
+            ) from error
         if (is_local or weight is not None) and (loss := mean_of_parts(program)):
             return loss
         raise ValueError(
@@ -86,6 +92,16 @@ def split_loss(
             "move it there, or name it by batch_axis= of value_and_grad. To let each compute the loss of its own rows, and "
             "average these, pass local_statistics=True."
         ) from error
+
+
+def _is_loss_exact(program: Program, is_local: bool) -> bool:
+    """Returns whether the loss and its gradients could be split, if there were no other results."""
+    count = len(jax.tree.leaves(program.trace.like[:2]))
+    try:
+        Plan(dataclasses.replace(program.graph, outputs=program.graph.outputs[:count]), count, (), is_local)
+    except SplitError:
+        return False
+    return True
 
 
 class _GlobalLoss(SplitLoss):

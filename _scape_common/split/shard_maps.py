@@ -5,7 +5,6 @@ reductions over rows ends in a collective over the workers.
 """
 
 import math
-from collections.abc import Callable
 from typing import Any
 
 import jax.numpy as jnp
@@ -16,8 +15,8 @@ from jax.sharding import PartitionSpec
 from _scape_common.jaxpr_interpreter import all_equations, named_axes
 from _scape_common.mesh.replica import axes_in, drop_axes
 from _scape_common.split import row_rules
-from _scape_common.split.builder import Builder
-from _scape_common.split.graph import Kind, ShardMap, SplitError, Value
+from _scape_common.split.builder import OTHER_OPERATIONS, Builder
+from _scape_common.split.graph import Kind, Layout, ShardMap, SplitError, Value
 
 _COLLECTIVES: dict[Kind, Any] = {"sum": lax.psum, "max": lax.pmax, "min": lax.pmin}
 
@@ -29,85 +28,102 @@ def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[
     in_dims, out_dims = (
         [_worker_dimension(x, workers) for x in params[key]] for key in ("in_specs", "out_specs")
     )
-    is_split = any(
-        dim is not None and not x.layout.is_repeated for x, dim in zip(inputs, in_dims, strict=True)
-    )
-    if is_split:
-        _check_body_fits(builder, eqn, twin, math.prod(workers.values()))
-    # JAX moves a body's constants out of a loop, into a map of their own. They have the sizes of that body.
-    is_constant = all(not x.has_rows or (x.layout.is_repeated and x.layout.order is None) for x in inputs)
-    is_split |= is_constant and math.prod(workers.values()) > 1
-    twin_body = params["jaxpr"] if is_split else twin.params["jaxpr"]
+    is_split = _is_split(builder, eqn, twin, inputs, in_dims, math.prod(workers.values()))
+    jaxpr, twin_jaxpr = params["jaxpr"], params["jaxpr"] if is_split else twin.params["jaxpr"]
+
     first_inner = len(graph.values)
     body = builder.enter(ops=[], worker_sizes=workers, is_per_device=builder.is_per_device or is_split)
-    arguments = []
-    for x, dim, var, other in zip(inputs, in_dims, params["jaxpr"].invars, twin_body.invars, strict=True):
-        if dim is not None and not x.has_rows:
-            x = builder.apply(
-                eqn, _take_shard(dim, math.prod(workers.values())), x, is_per_device=True, axis=dim
-            )
-        shard = body.new_value(
-            var,
-            other,
-            inputs=[x],
-            source=builder.source(eqn),
-            degree=x.degree,
-            layout=x.layout._replace(is_repeated=False),
-        )
-        shard.is_per_device = body.is_per_device and x.has_rows and not x.layout.is_repeated
-        if is_split and shard.is_per_device and dim != x.axis:
-            shard.refusal = "gives a shard_map the rows of all workers"
-        arguments.append(shard)
-    operands = [_cut_to_part(body, eqn, shard) for shard in arguments]
-    results = body.add_jaxpr(params["jaxpr"], twin_body, operands)
+    operands = [_take_shard(builder, eqn, x, dim) for x, dim in zip(inputs, in_dims, strict=True)]
+    matches = zip(operands, in_dims, jaxpr.invars, twin_jaxpr.invars, strict=True)
+    arguments = [_argument(body, eqn, *match) for match in matches]
+    results = body.add_jaxpr(jaxpr, twin_jaxpr, [_cut_to_part(body, eqn, x) for x in arguments])
 
-    outputs = []
-    for y, dim, var, other in zip(results, out_dims, eqn.outvars, twin.outvars, strict=True):
-        layout = row_rules.join_layouts(inputs)._replace(points_to=None) if y.is_per_device else y.layout
-        out = builder.new_value(
-            var, other, inputs=[y], source=builder.source(eqn), degree=y.degree, layout=layout
-        )
-        if dim is None and is_split and y.has_rows:
-            out.refusal = "returns what differs between workers from a shard_map as if it were replicated"
-        elif _is_residual(out, y, dim, is_split):
-            out.axis, out.is_per_device, out.refusal = dim, True, None
-            out.layout = layout._replace(is_repeated=not y.is_per_device)
-        outputs.append(out)
+    layout = row_rules.join_layouts(inputs)
+    twins = twin.outvars if len(twin.outvars) == len(eqn.outvars) else [None] * len(eqn.outvars)
+    outputs = [
+        _output(builder, eqn, layout, *match)
+        for match in zip(results, out_dims, eqn.outvars, twins, strict=True)
+    ]
     inner_axes = tuple(a for a in params["mesh"].axis_names if a in manual and a not in graph.axes)
     specs = ([drop_axes(x, graph.axes) for x in params[key]] for key in ("in_specs", "out_specs"))
     builder.append(
         ShardMap, eqn, outputs, [body.ops], graph.values[first_inner:], arguments, inner_axes, *specs
     )
-    return outputs
+    return [
+        _mean_if_unequal(builder, eqn, x) if dim is None else x
+        for x, dim in zip(outputs, out_dims, strict=True)
+    ]
+
+
+def _mean_if_unequal(builder: Builder, eqn: JaxprEqn, x: Value) -> Value:
+    """Averages an output that is declared replicated but is each device's own. JAX differentiates it as that mean."""
+    if not x.is_per_device or builder.is_per_device:
+        return x
+    if not row_rules.is_float(x):
+        x.refusal = "returns integers that differ between workers from a shard_map as if they were replicated"
+    return builder.reduce(eqn, builder.apply(eqn, lambda _, x: x / builder.graph.num_workers, x), "sum")
+
+
+def _argument(body: Builder, eqn: JaxprEqn, x: Value, dim: int | None, var: Any, twin: Any) -> Value:
+    """Returns the body's view of an operand that is sharded over the workers along `dim`."""
+    layout = x.layout._replace(is_repeated=False)
+    argument = body.new_value(var, twin, inputs=[x], source=body.source(eqn), degree=x.degree, layout=layout)
+    argument.is_per_device = body.is_per_device and x.has_rows and not x.layout.is_repeated
+    if argument.is_per_device and dim != x.axis:
+        argument.refusal = "gives a shard_map the rows of all workers"
+    return argument
 
 
 def _cut_to_part(body: Builder, eqn: JaxprEqn, x: Value) -> Value:
-    """Cuts a body's constant, which may have been made for the rows of all workers, to those of a part."""
-    if x.axis is None or not x.inputs[0].layout.is_repeated:
+    """Cuts an argument to the rows of a part. It has more if it is a constant that JAX has moved out of the body."""
+    if x.axis is None:
         return x
     axis, sizes = x.axis, body.graph.sizes
     length = x.aval.shape[axis] * sizes.part // sizes.base
     return body.apply(eqn, lambda _, x: lax.slice_in_dim(x, 0, length, axis=axis), x)
 
 
-def _is_residual(out: Value, result: Value, dim: int | None, is_split: bool) -> bool:
-    """Returns whether an output is the devices' values as they are or stacked, and not an array with the batch's rows."""
-    if not is_split:
-        return dim is not None
-    return dim != out.axis or (dim is not None and not result.is_per_device)
+def _output(
+    builder: Builder, eqn: JaxprEqn, layout: Layout, result: Value, dim: int | None, var: Any, twin: Any
+) -> Value:
+    """Returns what a body's result is outside: as it is, the batch's rows along `dim`, or the devices' values stacked."""
+    out = builder.derive(result, aval=var.aval, source=builder.source(eqn))
+    if dim is None:
+        return out
+    sizes, shape = builder.graph.sizes, list(var.aval.shape)
+    shape[dim] = shape[dim] * sizes.twin // sizes.base
+    has_rows = result.is_per_device and (twin is None or list(twin.aval.shape) == shape)
+    out.axis, out.is_per_device = dim, not has_rows
+    out.layout = layout if result.is_per_device else result.layout._replace(is_repeated=True)
+    return out
 
 
-def _check_body_fits(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, num_shards: int) -> None:
-    """Raises SplitError unless the body, which was traced for one device's rows, is right for those of a part."""
-    sizes = builder.graph.sizes
-    if sizes.part * num_shards != sizes.base:
-        raise SplitError(
-            f"has a shard_map that does not split its rows over all of the axes {builder.graph.axes}"
-        )
-    if sizes.base < sizes.whole and _float_literals(eqn.params["jaxpr"]) != _float_literals(
-        twin.params["jaxpr"]
+def _is_split(
+    builder: Builder,
+    eqn: JaxprEqn,
+    twin: JaxprEqn,
+    inputs: list[Value],
+    dims: list[int | None],
+    num_shards: int,
+) -> bool:
+    """Returns whether the body is that of one device. Raises SplitError if it is not right for a part's rows."""
+    sizes, body, twin_body = builder.graph.sizes, eqn.params["jaxpr"], twin.params["jaxpr"]
+    if any(dim is not None and not x.layout.is_repeated for x, dim in zip(inputs, dims, strict=True)):
+        if sizes.part * num_shards != sizes.base:
+            raise SplitError(
+                f"has a shard_map that does not split its rows over all of the axes {builder.graph.axes}"
+            )
+        if sizes.base < sizes.whole and _float_literals(body) != _float_literals(twin_body):
+            raise SplitError("takes a mean over rows inside a shard_map, which micro-batches cannot share")
+        return True
+    # JAX moves a body's constants out of a loop, into a map of their own. They keep the sizes that they have.
+    if num_shards > 1 and all(
+        not x.has_rows or (x.layout.is_repeated and x.layout.order is None) for x in inputs
     ):
-        raise SplitError("takes a mean over rows inside a shard_map, which micro-batches cannot share")
+        return True
+    if len(body.invars) != len(twin_body.invars):
+        raise SplitError(OTHER_OPERATIONS)
+    return False
 
 
 def _worker_dimension(spec: PartitionSpec, workers: dict[str, int]) -> int | None:
@@ -116,12 +132,13 @@ def _worker_dimension(spec: PartitionSpec, workers: dict[str, int]) -> int | Non
     return next((d for d, size in enumerate(sizes) if size > 1), None)
 
 
-def _take_shard(dimension: int, count: int) -> Callable[..., Any]:
-    def take(worker: Any, x: Any) -> Any:
-        size = x.shape[dimension] // count
-        return lax.dynamic_slice_in_dim(x, worker % count * size, size, dimension)
-
-    return take
+def _take_shard(builder: Builder, eqn: JaxprEqn, x: Value, dim: int | None) -> Value:
+    """Returns a worker's shard of an operand that has no rows, such as a key for each device. Others are shards already."""
+    if dim is None or x.has_rows:
+        return x
+    size = x.aval.shape[dim] // builder.graph.num_workers
+    take = lambda worker, x: lax.dynamic_slice_in_dim(x, worker * size, size, dim)  # noqa: E731
+    return builder.apply(eqn, take, x, is_per_device=True, axis=dim)
 
 
 def _float_literals(program: Any) -> set[str]:

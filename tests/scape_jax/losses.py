@@ -74,6 +74,12 @@ MEANS = {
     "by segments": lambda e, m: (e * m).sum() / jax.ops.segment_sum(m.ravel() * 1.0, m.ravel() * 0, 1)[0],
     "labels by arange": lambda e, m: e[jnp.arange(len(e)), m.sum(1) % 6].mean(),
     "labels by NumPy's arange": lambda e, m: e[np.arange(len(e)), m.sum(1) % 6].mean(),
+    "labels along an axis": lambda e, m: jnp.take_along_axis(e, m.sum(1, keepdims=True) % 6, 1).mean(),
+    "a mean in each of two chunks": lambda e, m: lax.map(jnp.mean, (e * m).reshape(2, -1)).mean(),
+    "chunks of three tokens": lambda e, m: lax.map(jnp.sin, e.ravel(), batch_size=3).mean(),
+    "labels for two inputs": lambda e, m: jnp.mean(
+        jnp.concatenate([e, e * m]).T * jnp.repeat(jnp.arange(2), len(e))[None]
+    ),
     "flat indices": lambda e, m: e.ravel()[jnp.arange(len(e)) * 6 + m.sum(1) % 6].mean(),
     "pairs side by side": lambda e, m: jax.nn.softplus(e[::2] - e.reshape(-1, 2, 6)[:, 1]).mean(),
     "two inputs in one pass": lambda e, m: jnp.subtract(
@@ -183,6 +189,12 @@ COUPLED = {
     "masked batch normalization": masked_batch_norm,
     "covariance": lambda w, b: (((b["x"][:, 0] @ w).T @ b["x"][:, 1] / len(b["x"])).std(), ()),
     "the worst rows": of_errors(lambda e, m: jax.nn.logsumexp(e) + e.max()),
+    "the worst row, in a loop": of_errors(
+        lambda e, m: (
+            e.mean()
+            / lax.scan(lambda top, x: (jnp.maximum(top, x.max()), None), 0.0, lax.stop_gradient(e))[0]
+        )
+    ),
     "sinkhorn": sinkhorn,
     "a gradient of norm 1": lambda w, b: (errors(clipped(w), b).mean() + clipped(errors(w, b)).std(), ()),
 }
@@ -200,6 +212,29 @@ REFUSED = {
     "a Python loop": (lambda e, m: sum(x.sum() for x in e), "Python loop"),
     "two halves": (lambda e, m: jnp.mean(e[: len(e) // 2] * e[len(e) // 2 :]), "slice of the rows"),
     "two groups": (lambda e, m: jnp.mean(jnp.multiply(*e.reshape(2, -1, 6))), "groups of rows"),
+    "labels for two halves": (
+        lambda e, m: e[:, 0] @ jnp.concatenate([jnp.ones(len(e) // 2), jnp.zeros(len(e) // 2)]),
+        "compares",
+    ),
+    "repeated labels": (lambda e, m: e[:, 0] @ jnp.repeat(jnp.arange(2.0), len(e) // 2), "compares rows"),
+    "a half that is set": (lambda e, m: e[:, 0] @ jnp.zeros(len(e)).at[: len(e) // 2].set(1), "rows"),
+    "groups as columns": (lambda e, m: jnp.diff(e[:, 0].reshape(2, -1).T).std(), "groups of rows"),
+    "weighted groups": (
+        lambda e, m: jnp.mean(e[:, 0].reshape(2, -1) * jnp.array([[1.0], [2.0]])),
+        "groups of rows",
+    ),
+    "statistics of chunks": (
+        lambda e, m: lax.map(lambda x: masked(*x), (e.reshape(2, -1), m.reshape(2, -1))).mean(),
+        "groups",
+    ),
+    "roots of chunks": (lambda e, m: jnp.sqrt(lax.map(jnp.sum, e.reshape(2, -1))).mean(), "groups of rows"),
+    "segments of eight": (
+        lambda e, m: jnp.mean(jax.ops.segment_sum(e, jnp.arange(len(e)) // 8, len(e)) ** 2),
+        "picks rows",
+    ),
+    "the first of eight": (lambda e, m: jnp.mean(e * e[jnp.arange(len(e)) // 8 * 8]), "picks rows"),
+    "a half by index": (lambda e, m: e[jnp.arange(len(e) // 2)].mean(), "picks rows"),
+    "sorted columns": (lambda e, m: jnp.abs(jnp.diff(jnp.sort(e, 0))).mean(), "sorts several"),
     "neighbours": (lambda e, m: jnp.mean(e[1:] * e[:-1]), "slice of the rows"),
     "rolled": (lambda e, m: jnp.mean(e * jnp.roll(e, 1, 0)), "rows"),
     "the next row by index": (lambda e, m: jnp.mean(e * e[(jnp.arange(len(e)) + 1) % len(e)]), "picks rows"),

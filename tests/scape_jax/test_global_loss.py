@@ -58,6 +58,15 @@ def test_a_loss_that_mixes_rows_is_refused_with_advice_that_works(name):
             assert_close((found[0][0], found[1].value.mean(0)), mean_of_parts(of_errors(mean), 4), "model")
 
 
+def test_an_auxiliary_value_that_mixes_rows_is_refused_also_with_local_statistics():
+    loss_fn = lambda w, batch: (errors(w, batch).sum(), jnp.median(errors(w, batch)))  # noqa: E731
+    with (
+        jax.set_mesh(mesh_of()),
+        pytest.raises(ValueError, match=r"an auxiliary value .* reduce that outside"),
+    ):
+        jax.eval_shape(ours(loss_fn, has_aux=True, local_statistics=True), W, BATCH)
+
+
 def mean_of_parts(loss_fn, count, order=slice(None)):
     parts = jax.tree.map(lambda x: x[order].reshape(count, -1, *x.shape[1:]), BATCH)
     each = lax.map(lambda part: jax.value_and_grad(lambda w: loss_fn(w, part)[0])(W), parts)

@@ -42,6 +42,12 @@ def masked_heads(x, w):
     return jnp.where(jnp.arange(8)[None, None] < 5, jax.nn.softmax(by_head(x, w)), 0)
 
 
+def padded(x, w):
+    """Pads to a whole tile if it must, so that it keeps other residuals for other numbers of rows."""
+    tiled = jnp.sin(jnp.pad(by_head(x, w), ((0, -len(x) % 4), (0, 0), (0, 0))))
+    return tiled if len(x) % 4 == 0 else jnp.tanh(tiled[: len(x)])
+
+
 def experts(x, w):
     arrived = lax.all_to_all(x, "model", 1, 0, tiled=True)
     return lax.all_to_all(jnp.tanh(by_head(arrived, w)), "model", 0, 1, tiled=True)
@@ -56,6 +62,7 @@ BODIES = {
     ),
     "kernel": (lambda x, w: fused(by_head(x, w)), P("data", "model"), P("data", "model")),
     "tensor": (lambda x, w: lax.psum(by_head(x, w), "model"), P("data", "model"), P("data")),
+    "padded": (padded, P("data", "model"), P("data", "model")),
     "experts": (experts, BOTH, BOTH),
     "a sum": (
         lambda x, w: lax.psum(jnp.sum(by_head(x, w) ** 2), ("data", "model")) / 99,
@@ -164,3 +171,17 @@ def test_weights_may_be_tagged_as_reduced_over_the_workers():
 
     with jax.set_mesh(mesh_of("explicit", data=2)):
         assert assert_as_jax(loss_fn, *jax.device_put((W, X), (P(), P("data"))))["data"] <= 8
+
+
+def test_each_devices_value_that_is_declared_replicated_counts_as_their_mean():
+    """MaxText returns its balancing loss in this way."""
+    loss_fn = jax.shard_map(
+        lambda w, x: by_head(x, w).mean() ** 2, in_specs=(P(), P("data")), out_specs=P(), check_vma=False
+    )
+    with jax.set_mesh(mesh_of(data=2)):
+        loss, grads = jax.jit(ours(loss_fn))(W, X)
+        wanted = (
+            np.mean([by_head(x, W).mean() ** 2 for x in np.split(X, 2)]),
+            jax.jit(jax.grad(loss_fn))(W, X),
+        )
+    assert_close((loss, grads.value.mean(0)), wanted, "model")
