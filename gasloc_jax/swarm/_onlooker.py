@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from _scape_common.closing import Closing
 from _scape_common.typing import Params
 from gasloc_jax.swarm._access import Access
 from gasloc_jax.swarm._compatibility import tree_fingerprint
@@ -21,7 +22,7 @@ from gasloc_jax.swarm._status import Status
 from gasloc_jax.swarm._transfers import Kind, MessageSpec, Request
 
 
-class Onlooker:
+class Onlooker(Closing):
     """Connects to a swarm to read its statuses and its model. Close it, or use it in a `with` statement.
 
     Args:
@@ -106,12 +107,6 @@ class Onlooker:
 
     def close(self) -> None:
         self._network.close()
-
-    def __enter__(self) -> "Onlooker":
-        return self
-
-    def __exit__(self, *unused: object) -> None:
-        self.close()
 
     def _healthy_members(self) -> list[Status]:
         """Returns the members that have a valid model, the furthest ahead first."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from _scape_common.checks import check_integer, check_number
+from _scape_common.closing import Closing
 from gasloc_jax.swarm._access import Access
 from gasloc_jax.swarm._status import NAME, Status, is_count, is_text
 
@@ -32,7 +33,7 @@ class Meeting:
     limited: tuple[str, ...] = ()
 
 
-class Swarm:
+class Swarm(Closing):
     """Configures membership in a swarm of independent runs. `make_round` takes it in place of a mesh.
 
     Nothing is opened before the round's `init` or `join`. Close it, or use it in a `with` statement.
@@ -170,9 +171,3 @@ class Swarm:
         self._lineage, presence, self._presence = self.lineage, self._presence, None
         if presence is not None:
             presence.close()
-
-    def __enter__(self) -> "Swarm":
-        return self
-
-    def __exit__(self, *unused: object) -> None:
-        self.close()

@@ -138,12 +138,11 @@ class Checkpoints:
         return common
 
     def go_on_from(self, step: int, note: Callable[[str], Any] = print) -> None:
-        """Prepares the folder for resuming from `step`."""
-        self.set_aside(step, note)
-        self.sum_up(step)
+        """Prepares the folder for resuming from `step`.
 
-    def sum_up(self, step: int) -> None:
-        """Writes the checksums of a restored checkpoint that has none, as earlier versions could leave one."""
+        It sets later checkpoints aside, and writes this one's checksums if it has none, as earlier versions could leave it.
+        """
+        self.set_aside(step, note)
         folder = self.folder / str(step)
         if is_first() and isinstance(folder, Path) and not (folder / SUMS).exists():
             with self._writer.clearly():
@@ -233,19 +232,6 @@ class Checkpoints:
         """Raises NotWritten if a save has failed or is bound to. Does not block."""
         self._writer.check()
 
-    def resume(
-        self,
-        params: Params,
-        opt_state: OptState,
-        config: Config,
-        resize: Resize | None = None,
-        note: Callable[[str], Any] = print,
-        before: int | None = None,
-        init: Callable[[], OptState] | None = None,
-    ) -> Restored:
-        """Restores the newest undamaged checkpoint; see `newest_whole` and `restore`."""
-        return self.restore(params, opt_state, config, self.newest_whole(note, before=before), resize, init)
-
     def restore(
         self,
         params: Params,
@@ -296,17 +282,6 @@ class Checkpoints:
             told="\n".join(notes),
             config=saved.config,
         )
-
-    def check(
-        self,
-        params: Params,
-        opt_state: OptState,
-        config: Config,
-        step: int | None = None,
-        resize: Resize | None = None,
-    ) -> dict[str, Any]:
-        """Raises ValueError if the checkpoint does not fit; see `restore`. Reads no arrays. Returns `read_meta`."""
-        return self._validate(step, {"params": params, "opt_state": opt_state}, config, resize)[0].meta
 
     def _validate(
         self, step: int | None, wanted: Mapping[str, Any], config: Config, resize: Resize | None

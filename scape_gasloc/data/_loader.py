@@ -16,6 +16,7 @@ import grain
 import numpy as np
 from numpy.typing import NDArray
 
+from _scape_common.closing import Closing
 from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data._packing import RowLayout
 from scape_gasloc.data._shuffle import Cursor, Order, new_cursors
@@ -97,7 +98,7 @@ def make_loader(
     return BatchLoader(text, order, identity, rows, end_of_text, start_step)
 
 
-class BatchLoader(Iterator[Batch]):
+class BatchLoader(Closing, Iterator[Batch]):
     """Iterates over training batches. To stop its threads early, close it or use it in a `with` statement."""
 
     def __init__(
@@ -198,12 +199,6 @@ class BatchLoader(Iterator[Batch]):
     def close(self) -> None:
         """Ends the threads. The loader cannot be read afterwards."""
         self._batches.close()
-
-    def __enter__(self) -> "BatchLoader":
-        return self
-
-    def __exit__(self, *unused: object) -> None:
-        self.close()
 
 
 def _file_keys(identity: dict[str, Any]) -> list[str]:

@@ -66,9 +66,7 @@ def open_documents(tokens: TokenFile, path: str | os.PathLike[str] | None = None
     if tokens_digest.hex() != tokens.header.checksum:
         raise ValueError(f"{path} is an index of other tokens than those in {tokens.path}. {again}")
     starts = np.asarray(np.memmap(path, "<u8", "r", offset=HEADER_BYTES, shape=(count + 1,)))
-    checksum = hashlib.blake2b(digest_size=16)
-    for first in range(0, count + 1, 2**20):
-        checksum.update(starts[first : first + 2**20].tobytes())
-    if checksum.digest() != digest or starts[0] != 0 or starts[-1] != len(tokens):
+    checksum = hashlib.blake2b(starts.data, digest_size=16).digest()
+    if checksum != digest or starts[0] != 0 or starts[-1] != len(tokens):
         raise ValueError(f"the numbers of {path} are damaged. {again}")
     return starts

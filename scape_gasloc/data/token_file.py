@@ -245,14 +245,11 @@ def _parse_header(block: bytes, path: str) -> TokenHeader:
 
 def _verify_tokens(path: pathlib.Path, header: TokenHeader, tokens: NDArray[np.unsignedinteger]) -> None:
     """Raises ValueError unless the tokens have the header's checksum, and all are in its vocabulary."""
-    digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
-    step = _CHUNK_BYTES // header.dtype.itemsize
-    for start in range(0, header.count, step):
-        digest.update(tokens[start : start + step].tobytes())
-    if digest.hexdigest() != header.checksum:
+    checksum = hashlib.blake2b(tokens.data, digest_size=_DIGEST_BYTES).hexdigest()
+    if checksum != header.checksum:
         raise ValueError(
-            f"the tokens of {path} are damaged: their BLAKE2b is {digest.hexdigest()}, not "
-            f"{header.checksum}. Write the file again."
+            f"the tokens of {path} are damaged: their BLAKE2b is {checksum}, not {header.checksum}. Write the file again."
         )
+    step = _CHUNK_BYTES // header.dtype.itemsize
     for start in range(0, header.count, step):
         check_ids(tokens[start : start + step], header.vocab_size, start, str(path))

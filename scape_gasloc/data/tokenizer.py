@@ -63,8 +63,8 @@ class ByteTokenizer:
         data = replace_surrogates(text).encode("utf-8")
         return np.frombuffer(data, np.uint8).astype(np.uint16)
 
-    def decode(self, ids: ArrayLike, end_of_text: str = "") -> str:
-        """Returns the text of `ids`. Bytes that are not UTF-8 become U+FFFD, token 256 becomes `end_of_text`.
+    def decode(self, ids: ArrayLike) -> str:
+        """Returns the text of `ids`. Bytes that are not UTF-8 become U+FFFD, and token 256 is left out.
 
         Bytes before and after a token 256 are never joined to one character.
         """
@@ -80,7 +80,7 @@ class ByteTokenizer:
         documents = np.split(array, np.flatnonzero(array == self.end_of_text))
         # Every document after the first starts with the token 256 at which the array was split.
         documents = [documents[0], *(ids[1:] for ids in documents[1:])]
-        return end_of_text.join(x.astype(np.uint8).tobytes().decode("utf-8", "replace") for x in documents)
+        return "".join(x.astype(np.uint8).tobytes().decode("utf-8", "replace") for x in documents)
 
     def save(self, folder: str | pathlib.Path) -> None:
         """Writes a tokenizer.json with the same ids, which `transformers.AutoTokenizer.from_pretrained(folder)` reads."""

@@ -18,9 +18,9 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from types import TracebackType
 from typing import Any
 
+from _scape_common.closing import Closing
 from scape_gasloc.launch._bandwidth import format_rate, parse_bandwidth, parse_latency
 from scape_gasloc.launch._network_namespaces import MAX_WORKERS, address
 from scape_gasloc.launch._output_lines import print_line
@@ -29,7 +29,7 @@ from scape_gasloc.launch._supervisor_client import SupervisorClient
 __all__ = ["Cluster", "parse_bandwidth"]
 
 
-class Cluster:
+class Cluster(Closing):
     """Runs `workers` processes on this machine. It is a context manager, whose `close` ends them.
 
     If namespaces cannot be made (not Linux, no iproute2, no permission), workers run on plain loopback without limits. Then
@@ -182,12 +182,6 @@ class Cluster:
         self._channel.close()
         if threading.current_thread() is not self._reader:
             self._reader.join(10)
-
-    def __enter__(self) -> Cluster:
-        return self
-
-    def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.close()
 
     def _describe_links(self, problem: str) -> str:
         """Returns `note`. `problem` says why there are no namespaces, or is empty."""

@@ -22,9 +22,9 @@ import signal
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from types import TracebackType
 from typing import Any
 
+from _scape_common.closing import Closing
 from scape_gasloc.launch._cell_worker import decode
 from scape_gasloc.launch._cluster import Cluster
 from scape_gasloc.launch._engines import Engines
@@ -50,7 +50,7 @@ class CellError(RuntimeError):
         return str(self).splitlines()
 
 
-class CellWorkers:
+class CellWorkers(Closing):
     """Runs notebook cells in worker processes. It is a context manager, which also closes the cluster.
 
     Args:
@@ -157,12 +157,6 @@ class CellWorkers:
         """Ends all workers. The engines of ipyparallel stay, for the next `attach`."""
         self._is_closed = True
         self.cluster.close()
-
-    def __enter__(self) -> CellWorkers:
-        return self
-
-    def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.close()
 
     def _require_open(self) -> None:
         if self._is_closed:

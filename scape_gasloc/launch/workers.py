@@ -16,9 +16,9 @@ import queue
 import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from types import TracebackType
 from typing import Any
 
+from _scape_common.closing import Closing
 from scape_gasloc.launch._cluster import Cluster
 
 _MARK, _MORE = "@answer ", "@answer-more "
@@ -80,7 +80,7 @@ def stop_on_signals() -> Iterator[None]:
         raise
 
 
-class Workers:
+class Workers(Closing):
     """Starts `command` in every worker of a cluster; a context manager, which also closes the cluster.
 
     Args:
@@ -121,12 +121,6 @@ class Workers:
     def close(self) -> None:
         """Ends all workers."""
         self.cluster.close()
-
-    def __enter__(self) -> Workers:
-        return self
-
-    def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.close()
 
     def _on_line(self, worker: int, text: str) -> None:
         printed, answer = self._parser.take(worker, text)

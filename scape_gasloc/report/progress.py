@@ -37,9 +37,9 @@ def announce_if_slow(doing: str, note: Callable[[str], Any]) -> Iterator[None]:
 class Progress:
     """Shows step, mean loss since the last line, tokens/s, bytes sent against dense, time left and skipped steps."""
 
-    def __init__(self, total_steps: int, *, start_step: int = 0, file: TextIO | None = None):
+    def __init__(self, total_steps: int, *, file: TextIO | None = None):
         self.console = console_on(file or sys.stdout, highlight=False)
-        self.total_steps, self.start_step = total_steps, start_step
+        self.total_steps = total_steps
         self._live: Live | None = None
         self._clock: tuple[float, int] | None = None
         self._secs_per_step = 0.0

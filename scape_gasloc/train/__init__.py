@@ -3,5 +3,5 @@
 from scape_gasloc.train._run_context import Outcome
 from scape_gasloc.train._setup import Setup, build
 from scape_gasloc.train._sharing import prepare_for
-from scape_gasloc.train._state import State, abstract_state, restore, save, start
+from scape_gasloc.train._state import State, restore, save, start
 from scape_gasloc.train._train import NOT_WRITTEN, train

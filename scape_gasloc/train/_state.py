@@ -159,21 +159,26 @@ def restore(
         params, opt_state = split(method._resume(saved))
     changes = []
     if back is None:
-        is_same_text = saved.data_state["data"]["checksum"] == setup.data.train.checksum
-        paths = ("data.cache", *["data.source"] * is_same_text)  # which may only have moved
-        changes = describe_changes(dotted(saved.config), dotted(setup.config), _OF_THE_RESULT, paths)
-        listed = f"changed after step {saved.step}: {'; '.join(changes)}" * bool(changes)
-        notes = (listed, saved.told, change_of_rate(saved.config, setup.config, saved.step))
-        text = "\n".join(filter(None, notes))
+        changes = _changed_settings(setup, saved)
+        notes = [f"changed after step {saved.step}: {'; '.join(changes)}"] if changes else []
+        notes += [saved.told, change_of_rate(saved.config, setup.config, saved.step)]
     else:
         totals["rollbacks"] = back.rollbacks + 1
         left_out = back.data_state["step"] - saved.data_state["step"]
-        text = f"{back.text}: rolling back to step {saved.step}, and on without the {left_out} batches since"
-        text = "\n".join(filter(None, (text, saved.told)))
+        rollback = f"rolling back to step {saved.step}, and on without the {left_out} batches since"
+        notes = [f"{back.text}: {rollback}", saved.told]
         if setup.config.optimizer.overlap:
             # The pending gradients may have begun the streak, and must not count towards another.
             params, opt_state = setup.step.flush(params, opt_state)
-    return State(saved.step, params, opt_state, loader, totals, told=text, method=method, changes=changes)
+    told = "\n".join(filter(None, notes))
+    return State(saved.step, params, opt_state, loader, totals, told=told, method=method, changes=changes)
+
+
+def _changed_settings(setup: Setup, saved: Restored) -> list[str]:
+    """Describes each setting that affects the result and differs from the checkpoint's."""
+    is_same_text = saved.data_state["data"]["checksum"] == setup.data.train.checksum
+    may_have_moved = ("data.cache", "data.source") if is_same_text else ("data.cache",)
+    return describe_changes(dotted(saved.config), dotted(setup.config), _OF_THE_RESULT, may_have_moved)
 
 
 def _seek_data(setup: Setup, loader: BatchLoader, saved: Restored, folder: Place) -> None:
@@ -216,11 +221,6 @@ def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, ste
         return saved
     params, state = (old_step if overlapped else setup.step).flush(saved.params, saved.opt_state)
     return dataclasses.replace(saved, params=params, opt_state=state.optimizer if overlapped else state)
-
-
-def abstract_state(setup: Setup) -> tuple[Any, Any]:
-    """Returns the shapes and shardings of the parameters and optimizer state."""
-    return make_method(setup).abstract()
 
 
 def save(setup: Setup, state: State, checkpoints: Checkpoints) -> None:

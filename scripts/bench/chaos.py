@@ -25,7 +25,7 @@ import sys
 from scape_gasloc.commands import _cli
 from scripts.bench._chaos import group, swarm, two_machines
 from scripts.bench._chaos.settings import Settings
-from scripts.bench._lib.common import provenance, save
+from scripts.bench._lib.common import provenance, require_among, save
 from scripts.bench._lib.tables import Row
 
 
@@ -54,6 +54,7 @@ def main(settings: Settings) -> Row:
             "faults and steps-between must be at least 1, and processes at least 2, got "
             f"{settings.faults}, {settings.steps_between} and {settings.processes}."
         )
+    require_among("kinds", settings.kinds, swarm.KINDS if settings.method == "swarm" else group.KINDS)
     shutil.rmtree(settings.work, ignore_errors=True)
     settings.work.mkdir(parents=True)
     result = provenance("bench/chaos") | {"method": settings.method}

@@ -15,7 +15,8 @@ from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import Checkpoints, runs
 from scape_gasloc.data.token_file import write_tokens
 from scape_gasloc.report import metrics
-from scape_gasloc.train import abstract_state, build, restore, save, train
+from scape_gasloc.train import build, restore, save, train
+from scape_gasloc.train._state import make_method
 from tests import quick_compile
 
 ROOT = Path(__file__).parents[2]
@@ -103,7 +104,7 @@ def restored(setup, folder):
 
 def saved_state(setup, folder, step):
     with Checkpoints(folder) as checkpoints:
-        return checkpoints.restore(*abstract_state(setup), setup.config, step)
+        return checkpoints.restore(*make_method(setup).abstract(), setup.config, step)
 
 
 def stored_arrays(folder, step):

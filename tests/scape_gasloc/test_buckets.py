@@ -166,7 +166,7 @@ def test_a_save_that_is_cut_off_at_any_object_does_not_count(bucket, monkeypatch
         with Checkpoints(bucket, own=True) as after:
             step = 1 if left[0] < 0 else 2
             assert after.steps == [step]
-            found = after.resume(*state(0), Config(), note=pytest.fail)
+            found = after.restore(*state(0), Config(), after.newest_whole(pytest.fail))
         helpers.assert_bit_equal((found.params, found.opt_state), state(step))
         if step == 2:
             break

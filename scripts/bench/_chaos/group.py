@@ -13,7 +13,6 @@ from typing import Any
 
 from scape_gasloc.checkpoint import _integrity, finished_steps
 from scripts.bench._chaos.settings import END_SECS, START_SECS, Settings
-from scripts.bench._lib.common import require_among
 from scripts.bench._lib.processes import POLL_SECS, Group, cache_variables, last_step, losses
 
 SIGNALS = {"kill one": signal.SIGKILL, "stop one": signal.SIGSTOP, "terminate one": signal.SIGTERM}
@@ -39,7 +38,7 @@ _METHODS = {
 
 def run(settings: Settings) -> dict[str, Any]:
     """Returns the faults, and the losses of the disturbed and the undisturbed run by step."""
-    require_among("kinds", kinds := settings.kinds or KINDS, KINDS)
+    kinds = settings.kinds or KINDS
     disturbed, undisturbed = settings.work / "disturbed", settings.work / "undisturbed"
     rng, faults, bag = random.Random(settings.seed), list[dict[str, Any]](), list[str]()
     for _ in settings.fault_numbers():

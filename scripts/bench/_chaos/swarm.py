@@ -22,7 +22,7 @@ from scape_gasloc.launch._network_namespaces import address
 from scape_gasloc.launch.workers import Workers
 from scape_gasloc.report import SUMMARY_FILE, metrics
 from scripts.bench._chaos.settings import Settings
-from scripts.bench._lib.common import make_links, require_among
+from scripts.bench._lib.common import make_links
 from scripts.bench._lib.processes import POLL_SECS, ROOT, Group, cache_variables
 from scripts.bench._lib.tables import Row
 
@@ -284,7 +284,6 @@ def _undisturbed_loss(work: pathlib.Path, local_steps: int, seed: int) -> float:
 
 def run(settings: Settings) -> Row:
     """Runs the swarm, and undisturbed runs with as many tokens, of which the first has its seed."""
-    require_among("kinds", kinds := settings.kinds or KINDS, KINDS)
     minutes = 1 + 0.3 * settings.faults if settings.minutes == math.inf else settings.minutes
     if not minutes > 1:
         raise ValueError(f"minutes must be above 1, got {minutes}: the last one has no faults.")
@@ -295,7 +294,7 @@ def run(settings: Settings) -> Row:
         chaos = Chaos(
             hosts, settings.work, round(60 * minutes / ROUND_SECS), settings.seed, settings.arguments
         )
-        losses = chaos.run(settings.faults, kinds)
+        losses = chaos.run(settings.faults, settings.kinds or KINDS)
     steps = sum(row["steps"] for row in chaos.rounds if row["host"] != BROKEN)
     return {
         "faults": chaos.faults,

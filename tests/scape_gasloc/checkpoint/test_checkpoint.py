@@ -230,7 +230,7 @@ def test_a_part_that_is_seen_late_is_waited_for(tmp_path):
     store.commit(1, [checksum_files(written, part) for part in parts])
     late.join()
     with Checkpoints(tmp_path) as checkpoints:
-        found = checkpoints.resume(*state, CONFIG, note=pytest.fail)
+        found = checkpoints.restore(*state, CONFIG, checkpoints.newest_whole(pytest.fail))
     helpers.assert_bit_equal((found.params, found.opt_state), state)
     assert [path.name for path in store.folder.iterdir()] == ["1"]
 

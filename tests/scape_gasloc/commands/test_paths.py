@@ -66,7 +66,7 @@ def saved(folder):
 
 def restored(folder, like):
     with Checkpoints(folder) as checkpoints:
-        found = checkpoints.resume(*like, Config())
+        found = checkpoints.restore(*like, Config(), checkpoints.newest_whole(print))
     return found.params, found.opt_state
 
 

@@ -14,7 +14,7 @@ from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.checkpoint._leaves import by_path
 from scape_gasloc.train import build
 from scape_gasloc.train._memory import estimate_memory
-from scape_gasloc.train._state import abstract_state, restore, save, start
+from scape_gasloc.train._state import make_method, restore, save, start
 from scape_gasloc.train.optimizers import make_optimizer
 from tests.helpers import long, make_mesh
 from tests.scape_gasloc.runs_for_tests import BITS, losses_of, restored, tiny, write_corpus
@@ -41,7 +41,7 @@ def test_settings_that_contradict_bits_are_refused(key, value, message):
 def test_the_estimate_knows_its_state_which_islands_of_one_worker_lack(tmp_path, data):
     config = tiny(write_corpus(tmp_path), **BITS, **ISLANDS, **{"mesh.data": data})
     setup = build(config)
-    inner = jax.tree.leaves(abstract_state(setup)[1].inner)
+    inner = jax.tree.leaves(make_method(setup).abstract()[1].inner)
     held = sum(4 * np.prod(x.sharding.shard_shape(x.shape)) for x in inner)
     assert held // setup.parameters == (8 if data == 1 else 12)
     assert estimate_memory(config).optimizer_bytes == pytest.approx(held, rel=0.01)
