@@ -56,6 +56,7 @@ FAMILIES: dict[str, type[GPTConfig] | type[LlamaConfig]] = {
 
 
 def _validate_field_names(cls: type[Any], values: dict[str, Any], where: str) -> dict[str, Any]:
+    """Returns `values`, or raises ValueError unless they are fields of `cls` and include its required ones."""
     fields = dataclasses.fields(cls)
     known = [f.name for f in fields]
     for key in values:

@@ -152,6 +152,7 @@ def _prefill_and_decode(
     seed: int,
     sharding: jax.sharding.Sharding | None,
 ) -> Iterator[np.ndarray]:
+    """Fills the key/value cache with the prompts in chunks, then yields each row's next token `steps` times."""
     longest = int(lengths.max())
     positions = min(_next_power_of_two(longest + steps, _SMALLEST_CACHE), config.max_length)
     prefill, pick, step = _jit_decoding_fns(config, sampling.temperature == 0)

@@ -162,7 +162,7 @@ def _window_from_hf(hf: dict[str, Any]) -> int | None:
     if window is None:
         raise ValueError(
             f"config.json's layer_types has {_SLIDING!r}, but no window is in use. Correct layer_types, or give a "
-            f"sliding_window{' and set use_sliding_window to true' * is_qwen}."
+            f"sliding_window{' and set use_sliding_window to true' if is_qwen else ''}."
         )
     if _FULL in kinds and window < hf["max_position_embeddings"]:
         raise ValueError(

@@ -5,6 +5,7 @@
     apply_pass    SCAPE                       GPU            after the exchange: moment, residual and parameters
     select        SCAPE, top-k                GPU            the top k of each row, as a mask
     compact       SCAPE, top-k                GPU            masks to positions and back
+    bits          SCAPE, top-k                none           packs and unpacks masks
     masked        SCAPE                       CPU            all of these passes
     one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
     _compress     compress                    GPU            projects, quantizes, decodes and updates the residual
@@ -13,8 +14,7 @@
     _whiten       whitening                   CPU            the whole step of a small matrix
     decoder       the trainer's models        CPU            attention, norms, products and the loss
 
-`bits`, `touched.py` and `few_bits.py` are plain JAX for messages of few bits: packed masks, which rows have a gradient, and
-codes of 1 to 4 bits.
+`touched.py` and `few_bits.py` are plain JAX for messages of few bits: which rows have a gradient, and codes of 1 to 4 bits.
 
 An operation's `reference.py` is its plain-JAX version: it runs on every device, and kernels are tested against it.
 `pallas.py` is a GPU kernel, written in Pallas for its Triton backend, which JAX 0.12.2 has lost. There `mosaic.py` takes

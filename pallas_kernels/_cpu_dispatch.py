@@ -98,11 +98,8 @@ def _kernel_abstract_eval(*types: Any, kernel: Callable, **_: Any) -> list[Any]:
 def _lower_kernel_or_plain(
     on_cpu: bool, ctx: Any, *args: Any, kernel: Callable, plain: Callable, is_placed: bool
 ) -> Any:
-    uses_kernel = (
-        on_cpu
-        and not ctx.module_context.lowering_parameters.for_export
-        and (is_placed or not _is_auto_partitioned(ctx))
-    )
+    is_export = ctx.module_context.lowering_parameters.for_export
+    uses_kernel = on_cpu and not is_export and (is_placed or not _is_auto_partitioned(ctx))
     return mlir.lower_fun(kernel if uses_kernel else plain)(ctx, *args)
 
 

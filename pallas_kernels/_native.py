@@ -67,11 +67,8 @@ class Library:
         if os.environ.get("SCAPE_NATIVE") == "0":
             return False
         with self._lock:
-            return (
-                sys.byteorder == "little"
-                and (has_avx2() or not self.needs_avx2)
-                and self._library is not None
-            )
+            fits_cpu = sys.byteorder == "little" and (has_avx2() or not self.needs_avx2)
+            return fits_cpu and self._library is not None
 
     def takes(self, *arrays: Any) -> bool:
         """Returns whether the kernels are available and these arrays are on one CPU, as far as a trace can tell."""

@@ -108,10 +108,8 @@ def moment_pass(h: jax.Array, g: jax.Array, *others: jax.Array, rows: Rows, **op
     first = _OFFSET * len(buffers)  # a new buffer is undefined outside the leaf's entries
     size = rows.kept + 2 * first
     arrays = [draw.values(rows.size), draw.values(rows.size, g.dtype), draw.mask(rows), draw.mask(rows)]
-    arrays += [
-        np.array([0.25, 0.5][: others[2].size], np.float32),
-        *(draw.values(size, x.dtype) for x in buffers),
-    ]
+    scalars = np.array([0.25, 0.5][: others[2].size], np.float32)
+    arrays += [scalars, *(draw.values(size, x.dtype) for x in buffers)]
     too_few = {3: arrays[3] & draw.integers(rows.words, 0, 1 << 32, np.uint32)}
     return Sample(arrays, options | {"rows": rows, "size": size, "first": first}, variants=[too_few])
 
@@ -120,11 +118,8 @@ def select_moment(h: jax.Array, g: jax.Array, *_: jax.Array, rows: Rows, **optio
     """Samples `select_moment`. Its variant has ties and entries that are not finite."""
     draw, rows = _Draw(), _few_rows(rows)
     arrays = [draw.values(rows.size), draw.values(rows.size, g.dtype), draw.mask(rows)]
-    arrays += [
-        np.array([0.75, 0.25], np.float32),
-        rows.k + np.arange(3, dtype=np.int32),
-        np.ones((), np.int32),
-    ]
+    k_of_rows = rows.k + np.arange(3, dtype=np.int32)
+    arrays += [np.array([0.75, 0.25], np.float32), k_of_rows, np.ones((), np.int32)]
     awkward = {
         0: np.where(arrays[0] > 990, np.nan, 0 * arrays[0]),
         1: _with_nonfinite(draw.awkward(arrays[1])),

@@ -74,6 +74,7 @@ def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
 
 
 def _settings_that_format_1_implied(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the values that make a run stored in format 1 behave as it did then."""
     implied: dict[str, Any] = {"mesh.workers_per_device": 1}
     if stored.get("outer.payload_dtype") == "int4":
         implied["outer.random_signs"] = False

@@ -55,12 +55,12 @@ def permute_sequentially(tree: PyTree, axis_name: str, messages: tuple[Pairs, ..
         if received:
             sent = jnp.where(is_computed(received[-1]), sent, jnp.zeros_like(sent))
         received.append(lax.ppermute(sent, axis_name, pairs))
-    return tuple(
-        treedef.unflatten(
-            [from_words(got[end - w.size : end], x) for end, w, x in zip(ends, words, leaves, strict=True)]
-        )
-        for got in received
-    )
+
+    def unpack(message: jax.Array) -> Any:
+        parts = zip(ends, words, leaves, strict=True)
+        return treedef.unflatten([from_words(message[end - w.size : end], x) for end, w, x in parts])
+
+    return tuple(map(unpack, received))
 
 
 def swap_sequentially(

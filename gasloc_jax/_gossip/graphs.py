@@ -85,16 +85,16 @@ class Graph:
         size = self.self_weights.size
         sources = [{to: source for source, to in pairs} for pairs in self.messages]
         neighbours = [{source_of[i] for source_of in sources if i in source_of} for i in range(size)]
-        if len(sources) != 2 or any(
-            len(neighbours[i]) != 2 or any(i not in neighbours[j] for j in neighbours[i]) for i in range(size)
-        ):
+        is_undirected = all(i in neighbours[j] for i in range(size) for j in neighbours[i])
+        if len(sources) != 2 or not is_undirected or any(len(x) != 2 for x in neighbours):
             return None
         sets: tuple[list[tuple[int, int]], list[tuple[int, int]]] = ([], [])
         remaining = set(range(size))
         while remaining:
-            ring = [min(remaining)]
-            while len(ring) == 1 or ring[-1] != ring[0]:
-                ring.append(next(j for j in sorted(neighbours[ring[-1]]) if len(ring) == 1 or j != ring[-2]))
+            start = min(remaining)
+            ring = [start, min(neighbours[start])]
+            while ring[-1] != start:
+                ring.append(min(neighbours[ring[-1]] - {ring[-2]}))
             if len(ring) % 2 == 0:  # the first worker is in the list twice
                 return None
             for place, pair in enumerate(itertools.pairwise(ring)):

@@ -80,11 +80,8 @@ class Sparse(Payload):
         words, columns = _top_k_per_chunk(accumulated, self.keep, self.granularity)
         mask = unpack(words, accumulated.size) & sends
         z = jnp.where(mask, proposal - self.decay * residual, proposal)
-        return (
-            Message(*_pack_12_bit_indices(columns), self._encode_selected(z, columns)),
-            z,
-            jnp.where(mask, 0.0, accumulated),
-        )
+        message = Message(*_pack_12_bit_indices(columns), self._encode_selected(z, columns))
+        return message, z, jnp.where(mask, 0.0, accumulated)
 
     def mean_of_senders(
         self, z: jax.Array, own_weight: jax.Array, messages: Sequence[Message], weights: jax.Array

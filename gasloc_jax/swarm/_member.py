@@ -110,11 +110,9 @@ class Member:
         """Returns a host with the full weight, if this guest lacks the round's fragment and has not yet asked for it."""
         fragments = len(self._needs)
         lacking = self._missing.keys() - {number % fragments for number in self._arrivals.rounds()}
-        return (
-            [(hosts[round % len(hosts)], 1.0)]
-            if not self._needs_model and round % fragments in lacking
-            else []
-        )
+        if self._needs_model or round % fragments not in lacking:
+            return []
+        return [(hosts[round % len(hosts)], 1.0)]
 
     def _ask_for_proposals(self, round: int, chosen: Sequence[tuple[Status, float]]) -> None:
         """Asks these peers, each with its weight, and keeps this member's proposal for them in turn."""

@@ -46,17 +46,8 @@ class Membership:
         self._swarm, self._about = swarm, Metadata(terms, swarm.about)
         id, host = secrets.token_hex(8), re.sub(r"[^\w-]", "", socket.gethostname().partition(".")[0])
         name = swarm.name or f"{host[:20]}-{id[:4]}"
-        self.me = Status(
-            id,
-            name,
-            time.time(),
-            self._about.digest,
-            origin,
-            work,
-            slot=swarm.slot,
-            round=swarm.round,
-            frozen=frozen,
-        )
+        status = Status(id, name, since=time.time(), terms=self._about.digest, origin=origin, work=work)
+        self.me = dataclasses.replace(status, slot=swarm.slot, round=swarm.round, frozen=frozen)
         self.first_origin = origin
         self.server = MessageServer(self.me.terms)
         self.server.put(keep=True, about=self._about.message())
@@ -97,9 +88,8 @@ class Membership:
         Raises:
           ValueError: this member's differ from those of the oldest one that it joined. It has then left.
         """
-        others = sorted(
-            (x for x in self._network.others() if x.terms == self.me.terms), key=lambda x: x.seniority
-        )
+        others = [x for x in self._network.others() if x.terms == self.me.terms]
+        others.sort(key=lambda x: x.seniority)
         oldest = next((x for x in others if x.frozen and x.id in self._predecessors), self.me)
         if frozen_weights_differ(self.me, oldest):
             self._swarm.close()
@@ -183,48 +173,46 @@ class Membership:
         return bool(swarm.join) and swarm.listen not in swarm.join
 
     def _join_swarm(self, must_find: bool) -> None:
-        """Finds the peers, checks their settings, decides whether to fetch their model, and waits for a quorum."""
+        """Finds the peers, decides whether to fetch their model, and waits for a quorum."""
         swarm, is_new = self._swarm, self.me.round == 0
-        secs = swarm.join_secs if must_find and is_new else min(swarm.join_secs, _ALONE_SECS)
-        if self._network.wait_for_peers(secs if self._network.join else 0.0):
-            others = self._network.others()
-            if others and not self.compatible_peers():
-                theirs = Metadata.read(self.ask(others[0], "about", None).after_rounds(0))
-                raise ValueError(
-                    f"this member's settings differ from those of {others[0].name}: {self._about.differences(theirs)}. "
-                    "Start it with the swarm's settings."
-                )
-        elif must_find and not self._network.has_relay():
-            if is_new:
-                raise ConnectionError(self._network.explain_no_peers(secs))
-            swarm.note(
-                f"{self._network.explain_no_peers(secs)} This member is training alone until one answers"
-            )
-        self._predecessors = {
-            x.id for x in self.compatible_peers() if x.steps or x.seniority < self.me.seniority
-        }
-        if is_new and any(other.round > 0 and other.phase != "joining" for other in self.compatible_peers()):
+        self._find_peers(must_find, is_new)
+        peers = self.compatible_peers()
+        self._predecessors = {x.id for x in peers if x.steps or x.seniority < self.me.seniority}
+        if is_new and any(x.round > 0 and x.phase != "joining" for x in peers):
             self.update_status(origin="")
         elif is_new and swarm.pretrained:
             self.update_status(since=self.me.since - _HEAD_START_SECS)
-        self.update_status(
-            phase="joining"
-            if _roster.donors(self.me, self.compatible_peers(), swarm.max_age + 1)
-            else "training"
-        )
+        donors = _roster.donors(self.me, self.compatible_peers(), swarm.max_age + 1)
+        self.update_status(phase="joining" if donors else "training")
         self.refresh_peers()
         if is_new and swarm.wait_for > 1:
             if len(self.compatible_peers()) + 1 < swarm.wait_for:
                 swarm.note(f"waiting until there are {swarm.wait_for} members")
             wait_until(self._has_quorum, math.inf)
 
+    def _find_peers(self, must_find: bool, is_new: bool) -> None:
+        """Waits for peers. Raises if all have other settings, or if a new member must find one and does not."""
+        swarm, network = self._swarm, self._network
+        secs = swarm.join_secs if must_find and is_new else min(swarm.join_secs, _ALONE_SECS)
+        if network.wait_for_peers(secs if network.join else 0.0):
+            others = network.others()
+            if others and not self.compatible_peers():
+                theirs = Metadata.read(self.ask(others[0], "about", None).after_rounds(0))
+                raise ValueError(
+                    f"this member's settings differ from those of {others[0].name}: {self._about.differences(theirs)}. "
+                    "Start it with the swarm's settings."
+                )
+        elif must_find and not network.has_relay():
+            if is_new:
+                raise ConnectionError(network.explain_no_peers(secs))
+            swarm.note(f"{network.explain_no_peers(secs)} This member is training alone until one answers")
+
     def _has_quorum(self) -> bool:
         """Returns whether enough members have joined, each with its own slot and a decision on whose model to use."""
         peers = self.refresh_peers()
         slots = {other.slot for other in peers if other.phase != "joining" or other.origin != self.me.origin}
-        return len(slots | {self.me.slot}) >= self._swarm.wait_for or any(
-            x.round > self.me.round for x in peers
-        )
+        has_begun = any(x.round > self.me.round for x in peers)
+        return has_begun or len(slots | {self.me.slot}) >= self._swarm.wait_for
 
     def close(self) -> None:
         atexit.unregister(self.close)

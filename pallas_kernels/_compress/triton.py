@@ -280,14 +280,8 @@ def project(
         padded_r=max(16, triton.next_power_of_2(r)),
         padded_s=max(16, triton.next_power_of_2(s)),
     )
-    return (
-        x,
-        xv[..., : v.shape[2]],
-        xu.sum(1),
-        squares.sum((1, 2)),
-        jnp.isnan(squares),
-        bad_columns.any(1)[:, None],
-    )
+    xv, bad_columns = xv[..., : v.shape[2]], bad_columns.any(1)[:, None]
+    return x, xv, xu.sum(1), squares.sum((1, 2)), jnp.isnan(squares), bad_columns
 
 
 def encode(
@@ -317,12 +311,8 @@ def encode(
     output = blocks.stored_shape(count, blocks.rows, blocks.row_bytes), jnp.uint8
     options: dict[str, Any] = {"rank": left.shape[2], "bits": blocks.bits, "row_bytes": blocks.row_bytes}
     (packed,) = _launch(quantize_strips, blocks, [x, left, right, *scales], [output], interpret, **options)
-    return (
-        owned,
-        *reference.active_lines(blocks.join_squares(of_x), blocks.join_squares(of_rest)),
-        packed,
-        *scales,
-    )
+    active = reference.active_lines(blocks.join_squares(of_x), blocks.join_squares(of_rest))
+    return owned, *active, packed, *scales
 
 
 def _launch_decode(operands: list[Any], x: jax.Array | None, blocks: Blocks, interpret: bool) -> jax.Array:

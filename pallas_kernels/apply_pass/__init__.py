@@ -166,13 +166,8 @@ def apply_pass(
             f"{np.shape(next_k)}."
         )
     extra_scalars = [*(() if next_k is None else next_k), *(() if g_scale is None else (g_scale,))]
-    arrays = [
-        reference.pack_scalars(scalars, extra_scalars),
-        *(x.reshape(-1) for x in (theta, h, g)),
-        last,
-        words,
-        total,
-    ]
+    flat = [x.reshape(-1) for x in (theta, h, g)]
+    arrays = [reference.pack_scalars(scalars, extra_scalars), *flat, last, words, total]
     if age is not None:
         check_entries("age", age, rows, ("uint8",))
         tau = np.arange(1, MAX_AGE + 2, dtype=np.float32)

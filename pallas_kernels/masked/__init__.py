@@ -38,14 +38,9 @@ def take(
 ) -> tuple[Array, Array, Array]:
     """Gathers m_{t-1} and the error-corrected gradient on the mask. It reads all of g only if it `checks`."""
     results = tuple(Like((size,), jnp.float32) for size in (rows.kept, rows.kept, rows.count))
-    m, sent, squares = _run_kernel_or_reference(
-        "take",
-        results,
-        rows,
-        *_prepare_leaf(h, g, last, rows),
-        _check_mask(words, rows),
-        numbers(_weight_of_gradient(b1, g_scale), checks),
-    )
+    args = *_prepare_leaf(h, g, last, rows), _check_mask(words, rows)
+    scalars = numbers(_weight_of_gradient(b1, g_scale), checks)
+    m, sent, squares = _run_kernel_or_reference("take", results, rows, *args, scalars)
     return m, sent if g_scale is None else g_scale * sent, squares  # c g + e / r = c (g + e / (c r))
 
 
@@ -72,15 +67,8 @@ def select(
     """Selects the k[i] largest |mt| in row first_row + i, and returns the packed mask."""
     result = Like((len(k) * rows.row_words,), jnp.uint32)
     window = _check_and_cast(k, len(k), jnp.int32), _check_and_cast(first_row, 1, jnp.int32)
-    return _run_kernel_or_reference(
-        "select",
-        result,
-        rows,
-        *_prepare_leaf(h, g, last, rows),
-        numbers(b1, _weight_of_gradient(b1, g_scale), finite),
-        *window,
-        count=len(k),
-    )
+    leaf, scalars = _prepare_leaf(h, g, last, rows), numbers(b1, _weight_of_gradient(b1, g_scale), finite)
+    return _run_kernel_or_reference("select", result, rows, *leaf, scalars, *window, count=len(k))
 
 
 def put(
@@ -184,6 +172,7 @@ def _prepare_leaf(h: Array, g: Array, last: Array, rows: Rows) -> tuple[Array, A
 def _run_kernel_or_reference(
     name: str, results: Any, rows: Rows, *args: Array, count: int | None = None
 ) -> Any:
+    """Calls the C kernel `name` on `count` rows (by default all), or its reference where the kernel cannot run."""
     plain = functools.partial(getattr(reference, name), rows=rows)
     if no_kernel(rows, allowed=()) or not LIBRARY.is_available():
         return plain(*args)

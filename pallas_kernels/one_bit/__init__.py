@@ -65,13 +65,8 @@ def combine(
         raise ValueError(f"the messages must have the {rows} rows of the momentum, got {messages.shape}.")
     plain, k = reference.combine, 32 * (words - 1)
     kernel = _make_in_place_kernel("combine", m.shape, rows, k) if _is_supported(row, k) else None
-    return _run_kernel_or_reference(
-        plain,
-        kernel,
-        *_as_float32(m),
-        messages.astype(jnp.uint32),
-        *_cast_scalars(decay, momentum, count, ok),
-    )
+    scalars = _cast_scalars(decay, momentum, count, ok)
+    return _run_kernel_or_reference(plain, kernel, *_as_float32(m), messages.astype(jnp.uint32), *scalars)
 
 
 def decode(message: jax.Array, count: Scalar, *, row: int) -> jax.Array:

@@ -36,10 +36,6 @@ def _sort_keys(x: jax.Array, candidate: jax.Array) -> jax.Array:
     return jnp.where(candidate & (key <= _INFINITY[x.dtype.name]), key, -1)
 
 
-def _count_true(mask: jax.Array) -> jax.Array:
-    return jnp.sum(mask.astype(jnp.int32))
-
-
 def _count_at_least(key: jax.Array, trial: jax.Array) -> jax.Array:
     """Counts the keys >= `trial` by the sign of their difference, which takes fewer instructions than a comparison."""
     return key.size - jnp.sum(lax.shift_right_logical(key - trial, jnp.int32(31)))
@@ -140,7 +136,7 @@ def largest(x: jax.Array, candidate: jax.Array, k: jax.Array) -> jax.Array:
 
     def settle_ties():
         above, tied = key > threshold, key == threshold
-        return above | (tied & (jnp.cumsum(tied.astype(jnp.int32)) <= k - _count_true(above)))
+        return above | (tied & (jnp.cumsum(tied.astype(jnp.int32)) <= k - jnp.sum(above.astype(jnp.int32))))
 
     return lax.cond(reached == k, lambda: key >= threshold, settle_ties)
 

@@ -30,10 +30,9 @@ _UNFINISHED = ".branching"  # marks a folder whose files are a copy that may be 
 
 def is_branch(origin: Place, config: Config) -> bool:
     """Returns whether `run.folder` names another folder than that of the resumed run."""
-    folders = [
-        x.resolve() if isinstance(x, Path) else x for x in (origin, place(config.run.folder or origin))
-    ]
-    return folders[0] != folders[1]
+    folders = origin, place(config.run.folder or origin)
+    old, new = (x.resolve() if isinstance(x, Path) else x for x in folders)
+    return old != new
 
 
 def require_step(run: Place, step: int | None) -> int:
@@ -42,7 +41,8 @@ def require_step(run: Place, step: int | None) -> int:
     if step in steps or (steps and step is None):
         return steps[-1] if step is None else step
     advice = f"It has those of steps {steps}: name one." if steps else "Resume it in its own folder first."
-    raise ValueError(f"{run} has no checkpoint{f' of step {step}' * (step is not None)}. {advice}")
+    which = "" if step is None else f" of step {step}"
+    raise ValueError(f"{run} has no checkpoint{which}. {advice}")
 
 
 @contextlib.contextmanager
@@ -52,13 +52,12 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
     branch_step = int(from_first(lambda: str(require_step(origin, step))))
     source, store = origin / CHECKPOINT_FOLDER / str(branch_step), open_store(folder / CHECKPOINT_FOLDER)
 
-    def claim() -> str:
+    def claim() -> None:
         if (folder / CONFIG_FILE).exists() or not (folder / _UNFINISHED).exists():
             runs._require_unused(folder)
         write_whole(folder / _UNFINISHED, b"")
-        return ""
 
-    def copy() -> str:
+    def copy() -> None:
         store.remove_unfinished()
         for leftover in store.committed_steps():
             store.remove(leftover)
@@ -68,14 +67,12 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
                 write_whole(folder / KEPT_FOLDER / name, (origin / KEPT_FOLDER / name).read_bytes())
             metrics._copy_until(origin, folder, branch_step)
             require_step(origin, branch_step)  # a run that goes on may have pruned it meanwhile
-        return ""
 
-    def commit() -> str:
+    def commit() -> None:
         runs.save_config(config, folder)
         (folder / _UNFINISHED).unlink()
-        return ""
 
-    is_scattered = from_first(lambda: "yes" * (SHARDS in json.loads((source / META).read_bytes())))
+    is_scattered = from_first(lambda: "yes" if SHARDS in json.loads((source / META).read_bytes()) else "")
     from_first(claim)
     disks = find_disks(folder)
     if is_scattered and jax.process_count() > 1 and not disks.are_separate:
@@ -89,16 +86,18 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
         yield folder
     except ValueError as error:
         if disks.is_primary and store.committed_steps() in ([branch_step], []):
-            store.remove(branch_step)
-            for name in (
-                metrics.METRICS_FILE,
-                *(f"{KEPT_FOLDER}/{x}" for x in names_below(folder / KEPT_FOLDER)),
-            ):
-                (folder / name).unlink(missing_ok=True)
-            if isinstance(folder, Path):
-                shutil.rmtree(folder / KEPT_FOLDER, ignore_errors=True)
-            runs.discard(folder)
-            error.args = (
-                f"{error}\nThe branch was removed again. {origin} has the checkpoints {finished_steps(origin)}.",
-            )
+            _remove_branch(folder, branch_step)
+            left = f"{origin} has the checkpoints {finished_steps(origin)}"
+            error.args = (f"{error}\nThe branch was removed again. {left}.",)
         raise
+
+
+def _remove_branch(folder: Place, step: int) -> None:
+    """Removes all that `branch` has put into `folder`."""
+    open_store(folder / CHECKPOINT_FOLDER).remove(step)
+    (folder / metrics.METRICS_FILE).unlink(missing_ok=True)
+    for name in names_below(folder / KEPT_FOLDER):
+        (folder / KEPT_FOLDER / name).unlink(missing_ok=True)
+    if isinstance(folder, Path):
+        shutil.rmtree(folder / KEPT_FOLDER, ignore_errors=True)
+    runs.discard(folder)

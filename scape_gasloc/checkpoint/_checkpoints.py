@@ -96,12 +96,11 @@ class Checkpoints:
         )
         self.look()
 
-    def _prepare_folder(self, own: bool) -> str:
+    def _prepare_folder(self, own: bool) -> None:
         if isinstance(self.folder, Path):
             self.folder.mkdir(parents=True, exist_ok=True)
         if own:
             self._store.remove_unfinished()
-        return ""
 
     def look(self) -> None:
         """Sets `steps` to those of the finished checkpoints in order. Later saves are added to it, and none is removed."""
@@ -326,6 +325,7 @@ class Checkpoints:
         return self._load_metadata(step).meta
 
     def _load_metadata(self, step: int | None) -> Saved:
+        """Reads the metadata of `step`, by default the newest. Raises ValueError if it is missing or unreadable."""
         if not self.steps:
             raise ValueError(
                 f"there is no checkpoint in {self.folder}. Name a run that has saved one, or start a new run."

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import secrets
 from collections.abc import Callable
 from pathlib import Path
@@ -36,7 +37,7 @@ class Disks:
         primaries = self.primaries or (0,) * jax.process_count()
         return [other for other, primary in enumerate(primaries) if primary == primaries[rank]]
 
-    def on_each(self, make: Callable[[], str]) -> list[str]:
+    def on_each(self, make: Callable[[], str | None]) -> list[str]:
         """Calls `make` once on each disk, and returns for every rank the result of its disk. All raise if one does."""
         if not self.are_separate:
             return [from_first(make)] * jax.process_count()
@@ -54,12 +55,9 @@ def find_disks(folder: Place) -> Disks:
         return Disks()
     token, rank = from_first(lambda: secrets.token_hex(8)), jax.process_index()
     markers = [f".seen-{token}-{index}" for index in range(rank + 1)]
+    write_marker = functools.partial(write_whole, folder / markers[rank], b"")
 
-    def write_marker() -> str:
-        write_whole(folder / markers[rank], b"")
-        return ""
-
-    def probe() -> str:
+    def probe() -> None:
         try:
             # It waits first, since a network file system may not show the folder itself yet.
             if sees(folder, markers[0]) or isinstance(folder, Path):

@@ -15,7 +15,7 @@ _SHOWN = 4  # leaves listed per kind of difference
 def by_path(tree: PyTree) -> dict[str, Any]:
     """Flattens a tree into a dict keyed by slash-separated paths."""
     leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
-    return {"/".join(map(_key_name, path)): leaf for path, leaf in leaves}
+    return {jax.tree_util.keystr(path, simple=True, separator="/"): leaf for path, leaf in leaves}
 
 
 def like(tree: PyTree, leaves: Mapping[str, Any]) -> Any:
@@ -26,13 +26,6 @@ def like(tree: PyTree, leaves: Mapping[str, Any]) -> Any:
 def zeros_of(tree: PyTree, paths: Collection[str]) -> dict[str, jax.Array]:
     """Returns zeros with the shapes and shardings of the leaves at these paths."""
     return {p: jnp.zeros(x.shape, x.dtype, device=x.sharding) for p, x in by_path(tree).items() if p in paths}
-
-
-def _key_name(key: Any) -> str:
-    for attribute in ("key", "name", "idx"):
-        if hasattr(key, attribute):
-            return str(getattr(key, attribute))
-    return str(key)
 
 
 def shapes(leaves: Mapping[str, Any]) -> dict[str, str]:

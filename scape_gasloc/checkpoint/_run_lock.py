@@ -92,10 +92,10 @@ def _tmp_prefix(folder: BucketPath) -> str:
     return f"scape-gasloc-{hashlib.sha256(str(folder).encode()).hexdigest()[:12]}-{jax.process_index()}-"
 
 
-def acquire_file_lock(folder: Path, stack: contextlib.ExitStack) -> str:
+def acquire_file_lock(folder: Path, stack: contextlib.ExitStack) -> None:
     """Locks a folder on this host until `stack` closes. Raises ValueError if another run holds it."""
     if fcntl is None:  # Windows
-        return ""
+        return
     path = folder / LOCK_FILE
     if path.is_symlink():
         raise ValueError(
@@ -108,11 +108,10 @@ def acquire_file_lock(folder: Path, stack: contextlib.ExitStack) -> str:
         file.seek(0)
         raise _already_locked_error(folder, file.read().strip()) from None
     except OSError:  # a file system without locks
-        return ""
+        return
     file.truncate(0)
     file.write(f"{_describe_process()}\n")
     file.flush()
-    return ""
 
 
 def _describe_process() -> str:
@@ -192,8 +191,8 @@ class _WorkingCopy(LockedFolder):
         self._upload_lock = threading.Lock()
         self._log = LogUploader()
 
-    def start_sync(self, stack: contextlib.ExitStack) -> str:
-        """Downloads the files that a resume needs, and uploads changes until `stack` closes. Returns "" for `from_first`."""
+    def start_sync(self, stack: contextlib.ExitStack) -> None:
+        """Downloads the files that a resume needs, and uploads changes until `stack` closes."""
         for name in self._folder.names():
             # The folder may hold anything else, too.
             if name in _RESUME_FILES or name.rpartition("/")[0] == KEPT_FOLDER:
@@ -201,7 +200,6 @@ class _WorkingCopy(LockedFolder):
                 (self.files / name).write_bytes(read_joined(self._folder / name))
                 self._uploaded[name] = self._size_and_mtime(name)
         stack.enter_context(_run_every(_UPLOAD_SECS, lambda: self.publish(no_patience)))
-        return ""
 
     def _size_and_mtime(self, name: str) -> tuple[int, int]:
         found = (self.files / name).stat()

@@ -68,9 +68,8 @@ class Saved:
         """Returns `wanted` with the saved shapes if only the worker count or a residual's padding differs, or else None."""
         saved = self.leaves
         leaves = {name: by_path(tree) for name, tree in wanted.items()}
-        if not self.changes_workers(config) and not (
-            self.switches_payload(config) and self._keeps_residual(config)
-        ):
+        keeps_residual = self.switches_payload(config) and self._keeps_residual(config)
+        if not self.changes_workers(config) and not keeps_residual:
             return None
         if any(set(leaves[name]) != set(saved[name]) for name in wanted):
             return None
@@ -80,10 +79,8 @@ class Saved:
         }
 
     def changes_workers(self, config: Config) -> bool:
-        return (self.settings["mesh.worker"], self.settings["mesh.data"]) != (
-            config.mesh.worker,
-            config.mesh.data,
-        )
+        saved_mesh = self.settings["mesh.worker"], self.settings["mesh.data"]
+        return saved_mesh != (config.mesh.worker, config.mesh.data)
 
     def resize_note(self, config: Config) -> str:
         """Describes how the state is adapted to the current number of workers."""
@@ -108,9 +105,8 @@ class Saved:
             saved = shapes(by_path(resized[name])) if resized else self.leaves[name]
             lines += differences(name, saved, shapes(by_path(tree)))
         if lines:
-            settings = describe_changes(self.meta["config"], dotted(config), sections) or [
-                "no setting differs"
-            ]
+            changes = describe_changes(self.meta["config"], dotted(config), sections)
+            settings = changes or ["no setting differs"]
             raise ValueError(
                 f"{self._name} does not hold the state of this {what} (nothing was "
                 f"loaded):{_indent_lines(lines)}\nsettings, checkpoint -> now:{_indent_lines(settings)}\n{advice}"
@@ -137,9 +133,8 @@ class Saved:
                 shape = (self.workers, *wanted[path].shape[1:]) if self.workers else wanted[path].shape
                 added[path] = jax.ShapeDtypeStruct(shape, wanted[path].dtype)
         self.stored_paths["opt_state"] = stored
-        self.leaves["opt_state"] = {new: saved[old] for new, old in stored.items() if old in saved} | shapes(
-            added
-        )
+        renamed = {new: saved[old] for new, old in stored.items() if old in saved}
+        self.leaves["opt_state"] = renamed | shapes(added)
 
     def restarts_optimizer(self, config: Config) -> bool:
         """Returns whether the run goes on with another method, and can do so without losing parameters or gradients."""
@@ -164,11 +159,8 @@ class Saved:
 
     def match_scalars(self, opt_state: OptState) -> None:
         """Follows the scalars that come, go or move when `skip_spike` or the weight decay is switched on or off."""
-        leaves, stored, wanted = (
-            self.leaves["opt_state"],
-            self.stored_paths["opt_state"],
-            shapes(by_path(opt_state)),
-        )
+        leaves, stored = self.leaves["opt_state"], self.stored_paths["opt_state"]
+        wanted = shapes(by_path(opt_state))
         old, new = _last(leaves, "count"), _last(wanted, "count")
         if old in stored and old not in wanted and new not in leaves and old.count("/") == new.count("/") > 0:
             leaves[new], stored[new] = leaves.pop(old), stored.pop(old)

@@ -78,12 +78,12 @@ def assemble(
       readers: the ranks that can read each saved shard.
       workers: if given, the saved array has a leading worker axis, and the result is the mean of these rows.
     """
-    rank, lead = jax.process_index(), 1 if workers else 0
+    rank, worker_axes = jax.process_index(), 1 if workers else 0
     read, dtype = (stored.sum_workers, np.dtype("float32")) if workers else (stored.read, leaf.dtype)
     shards = {block: np.zeros(shape_of(block), dtype) for block in blocks_of(leaf, [rank])}
 
     def region(x: _Transfer) -> Block:
-        return x.block if x.part is None else x.part[lead:]
+        return x.block if x.part is None else x.part[worker_axes:]
 
     for transfers in _schedule(_transfers(leaf, readers, workers)):
         to_send = (shards[x.block] if x.part is None else read(x.part) for x in transfers if x.source == rank)
@@ -123,9 +123,8 @@ def _transfers(
         start, stop = np.array(needed, int).reshape(-1, 2).T
         overlapping = np.flatnonzero(((starts < stop) & (start < stops)).all(axis=1))
         if parts := {_intersection(saved[i], needed): readers[saved[i]] for i in overlapping}:
-            yield from (_all_reduce if workers and len(workers) > 1 else _plan_transfers)(
-                block, sorted(ranks), parts
-            )
+            plan = _all_reduce if workers and len(workers) > 1 else _plan_transfers
+            yield from plan(block, sorted(ranks), parts)
 
 
 def _plan_transfers(

@@ -111,14 +111,15 @@ def cpu_devices(folder: Place) -> int | None:
 
 
 def _create_numbered_folder(name: str, taken: Collection[str]) -> Path:
-    number = 1
+    """Creates runs/NAME-N with the lowest N that neither exists nor is `taken`."""
+    number = 0
     while True:
+        number += 1
         folder = ROOT / f"{name}-{number}"
         if folder.name not in taken:
             with contextlib.suppress(FileExistsError):
                 folder.mkdir(parents=True)  # atomic: two runs started together get two folders
                 return folder
-        number += 1
 
 
 def latest(note: Callable[[str], Any] = print) -> Path:

@@ -127,17 +127,11 @@ class Search:
     def _try(self, label: str, arguments: list[str], changes: Changes) -> list[Candidate]:
         """Returns the run with these changes, in micro-batches that fit, or nothing if there is no such run."""
         now = dotted(self.plan.config)
-        changes = {
-            key: x
-            for key, x in changes.items()
-            if not x == now[key] == _DEFAULTS[key] or key in _ALWAYS_GIVEN
-        }
+        at_default = {key for key, x in changes.items() if x == now[key] == _DEFAULTS[key]}
+        changes = {key: x for key, x in changes.items() if key in _ALWAYS_GIVEN or key not in at_default}
         if self._train_arguments.config == "finetune":
-            changes = (
-                {key: now[key] for key in _PICKED}
-                | {"model.remat": self.plan.config.model.build().remat}
-                | changes
-            )
+            picked = {key: now[key] for key in _PICKED}
+            changes = picked | {"model.remat": self.plan.config.model.build().remat} | changes
         arguments = [*_without(arguments, changes), *shlex.split(as_flags(changes))]
         try:
             config = config_on(self.gpu, arguments)

@@ -222,7 +222,9 @@ def table(results: dict[str, Any]) -> Table:
         if kind in _ACCURACY_METRICS and all(metric in x and not x[metric] > 1 for x in of_models):
             accuracies.append([x[metric] for x in of_models])
         shown = [other for other in scores if other.partition(",")[0] == kind] or [""]  # with each filter
-        for other in shown + ["perplexity", "loss"] * ("tokens" in scores):  # of --tokens
+        if "tokens" in scores:  # These are the scores of --tokens.
+            shown += ["perplexity", "loss"]
+        for other in shown:
             values = (f"{x[other]:.4f}" if other in x else "-" for x in of_models)
             scores_table.add_row(name if other == metric else "", other, *values)
     if len(accuracies) > 1:

@@ -81,6 +81,7 @@ def _save_model(model: trained.Trained, out: Path, dtype: Literal["float32", "bf
 
 
 def _upload_model(model: trained.Trained, out: BucketPath, dtype: Literal["float32", "bfloat16"]) -> int:
+    """Exports the model into a temporary folder, uploads that, and returns the size in bytes."""
     size = models.num_params(model.config) * (4 if dtype == "float32" else 2)
     if out.scheme == "s3" and size > MAX_S3_BYTES:
         raise ValueError(

@@ -33,10 +33,8 @@ def _parse_link_flag(text: str) -> tuple[int, str]:
 def main(arguments: list[str] | None = None) -> int:
     assert __doc__
     if sys.stdout is None or sys.stderr is None:  # the next opened file would get its descriptor
-        print(
-            "error: standard output or standard error is closed. Redirect it to /dev/null instead.",
-            file=sys.stderr,
-        )
+        problem = "standard output or standard error is closed"
+        print(f"error: {problem}. Redirect it to /dev/null instead.", file=sys.stderr)
         return 2
     parser = argparse.ArgumentParser(
         description=here(__doc__),

@@ -191,9 +191,8 @@ class Config(Settings):
         return self.data.global_batch * self.data.length
 
     def save(self, path: str | Path) -> None:
-        write_whole(
-            Path(path), (json.dumps(to_dict(self) | {ABOUT: SETTINGS_STAMP}, indent=2) + "\n").encode()
-        )
+        text = json.dumps(to_dict(self) | {ABOUT: SETTINGS_STAMP}, indent=2) + "\n"
+        write_whole(Path(path), text.encode())
 
     @classmethod
     def load(cls, path: str | Place) -> Config:

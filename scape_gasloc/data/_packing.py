@@ -49,21 +49,27 @@ def chat_rows(tokens: TokenFile, length: int) -> NDArray[np.int64]:
 
 @functools.lru_cache(maxsize=8)
 def _pack_chats_into_rows(path: Path, header: TokenHeader, length: int) -> NDArray[np.int64]:
+    """Returns int64 (rows, 2), the positions of each row's first and last token, at most `length` apart.
+
+    A row holds as many whole chats as fit, up to their last target. A longer chat is cut into rows from its end.
+    """
     starts, prompts = (_open_index(path, suffix).astype(np.int64) for suffix in (".documents", PROMPTS))
     answers = prompts.reshape(-1, 2)  # the first target of each, and one after the last
     has_targets = (answers[:, 0] < answers[:, 1]) & (answers[:, 0] < header.count)
     answers = np.minimum(answers[has_targets], header.count)
-    begins = np.ascontiguousarray(answers[:, 0])
-    fitting = np.searchsorted(starts, starts + length + 1, "right") - 1
+    answer_starts = np.ascontiguousarray(answers[:, 0])
+    first_not_fitting = np.searchsorted(starts, starts + length + 1, "right") - 1
     rows, chat = [], 0
     while chat < len(starts) - 1:
-        first, following = int(starts[chat]), max(int(fitting[chat]), chat + 1)
-        end = int(starts[following])
-        # The last answer that begins before `end`, as long as it has a target after `first`.
-        while (i := np.searchsorted(begins, end) - 1) >= 0 and (last := min(end, answers[i, 1]) - 1) > first:
-            rows.append((max(first, last - length), last))
+        next_chat = max(int(first_not_fitting[chat]), chat + 1)
+        first, end = int(starts[chat]), int(starts[next_chat])
+        while (answer := np.searchsorted(answer_starts, end) - 1) >= 0:  # the last that begins before `end`
+            last_target = min(end, answers[answer, 1]) - 1
+            if last_target <= first:
+                break
+            rows.append((max(first, last_target - length), last_target))
             end = rows[-1][0] + 1
-        chat = following
+        chat = next_chat
     return np.array(sorted(rows), np.int64).reshape(-1, 2)
 
 

@@ -34,13 +34,13 @@ def is_first() -> bool:
     return jax.process_index() == 0
 
 
-def from_first(make: Callable[[], str]) -> str:
-    """Calls `make` on rank 0 and broadcasts the string that it returns.
+def from_first(make: Callable[[], str | None]) -> str:
+    """Calls `make` on rank 0 and broadcasts the string that it returns. None counts as "".
 
     All processes raise a ValueError or OSError of `make`. Communicates 4096 bytes, and more for a longer text.
     """
     if jax.process_count() == 1:
-        return make()
+        return make() or ""
     reply, problem = _try_call(make if is_first() else str)
     # The message is the text's length in 4 bytes, then the text. Only rank 0's counts.
     data = np.frombuffer(len(reply.encode()).to_bytes(4, "little") + reply.encode(), np.uint8)
@@ -50,16 +50,16 @@ def from_first(make: Callable[[], str]) -> str:
     return _result_or_raise(received[4:size].decode(), problem)
 
 
-def from_all(make: Callable[[], str]) -> list[str]:
+def from_all(make: Callable[[], str | None]) -> list[str]:
     """All-gathers the results of `make`. All processes raise the first ValueError or OSError, which names its host."""
     reply, _ = _try_call(make, f"process {jax.process_index()} on {socket.gethostname()}: ")
     return [_result_or_raise(x) for x in of_all("results", reply)]
 
 
-def _try_call(make: Callable[[], str], where: str = "") -> tuple[str, Exception | None]:
+def _try_call(make: Callable[[], str | None], where: str = "") -> tuple[str, Exception | None]:
     """Returns a reply whose first character tells a result from the two kinds of error, and the error itself."""
     try:
-        return f"+{make()}", None
+        return f"+{make() or ''}", None
     except (ValueError, OSError) as error:
         return f"{'!' if isinstance(error, OSError) else '-'}{where}{error}", error
 
@@ -96,9 +96,8 @@ def _make_permute(
 ) -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]:
     mesh, spec = _make_all_gather()[0].mesh, PartitionSpec("process", "device")
     permute = functools.partial(jax.lax.ppermute, axis_name="process", perm=pairs)
-    return NamedSharding(mesh, spec), jax.jit(
-        jax.shard_map(permute, mesh=mesh, in_specs=spec, out_specs=spec)
-    )
+    mapped = jax.shard_map(permute, mesh=mesh, in_specs=spec, out_specs=spec)
+    return NamedSharding(mesh, spec), jax.jit(mapped)
 
 
 class NotSame(ValueError):

@@ -48,6 +48,7 @@ class StopSignals:
                 threading.Thread(target=self._on_first, args=(number,), daemon=True).start()
 
     def _watch_for_signals(self, reader: socket.socket) -> None:
+        """Reads signal numbers from the wakeup socket. The first asks the run to stop, and a later one ends it."""
         while data := reader.recv(1):
             number = data[0]
             if number not in _CAUGHT:

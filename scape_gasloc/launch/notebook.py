@@ -227,11 +227,8 @@ class CellWorkers(Closing):
         return any(answer["error"] is not None for answer in answers.values())
 
     def _pending_ranks(self, answers: dict[int, Any]) -> list[int]:
-        return [
-            worker
-            for worker in range(self._processes.workers)
-            if worker not in answers or answers[worker].get("is_busy")
-        ]
+        ranks = range(self._processes.workers)
+        return [rank for rank in ranks if rank not in answers or answers[rank].get("is_busy")]
 
     def _interrupt(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> str:
         """Interrupts the workers that still run the cell. If that does not help, ends all. Says which it did."""

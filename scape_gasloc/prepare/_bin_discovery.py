@@ -126,11 +126,9 @@ def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings
         )
     if bins and not corpus:
         readable = [name for name in bins if not other_format(folder / name)]
-        chosen = (
-            [x for x in bins if x in tokens or (x in readable and _split_word(x))]
-            if tokens
-            else readable or bins
-        )
+        chosen = readable or bins
+        if tokens:
+            chosen = [x for x in bins if x in tokens or (x in readable and _split_word(x))]
         _check_one_set(folder, chosen)
         choice, unread = _open_token_files(folder, chosen, settings), [x for x in bins if x not in chosen]
         return dataclasses.replace(

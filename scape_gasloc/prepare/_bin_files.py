@@ -148,6 +148,7 @@ def _open_llmc(path: pathlib.Path) -> FileArray:
 
 
 def _open_headerless(path: pathlib.Path, dtype: np.dtype | None) -> FileArray:
+    """Opens a file of bare token ids, as nanoGPT writes them. Without `dtype`, it is guessed from the first ids."""
     dtype = _guess_dtype(_read_head(path, _SAMPLE_BYTES)) if dtype is None else dtype
     count, rest = divmod(path.stat().st_size, dtype.itemsize)
     if rest:

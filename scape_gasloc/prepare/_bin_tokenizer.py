@@ -116,20 +116,26 @@ def _round_trip(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) ->
     return kept / total if total else 0.0
 
 
+def _pickled_constants(pickled: bytes) -> list[object]:
+    """Returns the numbers and strings of a pickle in order, with references to earlier ones resolved."""
+    values: list[object] = []
+    memo: dict[object, object] = {}
+    last: object = None
+    for code, argument, _ in pickletools.genops(pickled):
+        if code.name == "MEMOIZE" or code.name.endswith("PUT"):
+            memo[len(memo) if argument is None else argument] = last
+        elif code.name not in ("PROTO", "FRAME"):
+            last = memo.get(argument) if code.name.endswith("GET") else argument
+            values += [] if last is None else [last]
+    return values
+
+
 def read_char_vocab(path: pathlib.Path) -> list[str]:
     """Reads the character vocabulary of nanoGPT's meta.pkl, if any, from its opcodes, since unpickling would run code."""
     if not path.is_file() or path.stat().st_size > _META_BYTES:
         return []
-    values: list[object] = []
-    memo: dict[object, object] = {}
-    last: object = None
     try:
-        for code, argument, _ in pickletools.genops(path.read_bytes()):
-            if code.name == "MEMOIZE" or code.name.endswith("PUT"):
-                memo[len(memo) if argument is None else argument] = last
-            elif code.name not in ("PROTO", "FRAME"):
-                last = memo.get(argument) if code.name.endswith("GET") else argument
-                values += [] if last is None else [last]
+        values = _pickled_constants(path.read_bytes())
     except ValueError:
         return []
     # itos maps ids to characters, and stoi the reverse, so its pairs are flipped.

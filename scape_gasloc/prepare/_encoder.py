@@ -100,6 +100,7 @@ class Encoder:
                 yield text
 
     def __call__(self, block: Block) -> Encoded:
+        """Encodes a block's documents, and returns the tokens of each split with notes on what was left out."""
         notes, tokenizer = Notes(), self.tokenizer
         ids: dict[Split, list[bytes]] = {split: [] for split in SPLITS}
         lengths: dict[Split, list[int]] = {split: [] for split in SPLITS}

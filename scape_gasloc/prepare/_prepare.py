@@ -62,26 +62,19 @@ def prepare(
         if not settings.tokenizer and not isinstance(source, TokenFiles):
             settings = dataclasses.replace(settings, tokenizer="byte")
         request = {"format": MANIFEST_FORMAT, "settings": settings.as_json, "source": source.describe()}
-        if before and settings.encoding and not is_complete:
-            # The text so far was valid, or the earlier call would have stopped there, so any encoding may be added.
-            before["settings"]["encoding"] = before["settings"]["encoding"] or settings.encoding
-        if before and (is_complete or (work / STATE).exists()):
-            _output_folder.check_same(before, request, out)
-        elif before and before != request:
-            _output_folder.clear_work(work)  # Nothing was encoded, perhaps because of a wrong setting.
+        if before:
+            _reconcile(before, request, settings, is_complete)
         if is_complete:
             return before
         write_json(work / ASKED, request)
         tokenizer = _load_or_train_tokenizer(settings, source, work / TOKENIZER, show, should_stop)
         if tokenizer is None:
             return None
-        size = tokenizer.vocab_size
-        writers = {
-            s: PartWriter(work, s, size, state.tokens[s], state.documents[s], state.prompts[s])
-            for s in SPLITS
-        }
-        for writer in writers.values():
-            stack.callback(writer.close)
+        writers = {}
+        for split in SPLITS:
+            counts = state.tokens[split], state.documents[split], state.prompts[split]
+            writers[split] = PartWriter(work, split, tokenizer.vocab_size, *counts)
+            stack.callback(writers[split].close)
         try:
             if not _encode_source(settings, source, tokenizer, state, writers, show, should_stop):
                 return None
@@ -100,6 +93,20 @@ def prepare(
         state.written = True
         state.save(work / STATE)
         return _output_folder.complete(out)
+
+
+def _reconcile(
+    before: dict[str, Any], request: dict[str, Any], settings: Settings, is_complete: bool
+) -> None:
+    """Raises ValueError if an earlier call encoded text for another request. If it encoded none, drops its work."""
+    work = settings.out / WORK
+    if settings.encoding and not is_complete:
+        # The text so far was valid, or the earlier call would have stopped there, so any encoding may be added.
+        before["settings"]["encoding"] = before["settings"]["encoding"] or settings.encoding
+    if is_complete or (work / STATE).exists():
+        _output_folder.check_same(before, request, settings.out)
+    elif before != request:
+        _output_folder.clear_work(work)
 
 
 def _encode_source(

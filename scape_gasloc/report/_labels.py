@@ -62,12 +62,8 @@ def descriptions(runs: Sequence[RunResults]) -> list[str]:
 
 
 def _differing(settings: Sequence[dict[str, Any]]) -> set[str]:
-    return {
-        key
-        for values in settings
-        for key in {*values, *settings[0]}
-        if values.get(key) != settings[0].get(key)
-    }
+    first = settings[0]
+    return {key for values in settings for key in {*values, *first} if values.get(key) != first.get(key)}
 
 
 def _settings(run: RunResults) -> dict[str, Any]:

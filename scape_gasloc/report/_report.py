@@ -13,7 +13,7 @@ import json
 import math
 import os
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -116,10 +116,15 @@ def write_report(folder: str | Path) -> Path:
 def _swarm_table(run: RunResults) -> str:
     """Renders the last known status of every swarm member as HTML, or returns "" without a swarm."""
     seen = {x["name"]: (record["step"], x) for record in run.records for x in record.get("swarm", ())}
-    rows: list[tuple[str, ...]] = [("th", *members.HEADINGS, "seen at step")]
-    rows += [("td", *members.cells(member), str(step)) for step, member in seen.values()]
-    lines = ("".join(f"<{tag}>{html.escape(cell)}</{tag}>" for cell in cells) for tag, *cells in rows)
-    return f"<h2>Swarm</h2><table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>" if seen else ""
+    rows = [(*members.cells(member), str(step)) for step, member in seen.values()]
+    return f"<h2>Swarm</h2>{html_grid((*members.HEADINGS, 'seen at step'), rows)}" if seen else ""
+
+
+def html_grid(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Renders a table with a row of headings."""
+    lines = ["".join(f"<th>{html.escape(heading)}</th>" for heading in headings)]
+    lines += ["".join(f"<td>{html.escape(cell)}</td>" for cell in row) for row in rows]
+    return f"<table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>"
 
 
 def _changes_table(run: RunResults) -> str:
@@ -161,20 +166,16 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     unit, workers = ("round" if "islands" in summary else "step"), f"{summary['workers']}"
     if summary.get("island_devices", 1) > 1:
         workers = f"{summary['islands']} islands of {summary['island_devices']}"
-    skips, before, after = (
-        describe_skips(summary),
-        summary.get("validation_loss_before"),
-        summary["validation_loss"],
-    )
+    skips = describe_skips(summary)
+    before, after = summary.get("validation_loss_before"), summary["validation_loss"]
     train_loss, speed = _format_training(summary)
     rows = [("steps", f"{summary['steps']} ({', '.join(skips)})" if skips else f"{summary['steps']}")]
     rows.append(("training loss (nats per token)", train_loss))
     change = ""
     if before is not None:
         rows.append(("validation loss before the first step", f"{before:.4f}"))
-        change = (
-            " (the same)" if abs(after - before) < 5e-5 else " (better)" if after < before else " (WORSE)"
-        )
+        direction = " (better)" if after < before else " (WORSE)"
+        change = " (the same)" if abs(after - before) < 5e-5 else direction
     rows.append(("validation loss (nats per token)", f"{after:.4f}{change}"))
     rows.append(("validation perplexity", f"{summary['perplexity']:.3f}"))
     if summary.get("bits_per_byte") is not None:
@@ -245,9 +246,8 @@ def _draw_panel(axes: Axes, panel: Panel, run: RunResults) -> None:
     for label, steps, values in series:
         axes.plot(steps, values, label=label, marker="o" if len(steps) < 25 else None, markersize=3)
     if series:
-        _format_y_axis(
-            axes, panel, max([0.0, *(x for _, _, values in series for x in values if math.isfinite(x))])
-        )
+        finite = [x for _, _, values in series for x in values if math.isfinite(x)]
+        _format_y_axis(axes, panel, largest=max([0.0, *finite]))
     axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(meaning, 72))
     axes.xaxis.label.set_fontsize("small")
     axes.grid(alpha=0.3)
@@ -259,9 +259,8 @@ def _draw_panel(axes: Axes, panel: Panel, run: RunResults) -> None:
 
 def _panel_applies(panel: Panel, run: RunResults) -> bool:
     """Returns whether the run is of the panel's kind, and one of the panel's metrics varies."""
-    if (panel.unless and _has_metric(run, panel.unless)) or (
-        panel.needs and not _has_metric(run, panel.needs)
-    ):
+    is_excluded = panel.unless and _has_metric(run, panel.unless)
+    if is_excluded or (panel.needs and not _has_metric(run, panel.needs)):
         return False
     return any(len(set(map(str, metrics.series(run.records, key)[1]))) > 1 for key, _ in panel.curves)
 

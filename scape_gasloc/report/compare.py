@@ -10,9 +10,9 @@ from typing import Any
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter
 
-from scape_gasloc.report import metrics
+from scape_gasloc.report import _report, metrics
 from scape_gasloc.report._labels import labels, names
-from scape_gasloc.report._report import RunResults, _format_training, html_page, log_ticks, svg, write_page
+from scape_gasloc.report._report import RunResults, html_grid, html_page, log_ticks, svg, write_page
 from scape_gasloc.report.progress import amount, quantity
 
 COLUMNS = (
@@ -52,11 +52,8 @@ def _alike(runs: Sequence[RunResults]) -> list[list[RunResults]]:
     groups: dict[str, list[RunResults]] = {}
     for run in runs:
         data = run.config.get("data", {})
-        text = (
-            run.summary["validation_data"]
-            if has_checksums
-            else (data.get("source"), data.get("weights") or None)
-        )
+        by_settings = data.get("source"), data.get("weights") or None
+        text = run.summary["validation_data"] if has_checksums else by_settings
         groups.setdefault(repr((text, data.get("length"))), []).append(run)
     return list(groups.values())
 
@@ -65,10 +62,11 @@ def _unlike_note(runs: Sequence[RunResults]) -> str:
     """Returns a warning if not all validation losses compare, and else ""."""
     groups, name_of = _alike(runs), dict(zip(map(id, runs), names(runs), strict=True))
     listed = "; ".join(", ".join(name_of[id(run)] for run in group) for group in groups)
-    return (
+    warning = (
         "WARNING: the runs were validated on different data, mixtures or sequence lengths, so they are ranked only within "
         f"these groups: {listed}."
-    ) * (len(groups) > 1)
+    )
+    return warning if len(groups) > 1 else ""
 
 
 def _validation_loss(run: RunResults) -> float:
@@ -80,7 +78,7 @@ def _table_row(run: RunResults) -> tuple[str, ...]:
     if not run.summary:
         return _unfinished_run_row(run)
     s = run.summary
-    train_loss, speed = _format_training(s)
+    train_loss, speed = _report._format_training(s)
     return (
         f"{s['steps']}",
         train_loss,
@@ -170,10 +168,7 @@ def write(runs: Sequence[RunResults], picture: str | Path) -> tuple[Path, Path]:
         warnings.filterwarnings("ignore", "Glyph .* missing from font")
         drawing.savefig(picture, format="png", dpi=110)
         image = svg(drawing)
-    head = "".join(f"<th>{html.escape(column)}</th>" for column in COLUMNS)
-    cells = ("".join(f"<td>{html.escape(cell)}</td>" for cell in row) for row in table(runs))
-    body = "".join(f"<tr>{row}</tr>" for row in cells)
     page = picture.with_suffix(".html")
-    content = f"{image}<table><tr>{head}</tr>{body}</table><p>{html.escape(_unlike_note(runs))}</p>"
+    content = f"{image}{html_grid(COLUMNS, table(runs))}<p>{html.escape(_unlike_note(runs))}</p>"
     write_page(page, html_page(f"Comparison of {len(runs)} runs", _STYLE, content))
     return picture, page

@@ -83,12 +83,8 @@ def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
         fragments.check(params)
         sent = jax.eval_shape(fragments.take, params, jax.ShapeDtypeStruct((), jnp.int32))
     sent_bytes, payload = optimizer.bytes_per_round(sent, workers), optimizer.mixer.payload
-    return Exchange(
-        sent_bytes,
-        pool=optimizer.pool(workers),
-        halves=not payload.lossless,
-        _has_sample=isinstance(payload, Modulo),
-    )
+    pool, has_sample = optimizer.pool(workers), isinstance(payload, Modulo)
+    return Exchange(sent_bytes, pool=pool, halves=not payload.lossless, _has_sample=has_sample)
 
 
 def scape_method(name: str, density: float, **options: Any) -> Method:

@@ -37,11 +37,8 @@ def candidate_rows(candidates: Sequence[Candidate]) -> list[tuple[str, ...]]:
     rows: dict[str, tuple[str, ...]] = {}
     for x in (fastest(candidates), *sorted(candidates, key=lambda x: x.total_secs)):
         step, length = x.step, f"{x.step.local_steps:g}" * (x.config.outer.name != "none")
-        times = (
-            _format_ms(step.step_secs),
-            _format_ms(step.compute_secs),
-            f"{step.exposed_secs / step.step_secs:.0%}",
-        )
+        exposed_share = step.exposed_secs / step.step_secs
+        times = _format_ms(step.step_secs), _format_ms(step.compute_secs), f"{exposed_share:.0%}"
         rows.setdefault(x.name, (x.name, *times, length, f"{x.config.run.steps:,}", total_time(x)))
     return list(rows.values())
 

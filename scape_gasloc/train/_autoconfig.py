@@ -93,6 +93,7 @@ def describe(config: Config, chosen: Collection[str], gpu: Device | None) -> str
 
 
 def _pick_optimizer(config: Config, given: _Inputs) -> dict[str, Any]:
+    """Returns the optimizer settings for a run: AdamW, with 2-bit gradients if possible, or the chosen method."""
     name = config.optimizer.name
     # A worker that is alone has nothing to compress, and neither has an island that was laid out on a node.
     is_node = config.outer.name != "none" and "mesh.data" not in given.chosen
@@ -218,8 +219,8 @@ def _pick_whitening(config: Config, given: _Inputs) -> dict[str, Any]:
         return {}
     model, flops = config.model.build(), _step_flops(config) / config.mesh.data
     if _on_cpu(given.gpu):
-        share = whitening_cost(models.abstract_params(model)).operations * _WITH_ROOTS / flops
-        is_cheap = config.run.steps * (1 + share) <= _cpu_step_limit(config, given.gpu)
+        extra_work = whitening_cost(models.abstract_params(model)).operations * _WITH_ROOTS / flops
+        is_cheap = config.run.steps * (1 + extra_work) <= _cpu_step_limit(config, given.gpu)
     else:
         gpu = DEVICES["h100"]
         is_cheap = whitening_secs(gpu, model) <= _WHITENING_SHARE * flops / (UTILISATION * gpu.flops)

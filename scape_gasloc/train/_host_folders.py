@@ -26,12 +26,11 @@ def set_up_folders(setup: Setup, folder: Place, resume: bool, stack: contextlib.
       ValueError: on all ranks, if a host cannot use the folder. Rank 0 then discards that of a new run.
     """
 
-    def lock() -> str:
-        if is_first() or not isinstance(folder, Path):
-            return ""
-        if not resume:
-            runs._require_unused(folder)
-        return acquire_file_lock(folder, stack)
+    def lock() -> None:
+        if not is_first() and isinstance(folder, Path):
+            if not resume:
+                runs._require_unused(folder)
+            acquire_file_lock(folder, stack)
 
     try:
         disks = find_disks(folder)

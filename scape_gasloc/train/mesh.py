@@ -59,30 +59,31 @@ def prepare_devices(
                 advice = "JAX had already started, so no more virtual CPU devices can be made. "
                 advice += "Call prepare_devices first, or set JAX_NUM_CPU_DEVICES before the process starts."
                 raise ValueError(_too_few_devices(workers, islands, devices_of_worker, advice)) from None
-    available, kind = len(jax.devices()), jax.default_backend()
+    _require_platform(platform)
+    if (available := len(jax.devices())) < devices:
+        if islands > 1:
+            fitting = f"fewer islands (--mesh.worker) for {available}"
+        elif available >= devices_of_worker:
+            fitting = f"--mesh.data {available // devices_of_worker}"
+        else:
+            fitting = "a smaller --mesh.replicas, --mesh.fsdp or --mesh.tensor"
+        advice = f"Use {fitting}, or --mesh.platform cpu for up to {_MAX_VIRTUAL} virtual workers."
+        raise TooFewDevices(_too_few_devices(workers, islands, devices_of_worker, advice))
+
+
+def _require_platform(platform: str) -> None:
+    """Raises ValueError if JAX runs on another platform, or for "auto" if it leaves this machine's GPUs idle."""
+    kind = jax.default_backend()
     gpu_problem = idle_gpus() if kind == "cpu" and platform != "cpu" else None
     if platform == "auto" and gpu_problem:
         raise ValueError(f"{gpu_problem} Or train on the CPU: --mesh.platform cpu.")
-    if platform != "auto" and kind != platform:
-        advice = "Start a new process, or use"
-        if platform == "gpu":
-            advice = f"{gpu_problem or 'Install jax[cuda] on a machine with GPUs.'} Or use"
-        if platform == "tpu":
-            advice = "Install jax[tpu] on a machine with TPUs. Or use"
-        raise ValueError(
-            f"mesh.platform = {platform}, but JAX runs on {kind}. {advice} --mesh.platform {kind}."
-        )
-    if available < devices:
-        fitting = f"fewer islands (--mesh.worker) for {available}"
-        if islands == 1:
-            possible = available // devices_of_worker
-            fitting = (
-                f"--mesh.data {possible}"
-                if possible
-                else "a smaller --mesh.replicas, --mesh.fsdp or --mesh.tensor"
-            )
-        advice = f"Use {fitting}, or --mesh.platform cpu for up to {_MAX_VIRTUAL} virtual workers."
-        raise TooFewDevices(_too_few_devices(workers, islands, devices_of_worker, advice))
+    if platform not in ("auto", kind):
+        advice = {
+            "gpu": f"{gpu_problem or 'Install jax[cuda] on a machine with GPUs.'} Or",
+            "tpu": "Install jax[tpu] on a machine with TPUs. Or",
+        }.get(platform, "Start a new process, or")
+        problem = f"mesh.platform = {platform}, but JAX runs on {kind}."
+        raise ValueError(f"{problem} {advice} use --mesh.platform {kind}.")
 
 
 def _extend_timeouts() -> None:

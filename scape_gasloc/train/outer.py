@@ -21,7 +21,7 @@ from scape_jax._core.exchange import step_stats
 
 def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc_jax.Round:
     """Builds the round for the model in `config`, given the optimizer `tx` from `inner_optimizer`."""
-    o, loss_fn = config.outer, models.loss_fn(config.model.build(), division_of(config))
+    loss_fn = models.loss_fn(config.model.build(), division_of(config))
     step_of = functools.partial(local_step, loss_fn, accumulate=config.data.accumulate)
     workers: Any = make_swarm(config, mesh) if config.swarm.is_on else mesh
     outer = make_outer(config)
@@ -32,15 +32,16 @@ def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc
         outer,
         workers,
         WORKER_AXIS,
-        fragments=o.fragments,
-        delay=o.delay,
-        drift_weight=o.drift_weight,
-        reference_steps=o.steps_per_round,
+        fragments=config.outer.fragments,
+        delay=config.outer.delay,
+        drift_weight=config.outer.drift_weight,
+        reference_steps=config.outer.steps_per_round,
         replica=replica_of(config, mesh),
         offload=config.optimizer.offload_wanted,
     )
-    rounds = config.run.steps // o.steps_per_round
+    rounds = config.run.steps // config.outer.steps_per_round
     warmup = math.ceil(config.schedule.warmup_fraction * rounds)
+    # The payload is checked only while the learning rate is neither warming up nor nearly decayed.
     run_round._payload_check.rounds = range(warmup, (warmup + rounds) // 2)
     return run_round
 

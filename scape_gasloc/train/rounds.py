@@ -195,6 +195,7 @@ class Rounds(Method):
         )
 
     def bytes_sent(self, step: int, steps: int) -> Sent:
+        """Returns the traffic of the round of `steps` steps that ends at `step`, and adds up that within islands."""
         line: dict[str, Any] = {"wire_bytes": self._round_bytes}
         if self._config.mesh.data > 1:
             self._island_bytes += sum(

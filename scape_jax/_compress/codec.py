@@ -115,9 +115,8 @@ def reduce_factors(received: PyTree) -> tuple[Any, Any]:
         for position, (i, shape) in enumerate(shapes.items()):
             *fields, errors[i] = (x[position].reshape(*shape, x[position].shape[-1]) for x in pieces)
             means[i] = Factor(*fields)
-    return treedef.unflatten(map(means.get, sorted(means))), treedef.unflatten(
-        map(errors.get, sorted(errors))
-    )
+    order = range(len(factors))
+    return treedef.unflatten([means[i] for i in order]), treedef.unflatten([errors[i] for i in order])
 
 
 @jax.tree_util.register_dataclass

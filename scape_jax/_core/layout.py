@@ -163,13 +163,9 @@ def leaf_layouts(
         check_real(name, leaf)
         shape = tuple(jnp.shape(leaf))
         size = int(np.prod(shape, dtype=np.int64))
-        sparse = (
-            density < 1
-            and len(shape) > 1
-            and size >= block_size
-            and not (has_norm_in_path(name) if by_name else is_norm_or_bias(name, shape))
-            and not (dense is not None and dense(name))
-        )
+        is_dense_by_name = has_norm_in_path(name) if by_name else is_norm_or_bias(name, shape)
+        is_large_matrix = len(shape) > 1 and size >= block_size
+        sparse = density < 1 and is_large_matrix and not is_dense_by_name and not (dense and dense(name))
         if sparse:
             check_int32_indexable(name, size + block_size * num_workers)
         row = block_size

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from _scape_common.arrays.trees import describe_mismatch
+from _scape_common.arrays.trees import add_leading_axis, describe_mismatch, drop_leading_axis
 from scape_jax._core.exchange import Control, Exchange
 from scape_jax._core.layout import BLOCK_SIZE, leaf_layouts
 from scape_jax._core.leaf_mask import depend_on
@@ -35,14 +35,12 @@ def make_local_rule(
         return state_type(count=jnp.zeros((), jnp.int32), stats=exchange.init_stats(), **fields)
 
     def add_worker_axis(fields):
-        return fields | {
-            name: jax.tree.map(lambda x: x[None], fields[name]) for name in state_type.per_worker
-        }
+        return fields | {name: add_leading_axis(fields[name]) for name in state_type.per_worker}
 
     def update(updates, state, params=None, **extra_args):
         gradients = exchange.gradients(updates, state, init, extra_args)
         old = {name: getattr(state, name) for name in names}
-        local = old | {name: jax.tree.map(lambda x: x[0], old[name]) for name in state_type.per_worker}
+        local = old | {name: drop_leading_axis(old[name]) for name in state_type.per_worker}
 
         def clip_and_step(factor, grads, *scalars):
             grads = gradients.treedef.unflatten([factor * g for g in grads])

@@ -155,11 +155,8 @@ def all_gather_method_bytes(
 
 def scale_to_worker(wire: WireBytes, devices: int, params: Params, num_workers: int) -> WireBytes:
     """Scales one device's bytes to all devices of a worker, given the unsharded `params`."""
-    summed = {
-        field.name: getattr(wire, field.name) * devices
-        for field in dataclasses.fields(wire)
-        if field.name.endswith(("_bytes", "_operand"))
-    }
+    names = [field.name for field in dataclasses.fields(wire)]
+    summed = {name: getattr(wire, name) * devices for name in names if name.endswith(("_bytes", "_operand"))}
     dense = float32_all_reduce_bytes(params, num_workers)
     return dataclasses.replace(wire, **summed | {"dense_total_bytes": dense})
 

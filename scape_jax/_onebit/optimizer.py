@@ -38,6 +38,7 @@ import optax
 from jax import lax
 
 from _scape_common.arrays.finite import any_nonfinite
+from _scape_common.arrays.trees import add_leading_axis
 from _scape_common.checks import check_integer, check_number
 from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import LeafMask
@@ -112,12 +113,6 @@ def scale_by_onebit(
         num_flags = sum(touched.num_flags(lay.shape) for lay in layouts if lay.sparse)
         return LingeringOneBitState(*state, steps_left=jnp.zeros((1, max(1, num_flags)), jnp.int32))
 
-    def send(level, count, **arguments):
-        """Runs the exchange at this step's density level, branching only over those that `level` allows."""
-        send_at = functools.partial(bit_exchange.send, count=count, **arguments)
-        branches = [functools.partial(send_at, levels.levels[i]) for i in levels.reachable_levels(level)]
-        return lax.switch(levels.index_after(count), branches)
-
     def measure_gradients(passes, gradients, sparse_leaves):
         """Replaces quantized leaves by stand-ins of equal norm for clipping, and returns their nonzero flags too."""
         surveys = {i: passes.survey(gradients.leaves[i]) for i in sparse_leaves}
@@ -125,9 +120,8 @@ def scale_by_onebit(
         control = gradients.control
         if not exchange.skip_nonfinite:  # else the norm skips the step
             control = control._replace(nonfinite=jnp.maximum(control.nonfinite, any_nonfinite(float32)))
-        return dataclasses.replace(gradients, float32=float32, control=control), [
-            x for _, x in surveys.values()
-        ]
+        flags = [leaf_flags for _, leaf_flags in surveys.values()]
+        return dataclasses.replace(gradients, float32=float32, control=control), flags
 
     def extend_flags(flags, steps_left, ok):
         """Keeps each flag set for `linger` steps after its last gradient, and returns (flags, new `steps_left`)."""
@@ -142,17 +136,13 @@ def scale_by_onebit(
         residuals, m = jax.tree.map(lambda x: x if is_shared() else x[None], (residuals, m))
         num_workers, shapes = collectives.axis_size(axis_name), [lay.shape for lay in layouts]
         flag_words = touched.to_words(flags, num_workers)
-        new_residual_rows, m, leaf_signs, flag_words = send(
-            level,
-            count,
-            passes=passes,
-            grads=grads,
-            factor=factor,
-            residuals=residuals,
-            m=m,
-            moves=flag_words,
-            ok=ok,
+        send = functools.partial(
+            bit_exchange.send, passes=passes, grads=grads, factor=factor, moves=flag_words, count=count, ok=ok
         )
+        # One branch for each density level that `level` allows.
+        turns = [levels.levels[i] for i in levels.reachable_levels(level)]
+        branches = [functools.partial(send, x, residuals=residuals, m=m) for x in turns]
+        new_residual_rows, m, leaf_signs, flag_words = lax.switch(levels.index_after(count), branches)
         masks = touched.masks(flag_words, shapes)
         steps = []
         for lay, x, mask in zip(layouts, leaf_signs, masks, strict=True):
@@ -172,9 +162,8 @@ def scale_by_onebit(
             flags, steps_left = extend_flags(flags, state.steps_left, ok)
             state = state._replace(steps_left=steps_left)
         dense_means = dict(zip(dense_leaves, means, strict=True))
-        steps, adam_state = adam.update(
-            treedef.unflatten([dense_means.get(i) for i in range(len(layouts))]), state.adam
-        )
+        dense_grads = treedef.unflatten([dense_means.get(i) for i in range(len(layouts))])
+        steps, adam_state = adam.update(dense_grads, state.adam)
         steps = treedef.flatten_up_to(steps)
 
         residuals = treedef.flatten_up_to(state.residual)
@@ -193,7 +182,7 @@ def scale_by_onebit(
                 steps[i] = step
 
         select_if_ok = functools.partial(jax.tree.map, lambda new, old: jnp.where(ok, new, old))
-        residuals_with_axis, m = jax.tree.map(lambda x: x[None], new)
+        residuals_with_axis, m = add_leading_axis(new)
         new_residuals = dict(zip(sparse_leaves, residuals_with_axis, strict=True))
         return gradients.updates([jnp.where(ok, x, 0.0) for x in steps], params), state._replace(
             count=jnp.where(ok, optax.safe_increment(state.count), state.count),
@@ -203,16 +192,11 @@ def scale_by_onebit(
             stats=stats,
         )
 
-    wire_options: dict[str, Any] = dict(
-        density=density,
-        block_size=row,
-        dense=dense,
-        density_warmup_steps=density_warmup_steps,
-    )
+    wire = functools.partial(wire_bytes, method="onebit", density=density, block_size=row, dense=dense)
     return auto_shard_map(
         optax.GradientTransformationExtraArgs(init, update),
         axis_name,
-        wire=functools.partial(wire_bytes, method="onebit", **wire_options),
+        wire=functools.partial(wire, density_warmup_steps=density_warmup_steps),
         final_level=levels.last,
         final_count=levels.final_count,
     )
