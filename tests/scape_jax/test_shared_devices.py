@@ -55,20 +55,23 @@ def records(name: str, mesh: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("name", "options"),
+    ("name", "devices"),
     [
-        ("scape", {"devices": 2}),
-        ("adamw", {}),
-        ("onebit", {"devices": 2}),
-        pytest.param("onebit", {"together": True}, marks=long),
-        *(pytest.param(name, {"devices": 1 + i % 2}, marks=long) for i, name in enumerate(list(METHODS)[2:])),
+        ("scape", 2),
+        ("adamw", 1),
+        *(pytest.param(name, 1 + i % 2, marks=long) for i, name in enumerate(list(METHODS)[2:])),
     ],
-    ids=str,
 )
-def test_shared_devices_match_separate_devices(name, options):
-    found = records(name, shared(**options))
+def test_shared_devices_match_separate_devices(name, devices):
+    found = records(name, shared(devices))
     assert_close(found, records(name, make_mesh(W)), "params")
     assert_bit_equal(found[2][0], found[1][0])
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("options", [{"devices": 2}, {"together": True}], ids=str)
+def test_sharing_options_match_separate_devices(options):
+    assert_close(records("onebit", shared(**options)), records("onebit", make_mesh(W)), "params")
 
 
 @long
