@@ -5,6 +5,7 @@
     apply_pass    SCAPE                       GPU            after the exchange: moment, residual and parameters
     select        SCAPE, top-k                GPU            the top k of each row, as a mask
     compact       SCAPE, top-k                GPU            masks to positions and back
+    bits          SCAPE, top-k                none           packs and unpacks masks
     masked        SCAPE                       CPU            all of these passes
     one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
     _compress     compress                    GPU            projects, quantizes, decodes and updates the residual

@@ -96,12 +96,11 @@ class Checkpoints:
         )
         self.look()
 
-    def _prepare_folder(self, own: bool) -> str:
+    def _prepare_folder(self, own: bool) -> None:
         if isinstance(self.folder, Path):
             self.folder.mkdir(parents=True, exist_ok=True)
         if own:
             self._store.remove_unfinished()
-        return ""
 
     def look(self) -> None:
         """Sets `steps` to those of the finished checkpoints in order. Later saves are added to it, and none is removed."""
@@ -138,12 +137,11 @@ class Checkpoints:
         return common
 
     def go_on_from(self, step: int, note: Callable[[str], Any] = print) -> None:
-        """Prepares the folder for resuming from `step`."""
-        self.set_aside(step, note)
-        self.sum_up(step)
+        """Prepares the folder for resuming from `step`.
 
-    def sum_up(self, step: int) -> None:
-        """Writes the checksums of a restored checkpoint that has none, as earlier versions could leave one."""
+        It sets later checkpoints aside, and writes this one's checksums if it has none, as earlier versions could leave it.
+        """
+        self.set_aside(step, note)
         folder = self.folder / str(step)
         if is_first() and isinstance(folder, Path) and not (folder / SUMS).exists():
             with self._writer.clearly():
@@ -233,19 +231,6 @@ class Checkpoints:
         """Raises NotWritten if a save has failed or is bound to. Does not block."""
         self._writer.check()
 
-    def resume(
-        self,
-        params: Params,
-        opt_state: OptState,
-        config: Config,
-        resize: Resize | None = None,
-        note: Callable[[str], Any] = print,
-        before: int | None = None,
-        init: Callable[[], OptState] | None = None,
-    ) -> Restored:
-        """Restores the newest undamaged checkpoint; see `newest_whole` and `restore`."""
-        return self.restore(params, opt_state, config, self.newest_whole(note, before=before), resize, init)
-
     def restore(
         self,
         params: Params,
@@ -297,17 +282,6 @@ class Checkpoints:
             config=saved.config,
         )
 
-    def check(
-        self,
-        params: Params,
-        opt_state: OptState,
-        config: Config,
-        step: int | None = None,
-        resize: Resize | None = None,
-    ) -> dict[str, Any]:
-        """Raises ValueError if the checkpoint does not fit; see `restore`. Reads no arrays. Returns `read_meta`."""
-        return self._validate(step, {"params": params, "opt_state": opt_state}, config, resize)[0].meta
-
     def _validate(
         self, step: int | None, wanted: Mapping[str, Any], config: Config, resize: Resize | None
     ) -> tuple[Saved, dict[str, Any] | None]:
@@ -351,6 +325,7 @@ class Checkpoints:
         return self._load_metadata(step).meta
 
     def _load_metadata(self, step: int | None) -> Saved:
+        """Reads the metadata of `step`, by default the newest. Raises ValueError if it is missing or unreadable."""
         if not self.steps:
             raise ValueError(
                 f"there is no checkpoint in {self.folder}. Name a run that has saved one, or start a new run."

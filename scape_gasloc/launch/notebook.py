@@ -22,9 +22,9 @@ import signal
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from types import TracebackType
 from typing import Any
 
+from _scape_common.closing import Closing
 from scape_gasloc.launch._cell_worker import decode
 from scape_gasloc.launch._cluster import Cluster
 from scape_gasloc.launch._engines import Engines
@@ -50,7 +50,7 @@ class CellError(RuntimeError):
         return str(self).splitlines()
 
 
-class CellWorkers:
+class CellWorkers(Closing):
     """Runs notebook cells in worker processes. It is a context manager, which also closes the cluster.
 
     Args:
@@ -158,12 +158,6 @@ class CellWorkers:
         self._is_closed = True
         self.cluster.close()
 
-    def __enter__(self) -> CellWorkers:
-        return self
-
-    def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.close()
-
     def _require_open(self) -> None:
         if self._is_closed:
             raise ValueError(
@@ -233,11 +227,8 @@ class CellWorkers:
         return any(answer["error"] is not None for answer in answers.values())
 
     def _pending_ranks(self, answers: dict[int, Any]) -> list[int]:
-        return [
-            worker
-            for worker in range(self._processes.workers)
-            if worker not in answers or answers[worker].get("is_busy")
-        ]
+        ranks = range(self._processes.workers)
+        return [rank for rank in ranks if rank not in answers or answers[rank].get("is_busy")]
 
     def _interrupt(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> str:
         """Interrupts the workers that still run the cell. If that does not help, ends all. Says which it did."""
