@@ -304,6 +304,7 @@ example-tunix: tunix
 	@touch "$@"
 
 # DECOUPLE_GCLOUD and this base configuration are MaxText's way to run without Google Cloud. MAXTEXT_FSDP: devices a worker.
+# MAXTEXT_FLAGS: further settings.
 MAXTEXT_FSDP ?= 1
 example-maxtext: .venv-maxtext/.complete
 	DECOUPLE_GCLOUD=TRUE HF_HUB_OFFLINE=1 JAX_PLATFORMS=cpu JAX_NUM_CPU_DEVICES=4 \

@@ -48,7 +48,7 @@ def split_model_loss(
         (loss, results), grads = jax.value_and_grad(run, has_aux=True, allow_int=True)(*model, batch)
         return loss, with_integer_zeros(grads, model[0]), results
 
-    return split_loss(
+    split = split_loss(
         differentiate,
         (params, rest),
         batch,
@@ -58,6 +58,12 @@ def split_model_loss(
         has_results=has_aux or bool(jax.tree.leaves(rest)),
         local_statistics=local_statistics,
     )
+    if split.program and any(isinstance(x, jax.Ref) for x in split.program.graph.consts):
+        raise ValueError(
+            "the loss function closes over a reference, which JAX does not take into the workers' shard_map. Make it an "
+            "ordinary variable of the model, or write your own step with scape_jax.value_and_grad."
+        )
+    return split
 
 
 def with_integer_zeros(grads: PyTree, params: PyTree) -> Any:

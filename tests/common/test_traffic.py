@@ -270,3 +270,19 @@ def test_rounds_send_their_wire_bytes(name):
     one_round = gasloc_jax.make_round(local_step, OUTER[name](), make_mesh(4, "worker"))
     t = traffic(one_round.lower(one_round.init(PARAMS), one_round.place(np.ones((4, 3, 2, 256), np.float32))))
     assert t["worker"] == t.most("worker") == one_round.wire_bytes(PARAMS)
+
+
+def test_a_step_that_updates_references_is_counted_like_one_that_returns_its_weights():
+    def returning(w, x):
+        return w - jax.grad(lambda w: jnp.mean((x @ w) ** 2))(w)
+
+    def in_place(ref, x):
+        ref[...] = returning(ref[...], x)
+        return x.sum(1)
+
+    with jax.set_mesh(make_mesh(4)):
+        w, x = jax.device_put((np.eye(8, dtype=np.float32), np.ones((8, 8), np.float32)), (P(), P("data")))
+        sent = [
+            traffic(jax.jit(fn).lower(y, x))["data"] for fn, y in ((returning, w), (in_place, jax.new_ref(w)))
+        ]
+    assert sent[0] == sent[1] > 0

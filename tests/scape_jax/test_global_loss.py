@@ -248,6 +248,45 @@ def test_references_are_read_and_written():
         assert_close(run(ours), run(jax.value_and_grad), "model")
 
 
+def test_a_module_and_an_optimizer_whose_variables_are_references_train():
+    def train(value_and_grad, *exchange):
+        model = nnx.Sequential(nnx.BatchNorm(8, rngs=nnx.Rngs(0)), nnx.Linear(8, 4, rngs=nnx.Rngs(0)))
+        optimizer = nnx.Optimizer(model, optax.chain(*exchange, optax.sgd(0.1, momentum=0.9)), wrt=nnx.Param)
+
+        @jax.jit
+        def step(model, optimizer, x):
+            graph, params, rest = nnx.split(model, nnx.Param, ...)
+            loss_fn = lambda params, x: jnp.mean((nnx.merge(graph, params, rest)(x) - x[..., :4]) ** 2)  # noqa: E731
+            loss, grads = value_and_grad(loss_fn)(nnx.with_vars(params, ref=False), x)
+            optimizer.update(model, grads)
+            return loss
+
+        return [step(model, optimizer, BATCH["x"]) for _ in range(3)], model.layers[0].mean[...]
+
+    with jax.set_mesh(mesh_of()), nnx.var_defaults(ref=True):
+        assert_close(train(ours, scape_jax.compress("data")), train(jax.value_and_grad), "model")
+
+
+def test_a_ready_made_step_refuses_a_reference_that_the_loss_closes_over():
+    scale, tx = jax.new_ref(jnp.ones(())), optax.chain(MEAN(), optax.sgd(1.0))
+    step = scape_jax.make_train_step(lambda w, batch: scale[...] * errors(w, batch).mean(), tx, mesh_of())
+    with pytest.raises(ValueError, match="closes over a reference"):
+        step.lower(W, step.abstract_state(W), BATCH)
+
+
+def test_the_passes_of_a_masked_mean_have_no_collective_that_would_stop_an_overlap():
+    tx = optax.chain(scape_jax.compress("data"), optax.sgd(1.0))
+    step = scape_jax.make_train_step(
+        scalars("chunks of positions"), tx, mesh_of(), has_aux=True, overlap=True
+    )
+    w, state, rest, batch = step._prepare_arguments(W, step.init(W), BATCH)
+    programs = step._overlap_programs
+    assert (
+        count_collectives(programs._differentiate, *programs._predict(w, state, rest, batch), rest, batch)
+        == 0
+    )
+
+
 def test_a_debug_print_runs_once_for_each_worker(capsys):
     def loss_fn(w, batch):
         loss = masked(errors(w, batch), batch["mask"])
