@@ -126,9 +126,9 @@ class Traffic:
             workers, members = np.unique(owners, return_counts=True)
             if len(workers) == 1:
                 continue
-            if kind in IN_PAIRS:
+            if kind in IN_PAIRS:  # the group is (source, target)
                 sent[owners[0]] += 1
-            elif kind.endswith("all-to-all"):
+            elif kind.endswith("all-to-all"):  # each device sends 1 / size to each one outside its worker
                 sent[workers] += members * (size - members) / size
             else:
                 ring_ratios = {"all-reduce": 2 * (size - 1) / size, "reduce-scatter": (size - 1) / size}

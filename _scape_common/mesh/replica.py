@@ -208,7 +208,7 @@ def state_specs(tree: PyTree, lead: tuple[Any, ...], own: tuple[Any, ...], repli
                 lambda spec, x: _per_parameter_spec(x, spec, lead), replica.specs, node, is_leaf=is_spec
             )
         children, treedef = jax.tree.flatten(node, is_leaf=lambda x: x is not node)
-        if len(children) == 1 and children[0] is node:
+        if len(children) == 1 and children[0] is node:  # a leaf
             return PartitionSpec(*lead)
         per_worker = getattr(type(node), "per_worker", ())
         names = node._fields if per_worker else [None] * len(children)
@@ -234,6 +234,7 @@ def _per_parameter_spec(x: Any, spec: PartitionSpec, lead: tuple[Any, ...]) -> A
     if not jax.tree.leaves(x):
         return x
     rank = len(x.shape) - len(lead)
+    # A packed mask is flat, so its one axis is sharded over all of the parameter's mesh axes. A scalar has no axis.
     trailing = spec if rank == len(spec) else [axes_in(spec) or None] if rank else []
     entries = [*lead, *trailing]
     while entries and entries[-1] is None:

@@ -32,7 +32,7 @@ def cyclic_growth(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) ->
     """Returns the per-round factor of the squared consensus distance for graphs that are used cyclically."""
     num_workers = len(matrices[0])
     eye = np.eye(num_workers)
-    if all(np.array_equal(x, np.roll(x, (1, 1), (0, 1))) for x in matrices):
+    if all(np.array_equal(x, np.roll(x, (1, 1), (0, 1))) for x in matrices):  # all are circulant
         spectra = (np.fft.fft(eye[0] - x[0])[1:] for x in matrices)  # of L; frequency 0 is the mean
         rounds = (carried + x[:, None, None] * mixed for x in spectra)
     else:

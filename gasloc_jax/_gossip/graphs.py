@@ -207,7 +207,7 @@ class Pool:
         if len(self.graphs) == 1:
             return 0 if isinstance(round, int) else jnp.zeros((), jnp.int32)
         number: Any = round if isinstance(round, int) else jnp.asarray(round).astype(jnp.uint32)
-        if self.seed is not None:
+        if self.seed is not None:  # a pseudo-random draw that every process repeats; otherwise a cycle
             start = hash32(self.seed & _MASK)
             number = hash32(number ^ (start if isinstance(round, int) else np.uint32(start)))
         index = number % len(self.graphs)
@@ -279,10 +279,12 @@ class Pool:
         remaining = 1.0 - self._spectral_gap
         if remaining <= 0.0:
             return 1.0
+        # The squared distance shrinks by `remaining` a round, so the distance halves when remaining^n = 1/4.
         return math.inf if remaining >= 1.0 - 1e-12 else max(1.0, 2.0 * math.log(2.0) / -math.log(remaining))
 
     @functools.cached_property
     def _laplacian_moments(self) -> np.ndarray:
+        """Returns the moments l1 and l2 of the Laplacians L = I - W (consensus.py), with the codec's noise added to l2."""
         columns = [np.vstack([np.arange(self.num_workers), x.sources()]) for x in self.graphs]
         values = [np.vstack([1 - x.self_weights, -x.receive_weights]) for x in self.graphs]
         l1, l2 = laplacian_moments(list(zip(columns, values, strict=True)))

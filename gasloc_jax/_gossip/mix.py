@@ -151,14 +151,14 @@ class Mixer:
         if workers == 1:
             return jax.tree.map(lambda x: x.astype(jnp.float32), tree), residual
         buckets = self.bucketing(pool)
-        if residual is None and buckets.num_devices == 1:
-            # Leaf by leaf: they become one all-reduce without our help.
+        if residual is None and buckets.num_devices == 1:  # no residual means a lossless payload
+            # No buckets are needed, since the leaves' all-reduces are combined into one anyway.
             total = self._psum(jax.tree.map(lambda x: x.astype(jnp.float32), tree))
             return jax.tree.map(lambda x: x / workers, total), None
         shards = buckets.cut(tree)
         if residual is None:
             return buckets.join([x / workers for x in self._psum(shards)], tree), None
-        # Quantized zeros decode to noise, which would move frozen parameters.
+        # Quantized zeros decode to noise, which would move frozen parameters. Flags mark what is zero on all workers.
         leaves, treedef = jax.tree.flatten(tree)
         flags = None
         if self.payload.of_drifts_only:
@@ -194,7 +194,7 @@ class Mixer:
         )
 
     def _modulo_gossip(self, tree: PyTree, pool: Pool, index: jax.Array, round: jax.Array) -> Any:
-        """Sends a sample against each edge of graph `index`, and mixes in the four-bit answers that come along it."""
+        """Mixes parameters in int4: each receiver sends a sample of its own, for which the sender quantizes (modulo.py)."""
         pool = dataclasses.replace(pool, graphs=list(map(as_matchings, pool.graphs)))
         send_along = functools.partial(
             send_replicated, index=index, axis=self.axis_name, island_axis=self.island_axis
@@ -250,6 +250,7 @@ class Mixer:
         for weight, messages in zip(weights, received, strict=True):
             # A missing message arrives as zeros, with weight 0.
             mixed = [x + weight * (decode(m) - q) for x, m, q in zip(mixed, messages, decoded, strict=True)]
+        # A worker without a receiver in this round keeps its old residual.
         sends = pool.sends_table[index, worker]
         residual = tuple(
             jnp.where(sends, x - q, e[0])[None]

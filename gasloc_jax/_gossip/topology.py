@@ -128,7 +128,7 @@ def _ring_graph(order: Any, peers: int = 2) -> Graph:
     """Builds the graph in which each worker averages with its nearest neighbours in a ring, with equal weights."""
     size = len(order)
     peers = min(peers, size - 1)
-    offsets = [side * distance for distance in range(1, size) for side in (1, -1)][:peers]
+    offsets = [side * distance for distance in range(1, size) for side in (1, -1)][:peers]  # 1, -1, 2, ...
     messages = tuple(
         tuple(sorted((int(order[i]), int(order[(i + offset) % size])) for i in range(size)))
         for offset in offsets
@@ -222,7 +222,7 @@ def with_noisy_messages(topology: Topology, noise: float) -> Topology:
 
     def make(size: int) -> Pool:
         pool = dataclasses.replace(topology.make(size), _noise=noise)
-        if topology.name != "exponential" or size == 1 or size & (size - 1):
+        if topology.name != "exponential" or size == 1 or size & (size - 1):  # not a power of 2
             return pool
         bits = [1 << power for power in range(size.bit_length() - 1)]
         matchings = ([(i, i | bit) for i in range(size) if not i & bit] for bit in bits)

@@ -60,7 +60,7 @@ class StabilityCheck:
 
     def _stable_settings(self, pool: Pool, momentum: float) -> str:
         """Describes the stable alternative that keeps the most of this momentum."""
-        gap = 1 - pool.growth([[1]], [[-1]])
+        gap = 1 - pool.growth([[1]], [[-1]])  # that of mixing alone, without momentum
         for tenths in range(min(9, round(10 * momentum)), 0, -1):
             settings, recursion = self.alternative(tenths / 10)
             if pool.growth(*recursion) < 1 - _MARGIN * gap:
@@ -108,8 +108,9 @@ def _identify_recursion(chain: optax.GradientTransformation) -> Recursion | None
             updates.append(np.asarray(update, np.float64) / impulses)
         return np.array(updates)
 
-    counts = [2**power - 1 for power in range(16)] if has_count else [0]
+    counts = [2**power - 1 for power in range(16)] if has_count else [0]  # where to look for the peak
     response = max(map(impulse_response, counts), key=lambda x: abs(x[0, 0]))
+    # After an impulse, the updates decay by the momentum in each step. A linear rule scales with the impulse, too.
     first, second, third, _ = response[:, 0]
     momentum = third / second if second else 0.0
     is_linear = np.allclose(response[:, 1], [first, second, third, third * momentum], rtol=1e-3)

@@ -69,7 +69,7 @@ class Fragments:
         return jax.tree_util.tree_map_with_path(take, tree)
 
     def put(self, tree: PyTree, fragment: Scalar, number: jax.Array) -> Any:
-        """Returns `tree` with its fragment `number` replaced."""
+        """Returns `tree` with its fragment `number` replaced: first the strided rows, then the runs of `_select_rows`."""
         if self.count == 1:
             return fragment
         stack = self._stacked_layers(tree)
@@ -82,7 +82,7 @@ class Fragments:
                 rows = lax.dynamic_update_slice_in_dim(rows, lax.collapse(groups, 0, 2), 0, 0)
             for start, first, length in runs:
                 part = new[offset : offset + length]
-                if rows.shape[0] % self.count:
+                if rows.shape[0] % self.count:  # keep another fragment's rows at the start of the run
                     is_own = start + jnp.arange(length) >= first
                     is_own = is_own.reshape(-1, *[1] * (rows.ndim - 1))
                     part = jnp.where(is_own, part, _slice_rows(rows, start, length))
@@ -111,8 +111,8 @@ class Fragments:
     ) -> tuple[int, list[tuple[jax.Array, jax.Array, int]]]:
         """Returns how many rows a fragment takes from `_group`, and its other rows as runs (start, first own row, length).
 
-        Slices, since XLA on CPU gathers and scatters entry by entry. A stack has one per layer, which is written in place. A
-        run that would end past the leaf starts earlier, with rows of another fragment.
+        Runs are slices, since XLA on CPU gathers and scatters entry by entry. A leaf in `stack` has one run per layer. A run
+        that would end past the leaf starts earlier: with 10 rows and F = 4, fragment 3 has the run (7, 9, 3).
         """
         size = _at_least_1d(leaf).shape[0]
         per_fragment = -(-size // self.count)

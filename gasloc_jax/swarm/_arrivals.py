@@ -90,7 +90,7 @@ class Arrivals:
         """
         now = time.monotonic()
         for x in self._expected:
-            if x.ready_at is None:
+            if x.ready_at is None:  # requested in this round; older requests have had their wait
                 x.ready_at = now
                 secs = deadline_secs(self._waits.get(x.request.peer.id, ()), longest_secs)  # type: ignore[arg-type]
                 x.request.done.wait(max(0.0, now + max(secs, least_secs) - time.monotonic()))
@@ -98,10 +98,10 @@ class Arrivals:
             [self._newest_round, *(x.request.round for x in self._expected if x.request.is_complete)]
         )
         for x in self._expected:
-            # Without this wait a member whose link needs more than max_age rounds would never mix anything.
+            # Wait again for proposals that are about to expire, unless a newer one came. Otherwise a slow link never mixes.
             if not x.is_given_up and newest <= x.request.round <= round - self._max_age:
                 assert x.ready_at is not None
-                # The peer may be behind by the wait for its own last transfer. A stopped one had no such waits.
+                # Allow twice the longest recent wait for this peer, which may itself be delayed by a transfer.
                 secs = _TIMES * max(list(self._waits.get(x.request.peer.id, [0.0]))[-_FEWEST:])
                 x.request.wait(x.ready_at + secs - time.monotonic())
         return self._pop_arrived_and_missed(round)
@@ -131,6 +131,7 @@ class Arrivals:
             elif not x.is_given_up and (is_done or request.round <= round - self._max_age):
                 x.is_given_up = True
                 missed.append(request.peer.name)
+            # A transfer that has begun stays open even if it is too late, so that its duration is measured.
             if is_done or (x.is_given_up and request.begun_at is None):
                 closed.append(x)
             else:

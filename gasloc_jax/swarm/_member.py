@@ -74,7 +74,11 @@ class Member:
         )
 
     def begin(self, round: int, most_steps: int, make_graph: Callable[[int], Graph]) -> int:
-        """Announces a round and asks its peers for their proposals; returns how many local steps to take."""
+        """Announces a round and asks its peers for their proposals; returns how many local steps to take.
+
+        A member that needs a whole model, or is a guest, has the phase "joining". A guest asks one of the `hosts`, which
+        train a model of the same origin. Any other member asks its neighbours in the round's graph.
+        """
         self.membership.check_frozen_weights()
         peers, now = self.membership.refresh_peers(), time.monotonic()
         me = dataclasses.replace(self.membership.me, round=round)
@@ -130,9 +134,9 @@ class Member:
         return {
             x.id
             for x in self.membership.compatible_peers()
-            if now - self._lead <= x.round <= round
-            or x.id in self._peers.get(round, ())
-            or (x.phase == "joining" and round >= now - 1)
+            if now - self._lead <= x.round <= round  # it has not passed that round yet
+            or x.id in self._peers.get(round, ())  # it was a neighbour in that round
+            or (x.phase == "joining" and round >= now - 1)  # a guest may ask for any recent proposal
         }
 
     @property
@@ -191,7 +195,7 @@ class Member:
         proposal = Message(message, round, steps, steps * swarm.tokens_per_step, me.drift)
         sample = Message(message[:1], round) if self._sends_samples else None
         self.membership.server.offer(round, proposal if self.offers else None, self._lead, sample)
-        if self._missing:  # otherwise a fast one would run ahead of its hosts
+        if self._missing:  # a guest waits, or else a fast one would run ahead of its hosts
             self._arrivals.wait_for_begin(self._lead + 1)
         longest_secs = swarm.patience * self._pace.local_secs
         arrivals, missed = self._arrivals.collect(round, longest_secs, swarm.wait_secs)
@@ -202,7 +206,7 @@ class Member:
             self._missing -= collections.Counter(x.message.round % len(self._needs) for x in arrivals)
             if not self._missing:
                 self.membership.update_status(work=self._max_work_in_sync())
-        elif self.offers:
+        elif self.offers:  # a member that trains down-weights outliers, and drops those with a share of 0
             arrivals = [self._weigh_arrival(x, distance(x.message)) for x in arrivals]
             missed += [x.peer.name for x in arrivals if not x.share]
             arrivals = [x for x in arrivals if x.share]
@@ -250,7 +254,7 @@ class Member:
         """
         self._check_peer_objections()
         self._health.check()
-        if not (donors := self.donors()):
+        if not (donors := self.donors()):  # it keeps its model, but may have to skip rounds
             ahead = _roster.runaways(self.membership.me, self._unrejected_peers(), self._lead)
             if not ahead:
                 return None
@@ -306,7 +310,7 @@ class Member:
         self.membership.update_status(round=round, phase="finished" if is_healthy else "joining")
         requests = [self.membership.ask(other, "final", form) for other in partners]
         models = [(x.peer, reply) for x in requests if (reply := self._await_reply(x)) is not None]
-        # Whoever still receives would lose this member's share of the mean.
+        # Stay until the others have fetched this member's parameters, or their mean would lack them.
         self.membership.update_status(phase="leaving")
         self._wait_for_receivers(
             {peer.id for peer, _ in models} | (self._joining_ids() if is_healthy else set())

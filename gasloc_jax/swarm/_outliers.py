@@ -58,14 +58,15 @@ def is_worse(loss: float | None, other: float | None, share: float = _WORSE) -> 
 
 def outlier_score(drift: Drift, reference: Sequence[Drift]) -> tuple[float, str]:
     """Scores how far a round exceeds the reference rounds, where 1 is the limit, and describes what it did."""
-    excess = drift.shrunk - 3 * max(x.shrunk * _step_ratio(drift.steps, x) for x in reference)
+    shrinkage = drift.shrunk - 3 * max(x.shrunk * _step_ratio(drift.steps, x) for x in reference)
     expected = _max_expected_movement(reference, drift.steps)
-    ratio = drift.moved / max(expected, 1e-30)
-    if excess / _SHRUNK > ratio / _LONGER or (excess > _SHRUNK and ratio < 1 / _NOTHING):
+    movement = drift.moved / max(expected, 1e-30)
+    # Name the higher score. Shrinking also moves the parameters, so it is named too unless the movement is enormous.
+    if shrinkage / _SHRUNK > movement / _LONGER or (shrinkage > _SHRUNK and movement < 1 / _NOTHING):
         description = f"shrank the parameters by {drift.shrunk:.0%}"
     else:
-        description = f"moved the parameters {ratio:.3g} times as far as usual"
-    return max(excess / _SHRUNK, ratio / _LONGER), description
+        description = f"moved the parameters {movement:.3g} times as far as usual"
+    return max(shrinkage / _SHRUNK, movement / _LONGER), description
 
 
 def needs_test(own: Drift, others: Sequence[Drift]) -> bool:
@@ -106,13 +107,14 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
     if peer is not None and (score := outlier_score(peer, own))[0] > 1:
         is_inflated = _is_inflated(peer, own[-1])
         is_harmless = is_harmless and not is_inflated
-        # A round that has done its own loss no harm is cut to the limit. Any other counts the less, the longer it is.
+        # A round s times over the limit gets the weight 1 / s if it did not raise its own loss, and otherwise 1 / s^2.
         share, reason = (1 / score[0]) ** (1 if is_harmless else 2), f"its round {score[1]}"
+    # A proposal may pull this member by at most `limit`: some rounds of normal movement, plus the quantization error.
     limit = _FAR * _max_expected_movement(own, 0 if peer is None else peer.steps) + _ROUNDING * own[-1].size
     if is_far := share * distance > limit > 0:
         share = limit / distance
         reason = f"it lies {_FAR * distance / limit:.3g} rounds' worth of movement away"
-    # Healthy models are far apart after a network partition. They converge at the pace of the limit.
+    # Healthy models are far apart after a network partition, so an outlier is rejected only if its loss is worse too.
     is_extreme = is_far or is_inflated or (share < _NOTHING and not is_harmless)
     if is_extreme and is_worse(loss, own[-1].loss, 0.0 if is_inflated else _WORSE):
         loss_text = "not finite" if loss is None else f"{loss:.4g}"

@@ -34,12 +34,13 @@ class Pace:
         `level` are the peers that are in sync. It also sets the time until which `record_steps` sleeps.
         """
         swarm, self._most = self._swarm, most
-        if not self._step_secs:
+        if not self._step_secs:  # no step has been timed yet
             return most, 0.0
         own_secs = max(most * statistics.median(self._step_secs), swarm.round_secs)
         self._warn_of_relay_load(me, level, own_secs)
         if not swarm.adapt:
             return most, own_secs
+        # A member that relays for others needs this long a round. Sleep until then, but not past the first peer's proposal.
         self._relay_secs = _roster.relay_secs([me, *level])
         self._due_at = now + min(self._relay_secs, _roster.secs_until_first(me, level, now))
         if self._relay_secs > _WARNING_RATIO * max(own_secs, self._reported_secs, 1.0):

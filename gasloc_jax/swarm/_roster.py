@@ -37,8 +37,9 @@ def donors(me: Status, others: Sequence[Status], lead: int) -> list[Status]:
         return []
     senior, same_origin = level[0], [x for x in level if x.origin == level[0].origin]
     is_foreign = senior.origin != me.origin and (senior.seniority < me.seniority or not me.origin)
-    if front > me.round + lead or is_foreign:
+    if front > me.round + lead or is_foreign:  # it is too far behind, or has a model of another origin
         return same_origin
+    # Statuses may be lead + 1 rounds old, so a margin of twice that many rounds' work by all members is allowed.
     work_threshold = me.work + 2 * (lead + 1) * (len(others) + 1)
     return [x for x in same_origin if x.origin == me.origin and x.work > work_threshold]
 
@@ -79,6 +80,7 @@ def secs_until_first(me: Status, level: Sequence[Status], now: float) -> float:
     def secs_left(other: Status) -> float:
         if other.round < me.round or other.began_at is None:  # it begins now at the earliest
             return (1 + _SLACK) * other.full_secs
+        # It proposes one round after `began_at`, and that much earlier for each round that it is ahead of this member.
         return other.began_at - now + (1 + _SLACK - (other.round - me.round)) * other.full_secs
 
     return min((secs_left(x) for x in level if x.full_secs > 0 and x.phase == "training"), default=math.inf)

@@ -87,7 +87,7 @@ class SwarmRound(Round):
           OSError: the member cannot listen, or has not trained yet and finds nobody.
         """
         self._state_checker.check(state)
-        # The program of `_publish_model`, which then need not be compiled between two rounds.
+        # Only `params` is needed, but averaging the whole state compiles the program that `_publish_model` uses later.
         swarm, ((params, _, _), round) = (
             self.swarm,
             self._leader.mean((_transferable_state(state), state.round)),
@@ -106,6 +106,7 @@ class SwarmRound(Round):
                 self.worker, mean_structs(_transferable_state(state)), swarm.max_age
             )
             needs = [self._codec.messages_per_fragment] * self._fragments
+            # A resumed member keeps its origin and work. A new model is identified by the hash of its parameters.
             lineage = (swarm.round and swarm.lineage) or {"origin": origin.hexdigest(), "work": 0}
             swarm._presence = Membership(swarm, terms, lineage["origin"], lineage["work"], self._frozen)
             self._joined = Member(swarm, swarm._presence, self._codec, needs)
@@ -220,7 +221,7 @@ class SwarmRound(Round):
         """Offers the proposal, waits for the peers within their deadlines, and takes the outer step."""
         self._check_half(state, after_first=True)
         leader, pulls = self._leader, {}
-        # Whatever is as large as the model is popped where it is used, which frees it for what comes next.
+        # Model-sized values are kept in containers and popped when used, so that their memory is freed early.
         means = [leader.mean((state.params, state.anchor if self._codec.needs_anchor else None))]
 
         def meet() -> tuple[list[str], bool]:
@@ -283,12 +284,12 @@ class SwarmRound(Round):
         on_time = [x for x in arrivals if x.message.round == round and member.offers]
         pulls = {}
         if on_time or offer.shift is not None:
-            # Peers that are late are left out of the mean.
+            # The weights are normalized over this member, which has 1 - peers_weight, and the peers that are on time.
             total_weight = 1.0 - member.peers_weight + sum(x.weight for x in on_time)
             messages = [x.message.arrays for x in on_time]
             weights = [x.share * x.weight / total_weight for x in on_time]
             pulls["now"] = codec.pull(offer.own, offer.shift, messages, weights, round)
-        elif is_first:  # a pull of nothing, which compiles before anybody waits for this member
+        elif is_first:  # compile with a pull of weight 0, before any peer has to wait for it
             zeros = [np.zeros(shape, dtype) for shape, dtype in codec.form.arrays]
             blank = message if codec.sample_form is None else zeros
             codec.distance(offer.own, blank)

@@ -167,9 +167,9 @@ class MessageServer:
         """Returns the requester's sample, or None if it is invalid, stalls, or has not begun when the proposal expires."""
         until = time.monotonic() + request.rounds_secs(2)
         while not request.done.wait(_KEEPALIVE_SECS):
-            if request.begun_at is not None:
+            if request.begun_at is not None:  # the sample is arriving, so wait as long as it makes progress
                 until = request.last_at + LEASE_SECS
-            elif (pending.asker, pending.kind, pending.round) not in self._served:
+            elif (pending.asker, pending.kind, pending.round) not in self._served:  # the proposal has expired
                 break
             if time.monotonic() > until:
                 break
@@ -190,7 +190,7 @@ class MessageServer:
         if self.quantizer is not None and pending.sample is not None:
             header["size"] = self.quantizer.size
         try:
-            # zenoh's own error, once the session is closed.
+            # zenoh raises an exception of its own once the session is closed.
             with contextlib.suppress(Exception):
                 query.reply(
                     query.key_expr, json.dumps(header | {"terms": self._terms, "drift": message.drift})

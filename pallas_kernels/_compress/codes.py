@@ -35,7 +35,7 @@ def decode_scale(byte: jax.Array) -> jax.Array:
     """Returns 2^((byte - 128) / 2), or 0 for 0, with the same bits on every processor."""
     byte = byte.astype(jnp.int32)
     mantissa = jnp.where(byte & 1 > 0, SQRT2, (byte > 0).astype(jnp.float32))
-    # XLA computes a quotient once, but would repeat cheaper operations for each entry that they are broadcast to.
+    # The divisor is 2^(64 - byte // 2), from its exponent bits. XLA would recompute a product for each entry that uses it.
     return mantissa / lax.bitcast_convert_type((191 - (byte >> 1)) << 23, jnp.float32)
 
 

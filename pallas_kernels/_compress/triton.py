@@ -60,6 +60,7 @@ def low_rank(
 @triton.jit
 def load_scale(ptr, mask, sign: tl.constexpr):
     """Loads scales like `codes.decode_scale`, or their reciprocals if `sign` is -1."""
+    # A byte b > 0 stands for sqrt(2)^(b - 128), so 256 - b is its reciprocal. 63 is float32's exponent bias 127 less 64.
     byte = (sign * tl.load(ptr, mask, 0).to(tl.int32)) & 255
     power = (((byte >> 1) + 63) << 23).to(tl.float32, bitcast=True)
     return tl.where(byte > 0, tl.where((byte & 1) > 0, sqrt2 * power, power), 0.0)
@@ -110,10 +111,10 @@ def measure_strips(
     matrices: tl.constexpr, long: tl.constexpr, short: tl.constexpr, is_wide: tl.constexpr, rows: tl.constexpr,
     per_matrix: tl.constexpr, rank: tl.constexpr, owned: tl.constexpr,
 ):  # fmt: skip
-    """Stores the owned blocks of the remainder, and the squared norms of the lines of x and of the remainder."""
+    """Stores the owned blocks of the remainder x - left right^T, and the squared row and column norms of x and of it."""
     matrix, block, row, block_row, exists = locate(long, rows, per_matrix, matrices)
     is_owned = block_row < tl.where(block // owned == tl.load(worker_ptr), rows, 0)
-    before, after = tl.zeros((strip_rows, 1), tl.float32), tl.zeros((strip_rows, 1), tl.float32)
+    x_norms, rest_norms = tl.zeros((strip_rows, 1), tl.float32), tl.zeros((strip_rows, 1), tl.float32)
     columns_ptr += tl.program_id(0).to(tl.int64) * 2 * short
     for first in range(0, short, tile_columns):
         column = first + tl.arange(0, tile_columns)[None, :]
@@ -125,12 +126,12 @@ def measure_strips(
             rest,
             is_owned & inside,
         )
-        before += tl.sum(x * x, 1, keep_dims=True)
-        after += tl.sum(rest * rest, 1, keep_dims=True)
+        x_norms += tl.sum(x * x, 1, keep_dims=True)
+        rest_norms += tl.sum(rest * rest, 1, keep_dims=True)
         tl.store(columns_ptr + column, tl.sum(x * x, 0, keep_dims=True), inside)
         tl.store(columns_ptr + short + column, tl.sum(rest * rest, 0, keep_dims=True), inside)
-    tl.store(rows_ptr + 2 * block * rows + block_row, before, block_row < rows)
-    tl.store(rows_ptr + (2 * block + 1) * rows + block_row, after, block_row < rows)
+    tl.store(rows_ptr + 2 * block * rows + block_row, x_norms, block_row < rows)
+    tl.store(rows_ptr + (2 * block + 1) * rows + block_row, rest_norms, block_row < rows)
 
 
 @triton.jit
@@ -139,7 +140,7 @@ def quantize_strips(
     matrices: tl.constexpr, long: tl.constexpr, short: tl.constexpr, is_wide: tl.constexpr, rows: tl.constexpr,
     per_matrix: tl.constexpr, rank: tl.constexpr, bits: tl.constexpr, row_bytes: tl.constexpr,
 ):  # fmt: skip
-    # Quantizes a strip of the remainder, and packs its codes as `codes.pack_codes` does.
+    """Quantizes a strip of the remainder x - left right^T. As in `codes.pack_codes`, column c is in byte c % row_bytes."""
     matrix, block, row, block_row, exists = locate(long, rows, per_matrix, matrices)
     row_inverse = load_scale(row_scales_ptr + block * rows + block_row, exists, -1)
     half: tl.constexpr = 1 << (bits - 1)
@@ -179,13 +180,14 @@ def decode_strips(
             entries(codes_ptr, block, block_row, column % row_bytes, rows, row_bytes, is_wide), inside, 0
         )
         code = (packed.to(tl.int32) >> (column // row_bytes * bits % 8)) & ((1 << bits) - 1)
-        rest = (code - ((1 << bits) - 1) / 2) * row_scales
+        rest = (code - ((1 << bits) - 1) / 2) * row_scales  # levels around 0: -1.5 to 1.5 for two bits
         rest *= load_scale(column_scales_ptr + block * short + column, column < short, 1)
+        # An entry is 0 unless both its row and its column are flagged, and NaN if both are flagged as not finite.
         flags = row_flags & tl.load(column_flags_ptr + matrix * short + column, column < short, 0).to(
             tl.int32
         )
         if owned:
-            if block // owned == tl.load(worker_ptr):
+            if block // owned == tl.load(worker_ptr):  # an owner used its own blocks without quantization
                 rest = tl.load(
                     entries(owned_ptr, block % owned, block_row, column, rows, short, is_wide), inside, 0.0
                 )
@@ -198,18 +200,18 @@ def decode_strips(
 
 @triton.jit
 def eliminate_rows(gram_ptr, inverse_ptr, size: tl.constexpr, padded: tl.constexpr):
-    """Runs Gaussian elimination on one Gram matrix in registers."""
+    """Computes L^-1 for the Cholesky factor L of gram + shift I, by Gaussian elimination on [gram | I] in registers."""
     i, j = tl.arange(0, padded)[:, None], tl.arange(0, padded)[None, :]
     at, inside = (tl.program_id(0) * size + i) * size + j, (i < size) & (j < size)
     inverse = tl.where(i == j, 1.0, 0.0)
     gram = tl.load(gram_ptr + at, inside, 0.0) + shift * inverse
-    for k in range(size):
+    for k in range(size):  # Triton cannot index a tile, so masked sums pick out row and column k
         row = tl.sum(tl.where(i == k, gram, 0.0), 0, keep_dims=True)
         inverse_row = tl.sum(tl.where(i == k, inverse, 0.0), 0, keep_dims=True)
         pivot = tl.maximum(tl.sum(tl.where(j == k, row, 0.0)), shift)
-        below = tl.sum(tl.where((j == k) & (i > k), gram, 0.0), 1, keep_dims=True) / pivot
-        gram -= below * row
-        inverse = tl.where(i == k, inverse_row / tl.sqrt(pivot), inverse - below * inverse_row)
+        multipliers = tl.sum(tl.where((j == k) & (i > k), gram, 0.0), 1, keep_dims=True) / pivot
+        gram -= multipliers * row
+        inverse = tl.where(i == k, inverse_row / tl.sqrt(pivot), inverse - multipliers * inverse_row)
     tl.store(inverse_ptr + at, inverse, inside)
 
 

@@ -128,7 +128,11 @@ def update(
     dtype: jnp.dtype,
     after: int,
 ) -> tuple[jax.Array, ...]:
-    """Updates one leaf like `pallas.update`, and returns (parameters or update, h, mask[, age])."""
+    """Updates one leaf like `pallas.update`, and returns (parameters or update, h, mask[, age]).
+
+    `last` and `words` are the packed masks of the last step and of this one, and `total[first:]` has the kept entries' sums.
+    `aging` is empty or (ages, step length by age), followed by `after` arrays that only order the kernels.
+    """
     s = scalars_of(packed[:NUM_SCALARS])
     g_weight = packed[-1] * s.rule.rest1 if settings.scaled else s.rule.rest1
     aging = aging[: len(aging) - after]
@@ -143,7 +147,7 @@ def update(
     residual = semi_updated(h, g.astype(jnp.float32), holds_m, s.rule.b1, g_weight, settings.finite)
     new_h = jnp.where(s.ok, jnp.where(kept, m, residual), h)
     out = new_parameters(x, u, kept, s, settings, dtype)
-    if settings.select:
+    if settings.select:  # the two scalars after the usual ones are k of a full row and of the last
         k = packed[NUM_SCALARS + (jnp.arange(rows.count) == rows.count - 1)].astype(jnp.int32)
         new_last = jnp.where(s.ok, select_words(residual, k, rows=rows), pack(mask))
     else:

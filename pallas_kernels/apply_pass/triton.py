@@ -25,6 +25,7 @@ num_scalars = tl.constexpr(NUM_SCALARS)
 @triton.jit
 def adams(g, m_prev, g_in_v, rule_ptr, bias_correction: tl.constexpr):
     """Computes AdamS's (m_t, u_t) like `rule.adams`, with the coefficients at `rule_ptr`."""
+    # In order, these are b1, 1 - b1, b2, 1 - b2, eps, the bias correction's divisor of m, and its factor of v.
     m = tl.load(rule_ptr) * m_prev + tl.load(rule_ptr + 1) * g
     m_hat, m_prev_hat = m, m_prev
     if bias_correction != "none":
@@ -84,10 +85,10 @@ def apply_pass(
         theta = tl.load((theta_ptr if update else out_ptr) + at, mask=inside, other=0.0)
         x = theta.to(tl.float32)
 
-    rank = ranks(words)
-    if part < block:
-        whole = popcount(load_words(words_ptr, row * row_words, row_words, size))
-        rank += tl.sum(tl.where(tl.arange(0, row_words) < start, whole, 0))
+    rank = ranks(words)  # a kept entry's place among those of its row in the payload
+    if part < block:  # add the kept entries of the row's earlier parts
+        row_counts = popcount(load_words(words_ptr, row * row_words, row_words, size))
+        rank += tl.sum(tl.where(tl.arange(0, row_words) < start, row_counts, 0))
     kept &= rank < keeps(row, count, k, k_last)
     total = tl.load(total_ptr + tl.load(first_ptr) + row * k + rank, mask=kept, other=0.0).to(tl.float32)
 
@@ -102,10 +103,10 @@ def apply_pass(
         tl.store(age_ptr + at, tl.where(ok, older, age).to(tl.uint8), mask=inside)
     m_prev = tl.where(had_m, h, 0.0)
     m, u = adams(clipped if clip_all else ghat, m_prev, in_v, packed_ptr + 5, bias_correction)
-    rest = tl.load(packed_ptr + 6)
+    g_weight = tl.load(packed_ptr + 6)  # 1 - b1
     if scaled:
-        rest *= tl.load(packed_ptr + num_scalars + (2 if select else 0))
-    off_mask = semi_updated(h, g, had_m, tl.load(packed_ptr + 5), rest, finite)
+        g_weight *= tl.load(packed_ptr + num_scalars + (2 if select else 0))
+    off_mask = semi_updated(h, g, had_m, tl.load(packed_ptr + 5), g_weight, finite)
     new_h = tl.where(ok, tl.where(kept, m, off_mask), h)
 
     eta, decay = tl.load(packed_ptr + 3), tl.load(packed_ptr + 4)

@@ -39,7 +39,7 @@ def indices(
         def on_word(word, slot):
             def take_lowest_bit(state):
                 bits, slot = state
-                lowest = bits & (jnp.uint32(0) - bits)
+                lowest = bits & (jnp.uint32(0) - bits)  # popcount(lowest - 1) is this bit's index
                 out_ref[slot] = (word * 32 + popcount(lowest - 1) - row * rows.block).astype(jnp.uint16)
                 return bits ^ lowest, slot + 1
 
@@ -62,7 +62,9 @@ def mask(
     """Converts ascending column indices to a packed mask, like `pallas.mask`."""
 
     def on_row(row, columns_ref, words_ref):
+        # Each word consumes the next columns that fall into it. The state is (number j of the next column, its position).
         def position(j):
+            """Returns the flat position of the row's column number j, which for padding lies beyond the row."""
             column = columns_ref[row * rows.k + jnp.minimum(j, rows.k - 1)].astype(jnp.int32)
             return jnp.where(j < rows.k, row * rows.block + jnp.minimum(column, rows.block), rows.size)
 

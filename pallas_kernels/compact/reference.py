@@ -38,13 +38,13 @@ def cumsum_rows(x: jax.Array) -> jax.Array:
     block = min(n, _BLOCK)
     triangle = jnp.triu(jnp.ones((block, block), jnp.float32))
     blocks = n // block if n else 0
-    inside = jnp.dot(x.reshape(num_rows * blocks, block), triangle, precision=lax.Precision.HIGHEST)
-    inside = inside.reshape(num_rows, blocks, block)
-    if blocks > 1:
-        totals = jnp.pad(inside[:, :, -1], ((0, 0), (0, -blocks % _BLOCK if blocks > _BLOCK else 0)))
+    in_block = jnp.dot(x.reshape(num_rows * blocks, block), triangle, precision=lax.Precision.HIGHEST)
+    in_block = in_block.reshape(num_rows, blocks, block)
+    if blocks > 1:  # add the totals of all earlier blocks, which are a prefix sum again
+        totals = jnp.pad(in_block[:, :, -1], ((0, 0), (0, -blocks % _BLOCK if blocks > _BLOCK else 0)))
         before = cumsum_rows(totals) - totals
-        inside = inside + before[:, :blocks, None]
-    return inside.reshape(num_rows, n)
+        in_block = in_block + before[:, :blocks, None]
+    return in_block.reshape(num_rows, n)
 
 
 def _round_up_to_block(n: int) -> int:
@@ -98,7 +98,7 @@ def row_indices(words: jax.Array, k: int, starts: jax.Array | None = None) -> ja
     start, word = (a.reshape(-1).at[flat].get(mode="promise_in_bounds") for a in (starts, words))
     rank = (jnp.arange(k, dtype=jnp.int32)[None, :] - start).astype(jnp.uint32)
     position = jnp.zeros_like(rank)
-    # Bisect the word for its set bit number `rank`.
+    # Bisect the word for its set bit number `rank`: go to the upper half if the lower one has too few set bits.
     for half in (16, 8, 4, 2, 1):
         low = word & jnp.uint32((1 << half) - 1)
         below = lax.population_count(low)
@@ -255,6 +255,7 @@ def mask(columns: jax.Array, *, rows: Rows) -> jax.Array:
     columns = columns.reshape(rows.count, rows.k).astype(jnp.int32)
     row = jnp.arange(rows.count, dtype=jnp.int32)[:, None]
     at = row * rows.block + columns
+    # Padding gets a position beyond the last word, which the scatter drops. Adding distinct bits equals or-ing them.
     at = jnp.where((columns < rows.block) & (at < rows.size), at, rows.words * 32)
     bit = jnp.uint32(1) << (columns % 32).astype(jnp.uint32)
     return jnp.zeros((rows.words,), jnp.uint32).at[at // 32].add(bit, mode="drop")

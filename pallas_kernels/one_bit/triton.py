@@ -57,15 +57,18 @@ def sign(x):
 
 @triton.jit
 def send(message_ptr, x, start, k: tl.constexpr, height: tl.constexpr, width: tl.constexpr):
-    # Stores `few_bits.to_bits` of the k entries of x from `start` on, and returns them dequantized, with 0 elsewhere.
+    """Quantizes the k entries of x from `start` on like `few_bits.to_bits`, and returns them dequantized, 0 elsewhere.
+
+    The message is k sign bits, and a word with two bfloat16: the scale, which is the mean magnitude, and the first entry.
+    """
     place = places(height, width, width) - start
     others = (place > 0) & (place < k)
-    first, sizes = tl.sum(tl.where(place == 0, x, 0.0)), tl.where(others, tl.abs(x), 0.0)
-    total = tl.sum(sizes)
+    first, magnitudes = tl.sum(tl.where(place == 0, x, 0.0)), tl.where(others, tl.abs(x), 0.0)
+    total = tl.sum(magnitudes)
     # Whether the first entry holds nearly all of the squares, and so is sent as a float.
-    is_all = first * first > (first * first + tl.sum(sizes * sizes)) * nearly_all
-    scale = tl.where(is_all, total * (1 / (k - 1)), (total + tl.abs(first)) * (1 / k))
-    first = tl.where(is_all, first, tl.where(first >= 0, scale, -scale))
+    is_peak = first * first > (first * first + tl.sum(magnitudes * magnitudes)) * nearly_all
+    scale = tl.where(is_peak, total * (1 / (k - 1)), (total + tl.abs(first)) * (1 / k))
+    first = tl.where(is_peak, first, tl.where(first >= 0, scale, -scale))
     last = bfloat16_bits(scale) << 16 | bfloat16_bits(first)
     word = tl.arange(0, height * width // 32) - start // 32
     bits = pack_bits(tl.reshape(x >= 0, (height * width // 32, 32)))
@@ -145,6 +148,7 @@ def encode_bits(
         x = tl.where(tl.abs(x) < infinity, x, 0.0)
     left = tl.load(h_ptr + places(height, height, height))
     right = tl.load(h_ptr + places(width, width, height))
+    # The rotation is left @ (clip factor * x) @ right. Each product takes x in three bfloat16 parts, to keep its precision.
     low, middle, high = parts(tl.load(rates_ptr + 2 * worker) * x)
     low, middle, high = parts(tl.dot(left, high, tl.dot(left, middle, tl.dot(left, low))))
     x = tl.dot(high, right, tl.dot(middle, right, tl.dot(low, right)))
@@ -206,9 +210,9 @@ def combine_bits(
         total += tl.where(place == 0, first, tl.where(bits, scale, -scale))
     mean = total * (1 / senders)
     entries = m_ptr + program * row + tl.load(step_ptr + 2 * worker) * k + place
-    new = tl.load(rates_ptr + 2 * worker) * tl.load(entries) + mean
-    send(message_ptr + program * words, mean + tl.load(rates_ptr + 2 * worker + 1) * new, 0, k, k // 32, 32)
-    tl.store(entries, new, mask=tl.broadcast_to(tl.load(step_ptr + 2 * worker + 1), new.shape) != 0)
+    m = tl.load(rates_ptr + 2 * worker) * tl.load(entries) + mean
+    send(message_ptr + program * words, mean + tl.load(rates_ptr + 2 * worker + 1) * m, 0, k, k // 32, 32)
+    tl.store(entries, m, mask=tl.broadcast_to(tl.load(step_ptr + 2 * worker + 1), m.shape) != 0)
 
 
 @_triton.with_worker_axis
@@ -243,7 +247,7 @@ def decode_bits(
     height: tl.constexpr,
     width: tl.constexpr,
 ):
-    # One program rotates a row's signs back. The first entry may be a float, so its term is added apart.
+    """Rotates one row's message back, and stores the signs of the result in two bits each. A program takes one row."""
     written: tl.constexpr = height * width // signs_a_word
     program = tl.program_id(0).to(tl.int64)
     start = tl.load(step_ptr + 2 * (program // rows)) * k
@@ -256,8 +260,10 @@ def decode_bits(
     left = tl.load(h_ptr + places(height, height, height))
     right = tl.load(h_ptr + places(width, width, height))
     sums = tl.dot(tl.dot(left, q.to(tl.bfloat16)).to(tl.bfloat16), right)
+    # The first entry may be a float, so `q` omits it. Rotated back, it is the outer product of these rows of the rotation.
     down = tl.load(h_ptr + start // width * height + tl.arange(0, height)).to(tl.float32)
     across = tl.load(h_ptr + start % width * height + tl.arange(0, width)).to(tl.float32)
+    # The result is scale * sums + first * outer product. Unless first is larger it is +-scale, and the scale cancels.
     is_large = tl.abs(first) > scale
     unit = tl.where(is_large, tl.maximum(scale, tiny), 1.0)
     head = tl.where(is_large, first, sign(first).to(tl.float32))

@@ -75,6 +75,7 @@ def _narrow(key: jax.Array, need: jax.Array, interval: _Interval, few: int) -> _
         return jnp.log(jnp.maximum(count, 0.5).astype(jnp.float32) / jnp.maximum(need, 0.5))
 
     def step(state):
+        # log(count / need) is `excess` >= 0 at the low end and `lack` < 0 at the high end. The guess is that line's zero.
         i, current, excess, lack, was_enough = state
         guess = _bits_to_float(current.low) + (_bits_to_float(current.high) - _bits_to_float(current.low)) * (
             excess / (excess - lack)
@@ -91,6 +92,7 @@ def _narrow(key: jax.Array, need: jax.Array, interval: _Interval, few: int) -> _
             jnp.where(raise_low, count, current.reached),
             jnp.where(drop_high, count, current.above),
         )
+        # The Illinois rule: if one end moves twice in a row, halve the other's value, so that the guesses do not stall.
         lack = jnp.where(enough, jnp.where(was_enough, lack / 2, lack), ratio)
         excess = jnp.where(enough, ratio, jnp.where(was_enough, excess, excess / 2))
         return i + 1, new, excess, lack, enough
@@ -119,7 +121,7 @@ def select(x: jax.Array, k: jax.Array | int, valid: jax.Array | None = None) -> 
     """
     num_rows, width = x.shape
     key = lax.bitcast_convert_type(jnp.abs(x.astype(jnp.float32)), jnp.int32)
-    key = jnp.where(key > _INFINITY, -1, key)
+    key = jnp.where(key > _INFINITY, -1, key)  # NaN; a key of -1 is below every threshold
     if valid is not None:
         key = jnp.where(valid, key, -1)
 
@@ -172,6 +174,7 @@ def _finish_search(
     candidates = key.reshape(-1).at[row * width + row_indices(words, few)].get(mode="promise_in_bounds")
     count = jnp.sum(lax.population_count(words), axis=1, keepdims=True).astype(jnp.int32)
     candidates = jnp.where(jnp.arange(few, dtype=jnp.int32)[None, :] < count, candidates, -1)
+    # The keys above the interval are taken for sure, so the copy needs that many fewer.
     remaining = _Interval(
         interval.low, interval.high, interval.reached - interval.above, jnp.zeros_like(interval.above)
     )

@@ -71,6 +71,8 @@ def largest(x, candidate, k, key_bits: tl.constexpr):
     # From a key to the bits of a float32 that is proportional to its value.
     shift: tl.constexpr = 13 if x.dtype == tl.float16 else 31 - key_bits
     log_k = log(k)
+    # Search the threshold key in [low, high), where `reached` keys are >= low and `above` are >= high. log(count / k) is
+    # `excess` at low and `lack` at high, and each trial is the zero of the line between them (regula falsi).
     step, low, high, reached, above = 0, 0, tl.max(key) + 1, -1, 0
     excess = (log(tl.full((), x.numel, tl.int32)) - log_k).to(tl.float32)
     lack = (log(tl.full((), 0, tl.int32)) - log_k).to(tl.float32)
@@ -80,12 +82,13 @@ def largest(x, candidate, k, key_bits: tl.constexpr):
         guess = at_low + (at_high - at_low) * (excess / (excess - lack))
         trial = guess.to(tl.int32, bitcast=True) >> shift
         trial = tl.where(step < GUESSES, trial, low + ((high - low) >> 1))
-        if stalled:
+        if stalled:  # the last trial fell into a gap between keys, so try the largest key below it
             trial = tl.max(tl.where(key < high, key, -1))
         trial = tl.minimum(tl.maximum(trial, low + 1), high - 1)
         # As `pallas._count_at_least`.
         count = x.numel - tl.sum(((key - trial).to(tl.uint32) >> 31).to(tl.int32))
         enough, ratio = count >= k, (log(count) - log_k).to(tl.float32)
+        # If one end moves twice in a row, the other's value is scaled down (Anderson-Bjorck), or it would never move.
         weight = 1 - ratio / tl.where(enough, excess, lack)
         weight = tl.where(weight > 0, weight, 0.5)
         weight = tl.where(enough == was_enough, weight, 1.0)
@@ -97,6 +100,7 @@ def largest(x, candidate, k, key_bits: tl.constexpr):
     if reached == k:
         words = pack_bits(key >= low)
     else:
+        # There are ties at the threshold: take all larger keys, and fill up to k with the first tied ones.
         words = pack_bits(key > low)
         tied = pack_bits(key == low)
         number = popcount(tied)

@@ -82,7 +82,7 @@ class Checkpoints:
             self.folder = held.guard_writes(self.folder)
         self._store = open_store(self.folder)
         self._held, self._disks = held, held.disks if held else Disks()
-        # Without the lock nobody has found out whether the hosts see the same files.
+        # The ranks on a disk share the reading of checksums. Without the lock the disks are unknown, and rank 0 reads alone.
         is_known = held is not None or isinstance(self.folder, BucketPath)
         self._verifiers = self._disks.ranks_with(jax.process_index()) if is_known else [0]
         self._not_on_this_disk: set[int] = set()
@@ -260,7 +260,7 @@ class Checkpoints:
         reader.require_params()
         restarted = reader.restarted_leaves(init)  # first, so that two whole states are never in memory
         to_read, convert = make_resize(resize, to_resize, wanted) if resize and to_resize else (wanted, None)
-        # A resize needs leaves of the saved shapes in their place.
+        # Restarted leaves are not read. A resize gets zeros of the saved shapes for them, which are replaced afterwards.
         not_read = {
             "params": {},
             "opt_state": zeros_of(to_read["opt_state"], restarted) if convert else restarted,
@@ -285,7 +285,7 @@ class Checkpoints:
     def _validate(
         self, step: int | None, wanted: Mapping[str, Any], config: Config, resize: Resize | None
     ) -> tuple[Saved, dict[str, Any] | None]:
-        """Validates a checkpoint against this run. Returns it, and the trees to read if they need resizing."""
+        """Adapts a checkpoint's metadata to changed settings, and validates it. Returns it, and any trees to resize."""
         saved = self._load_metadata(step)
         if saved.restarts_optimizer(config):
             saved.restart_optimizer(wanted["opt_state"])

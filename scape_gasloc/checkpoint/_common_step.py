@@ -57,6 +57,7 @@ def require_first_is_newest(folder: Place, steps: Sequence[int], disks: Disks) -
         for step in reversed(later):
             if not (_integrity.why_unfinished(saved := folder / str(step)) or _integrity.find_damage(saved)):
                 meta = _read_meta(saved)
+                # It is harmless if it is the very next save after rank 0's newest: the run died between the two commits.
                 was_interrupted = (
                     step == later[0] and "attempt" in meta and meta.get(FOLLOWS, newest) == newest
                 )
@@ -92,14 +93,15 @@ def newest_common(
         return "" if problem else identity_of(_read_meta(saved))
 
     lacking: dict[int, list[int]] = {}
-    saves, newest = {}, steps[-1]
+    ids, newest = {}, steps[-1]
     for step in reversed(steps):
         saved = folder / str(step)
-        saves[step] = disks.on_each(functools.partial(identify, saved, problems(saved)[jax.process_index()]))
-        lacking[step] = [rank for rank, save in enumerate(saves[step]) if not save or save != saves[step][0]]
-        if step == newest and (not lacking[step] or saves[step][0].startswith("whole")):
+        ids[step] = disks.on_each(functools.partial(identify, saved, problems(saved)[jax.process_index()]))
+        lacking[step] = [rank for rank, save in enumerate(ids[step]) if not save or save != ids[step][0]]
+        # All have the newest, or it is complete on a single disk (see `identity_of`), from which it can be sent.
+        if step == newest and (not lacking[step] or ids[step][0].startswith("whole")):
             break
-        if step not in steps[-2:] and saves[step][0] not in ("", saves[newest][0]):
+        if step not in steps[-2:] and ids[step][0] not in ("", ids[newest][0]):
             break  # a host that was away since an earlier attempt must not take the run back that far
         if not lacking[step]:
             note(

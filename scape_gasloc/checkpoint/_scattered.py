@@ -85,6 +85,7 @@ def assemble(
     def region(x: _Transfer) -> Block:
         return x.block if x.part is None else x.part[worker_axes:]
 
+    # In each turn a rank supplies at most one piece: a saved `part` from its disk, or without one its own shard so far.
     for transfers in _schedule(_transfers(leaf, readers, workers)):
         to_send = (shards[x.block] if x.part is None else read(x.part) for x in transfers if x.source == rank)
         data = next(to_send, np.zeros(0, dtype))

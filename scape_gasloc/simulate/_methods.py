@@ -74,6 +74,7 @@ def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
     optimizer = method.optimizer
     if not method.in_rounds:
         wire = optimizer.wire(params, num_workers=workers, step=None)
+        # An all-gather sends its operand to W - 1 others. What it carries besides the masks follows the all-reduce.
         masks = wire.mask_bytes // max(workers - 1, 1)
         late, scattered = wire.all_gather_operand - masks, wire.reduce_scatter_operand
         return Exchange(wire.total_bytes, wire.all_reduce_operand, masks, late, scattered_bytes=scattered)

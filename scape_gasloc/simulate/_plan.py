@@ -58,6 +58,7 @@ class Plan:
     def for_config(self, config: Config) -> "Plan":
         """Returns the plan of the same model with other settings, on the same kind of nodes and links."""
         workers, own = config.linked_workers, self.config
+        # The time per token falls with a worker's devices, and changes by `_REMAT` if recomputation is switched.
         secs = self.token_secs * (own.mesh.devices / own.linked_workers) / (config.mesh.devices / workers)
         secs *= _REMAT ** (config.model.build().remat - own.model.build().remat)
         nodes, steps = min(self.num_links, workers), config.outer.steps_per_round
@@ -106,7 +107,7 @@ class Plan:
         if not config.optimizer.overlap:
             return step
         hidden = hidden_secs(config, step.exposed_secs, step.compute_secs, bool(self.device or self.card))
-        hidden *= 1 - config.schedule.warmup_fraction
+        hidden *= 1 - config.schedule.warmup_fraction  # overlap starts after the warm-up
         with_prediction = step.update_secs + cast(float, machine.update_secs)
         return dataclasses.replace(step, exposed_secs=step.exposed_secs - hidden, update_secs=with_prediction)
 
@@ -127,21 +128,25 @@ class Plan:
         config, model = self.config, self.config.model.build()
         if card := self.device or self.card:
             return _hardware.compression_secs(card, model) / config.mesh.devices_of_worker
+        # Training on this many tokens takes as many FLOPs as the compression.
         tokens = _hardware.compression_flops(model) / _hardware.flops_per_token(model, config.data.length)
         # Each replica compresses the whole gradient.
         replicas = config.mesh.workers * config.mesh.replicas / self.workers
         return _COMPRESSION_OVER_PRODUCTS * tokens * self.token_secs * replicas
 
     def _link_share(self, method: Method) -> float:
-        """Returns a worker's bytes over those that leave its node."""
-        workers, local = self.workers, self.workers / self.num_links
+        """Returns the fraction of its node's bandwidth that a worker gets: its bytes over all bytes that leave the node."""
+        workers, per_node = self.workers, self.workers / self.num_links
         if not method.in_rounds:
             params = models.abstract_params(self.config.model.build())
             wire = method.optimizer.wire(params, num_workers=workers)
             return wire.total_bytes / node_bytes(wire, workers, self.num_links)
-        direct = local * (workers - local) / (workers - 1)  # messages to random peers, or of an all-to-all
+        # Messages to random peers, or of an all-to-all: each of the node's workers has W - 1 equally likely receivers, of
+        # which W - per_node are on other nodes. So `direct` times one worker's bytes leave the node.
+        direct = per_node * (workers - per_node) / (workers - 1)
         if not method.optimizer.pool(workers).all_reduce:
             return 1 / direct
+        # A ring leaves the node once. A quantized all-reduce is half all-to-all and half ring: (direct + 1) / 2 times.
         return 1.0 if method.optimizer.mixer.payload.lossless else 2 / (direct + 1)
 
     def curve(

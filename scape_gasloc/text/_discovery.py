@@ -23,7 +23,7 @@ _FORMATS: dict[str, Format] = {
     ".parquet": "parquet",
     ".arrow": "arrow",
 }
-_VAGUE = (".txt", ".text", "", ".dat", ".data", ".log", ".csv")  # whose content decides
+_VAGUE = (".txt", ".text", "", ".dat", ".data", ".log", ".csv")  # suffixes that do not tell the format
 _ACCESSORY = re.compile(r"(^|/)(readme|licen[cs]e|requirements|([^/]*[_.-])?(merges|vocab|log))\b[^/]*\Z")
 _ABOUT = re.compile(r"(^|/)(readme|licen[sc]e|copying)[^/]*$", re.IGNORECASE)
 _JSON_KEY = re.compile(r'"([^"\n]{1,80})"\s*:\s*["\[{]')
@@ -35,24 +35,24 @@ _FEW_FILES = 5  # scripts and readmes, which are no corpus
 
 
 def detect_format(path: pathlib.Path, column: str, separator: str, encoding: str) -> Format:
-    """Returns the format that a file's name says. A .txt file may also be a table or JSON that has the column."""
-    suffix, start = suffixes(path.name)[0], b""
+    """Returns a file's format by its suffix, or by its content if the suffix is vague: a .txt may hold JSON or a table."""
+    suffix, magic = suffixes(path.name)[0], b""
     with contextlib.suppress(Damaged), open_text(path, encoding) as (file, _):
-        start = file.buffer.read(512)
-    if is_lfs_pointer(start):
+        magic = file.buffer.read(512)
+    if is_lfs_pointer(magic):
         raise Unreadable(f"{path} is only a pointer of Git LFS. Run `git lfs pull` there.")
-    if _OTHER_KINDS.match(start):
+    if _OTHER_KINDS.match(magic):
         advice = "Unpack it, or save it as text or CSV."
         raise Unreadable(f"{path} is an archive, a PDF or an office file. {advice}")
-    named = "parquet" if start.startswith(b"PAR1") else _FORMATS.get(suffix, "text")
-    if suffix not in _VAGUE or named == "parquet" or (separator and named == "text"):
-        return named
+    by_name = "parquet" if magic.startswith(b"PAR1") else _FORMATS.get(suffix, "text")
+    if suffix not in _VAGUE or by_name == "parquet" or (separator and by_name == "text"):
+        return by_name  # A separator of documents is only given for plain text.
     head = read_head(path, encoding)
-    if columns_to_read(_json_keys(head), column):
+    if columns_to_read(_json_keys(head), column):  # it begins like JSON, and has a key to read
         return "json"
     header = _tables.find_header(head.partition("\n")[0], column)
-    fits = _tables.rows_fit(head, header) if header and header.lines and header.names[1:] else []
-    return "table" if len(fits) > 1 and all(fits) else named
+    rows_have_width = _tables.rows_fit(head, header) if header and header.lines and header.names[1:] else []
+    return "table" if len(rows_have_width) > 1 and all(rows_have_width) else by_name
 
 
 def is_lfs_pointer(head: bytes) -> bool:

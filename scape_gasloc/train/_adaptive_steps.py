@@ -53,7 +53,7 @@ class Pace:
         recent = self._timings[-ADAPT_EVERY:]  # a link that became slower in between counts as it is now
         rounds, self._timings = [number for number, _, _ in recent], []
         message = self.choose(rounds, self._gather(np.array([times[1:] for times in recent], np.float32)))
-        self._every = ADAPT_EVERY if message else min(2 * self._every, MAX_EVERY)
+        self._every = ADAPT_EVERY if message else min(2 * self._every, MAX_EVERY)  # back off while stable
         return message
 
     def steps_of_next_round(self) -> list[int]:

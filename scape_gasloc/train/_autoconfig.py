@@ -39,8 +39,8 @@ _OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.rule", "optimi
 def pick_workers(config: Config, chosen: Collection[str], processes: int) -> dict[str, Any]:
     """Picks one worker per GPU, or per process on CPUs. Call it before `prepare_for`."""
     mesh, count = config.mesh, processes
-    rows = 0 if "data.global_batch" in chosen else config.data.accumulate  # the fewest of a device
-    if not {"mesh.data", "mesh.worker"}.isdisjoint(chosen):
+    rows = 0 if "data.global_batch" in chosen else config.data.accumulate  # per device; 0 keeps the batch
+    if not {"mesh.data", "mesh.worker"}.isdisjoint(chosen):  # the user has set the workers
         return {"data.global_batch": mesh.batch_parts * rows} if rows else {}
     if devices := count_accelerators(config, processes):
         count = max(1, devices // (mesh.replicas * mesh.devices_of_worker))
@@ -65,7 +65,7 @@ def pick_settings(config: Config, chosen: Collection[str], gpu: Device | None = 
     for pick in (*of_method, *of_run, _pick_accumulation, _pick_whitening, _pick_intervals):
         values = {key: value for key, value in pick(config, inputs).items() if key not in chosen}
         config, picked = update(config, values), picked | values
-    # onebit has less than half the state.
+    # If the run does not fit with the picked optimizer, pick again with the original one: onebit has under half the state.
     if picked.get("optimizer.bits") and not fits_with_checkpoint(config, gpu):
         rest = pick_settings(original, {*chosen, "optimizer.name"}, gpu)
         return {"optimizer.name": original.optimizer.name} | rest
@@ -159,10 +159,11 @@ def _token_budget(config: Config, data: preflight.Data | None) -> int:
 
 
 def _pick_batch(config: Config, given: _Inputs) -> dict[str, Any]:
+    """Picks a power of two of rows per micro-batch that gives about `_STEPS` steps, and at least four in an epoch."""
     shards, length = config.mesh.batch_parts * config.data.accumulate, config.data.length
-    fewest, most = (512, 1024) if _on_cpu(given.gpu) else (4096, 2**18)
-    wanted, one_pass = _token_budget(config, given.data), _epoch_tokens(config, given.data)
-    tokens = min(max(wanted / _STEPS, fewest), most, one_pass / 4)
+    min_tokens, max_tokens = (512, 1024) if _on_cpu(given.gpu) else (4096, 2**18)
+    budget, one_pass = _token_budget(config, given.data), _epoch_tokens(config, given.data)
+    tokens = min(max(budget / _STEPS, min_tokens), max_tokens, one_pass / 4)
     return {"data.global_batch": shards * 2 ** max(0, math.floor(math.log2(tokens / (shards * length))))}
 
 
@@ -177,6 +178,7 @@ def _cpu_step_limit(config: Config, gpu: Device | None) -> float:
 
 
 def _pick_steps(config: Config, given: _Inputs) -> dict[str, Any]:
+    """Picks enough steps for the token budget, within the time limit on a CPU, and in whole rounds if there are any."""
     data, chosen, gpu = given
     steps = min(math.ceil(_token_budget(config, data) / config.tokens_per_step), _cpu_step_limit(config, gpu))
     steps = config.run.steps if "run.steps" in chosen else _STEPS if config.swarm.is_on else int(steps)
@@ -232,7 +234,7 @@ def _pick_intervals(config: Config, given: _Inputs) -> dict[str, Any]:
     """Picks how often to log, evaluate and checkpoint, and how many batches to evaluate."""
     steps, tokens = config.run.steps, config._eval_rows * config.data.length
     flops = _CORE_FLOPS * cores()
-    in_a_line = math.ceil(_LINE_SECS * flops / _step_flops(config)) if _on_cpu(given.gpu) else math.inf
+    line_steps = math.ceil(_LINE_SECS * flops / _step_flops(config)) if _on_cpu(given.gpu) else math.inf
     fewest = 16 * config.data.length  # A row of a chat may have few targets.
     batches = math.ceil(min(max(_EVALUATED * steps * config.tokens_per_step, fewest), 2**21) / tokens)
     return {
@@ -241,5 +243,5 @@ def _pick_intervals(config: Config, given: _Inputs) -> dict[str, Any]:
         "eval.final_batches": batches,
         "eval.every": max(10, math.ceil(steps / 4)),
         "checkpoint.every": min(1000, max(50, math.ceil(steps / 4))),
-        "log.every": min(20, math.ceil(steps / 30), in_a_line),
+        "log.every": min(20, math.ceil(steps / 30), line_steps),
     }

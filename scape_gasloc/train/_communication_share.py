@@ -44,7 +44,7 @@ class CommunicationShare:
             return {}
         exposed = sum(map(self._link.exchange_secs, sent))
         if self._config.outer.delay and jax.default_backend() != "cpu":
-            # The delayed steps run beside the exchange, and the others fill the rest.
+            # The delayed steps hide part of the exchange. A step's time follows from the others, which fill the remainder.
             delayed = self._config.outer.delay * len(sent)
             hidden = delayed * max(0.0, secs - exposed) / (steps - delayed)
             exposed = max(exposed - hidden, exposed * exposed_despite_delay(self._config))
@@ -61,14 +61,14 @@ class CommunicationShare:
         if not on_gpu:
             compute_share = record.get("passes_secs", 0.0) * steps / secs
         elif share < _SATURATED_SHARE:
-            compute_share = 1.0
+            compute_share = 1.0  # the link has idle time, so the devices set the pace
         elif "flops_utilisation" in record:
             # The link sets the pace, so the step's time says nothing about the devices.
             compute_share = min(1.0, record["flops_utilisation"] / UTILISATION)
         else:
             return {}
-        overlapped = np.clip((record["step"] - overlap_start(config)) / steps, 0, 1)
-        return {EXPOSED: float(share - overlapped * hidden_secs(config, share, compute_share, on_gpu))}
+        after_start = np.clip((record["step"] - overlap_start(config)) / steps, 0, 1)
+        return {EXPOSED: float(share - after_start * hidden_secs(config, share, compute_share, on_gpu))}
 
     def advice(self, record: Mapping[str, Any]) -> str | None:
         """Returns a line of advice, once, when communication keeps taking a notable share."""
@@ -91,6 +91,7 @@ class CommunicationShare:
         assert link is not None
 
         def gain(fewer_bytes: float) -> float:
+            """Returns the share of the run's time that sending only `fewer_bytes` would save."""
             shorter = record[SHARE] * (1 - link.exchange_secs(fewer_bytes) / link.exchange_secs(sent))
             return min(shorter, record.get(EXPOSED, 1.0))
 
@@ -120,6 +121,7 @@ class CommunicationShare:
             return 0.0
         if memory_problem(update(self._config, {"optimizer.overlap": True})):
             return 0.0
+        # Each step is shorter by the hidden share, but delayed gradients need `EXTRA_STEPS` times as many steps.
         return 1 - EXTRA_STEPS * (1 - hidden_secs(self._config, share, 1 - share, on_gpu))
 
     def _remedy_for_rounds(self, record: Mapping[str, Any]) -> str:

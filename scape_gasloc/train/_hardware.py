@@ -122,7 +122,7 @@ def compression_flops(model: models.Config) -> float:
 
 def compression_secs(device: Device, model: models.Config) -> float:
     """Estimates the seconds that `optimizer.bits` adds to a step, ignoring its small QR decompositions."""
-    # The kernels multiply in three passes of TF32, each at half the peak. An older card's peak is that of float32.
+    # The kernels take three TF32 products, each at half the peak rate: 6 times as long. An older card's peak is float32's.
     slowdown, moved = (
         (6, _COMPRESS_BYTES) if device.capability >= MIN_CAPABILITY else (1, _COMPRESS_XLA_BYTES)
     )

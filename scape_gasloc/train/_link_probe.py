@@ -56,6 +56,7 @@ def measure_link(setup: Setup) -> Link | None:
         wire = setup.tx.wire(params, num_workers=workers)
         message, scatters = wire.total_bytes, wire.reduce_scatter_operand > 0
     largest, size = min(max(message, _MIN_BYTES), _MAX_BYTES), float(_FIRST_BYTES)
+    # An empty exchange measures the latency. Then sizes grow, up to the run's message or until one takes long enough.
     link = Link((0.0,), (_time_exchange(setup, 0, scatters),))
     while link.sent_bytes[-1] < largest and link.secs[-1] - link.secs[0] < _TARGET_SECS / 2:
         link = Link((*link.sent_bytes, size), (*link.secs, _time_exchange(setup, size, scatters)))

@@ -69,7 +69,7 @@ def estimate_memory(
     on_gpu = jax.default_backend() != "cpu" if on_gpu is None else on_gpu
     parameters, memory = _local_size(config), _estimate_one_worker(config, on_gpu)
     sharing = -(-config.mesh.devices // (devices or devices_for(config, config.mesh.devices)))
-    if sharing > 1:
+    if sharing > 1:  # this many workers share a device
         memory = _scale_to_workers(config, memory, sharing, parameters, vmaps_workers(config, on_gpu))
     else:  # The update works in the memory that all but the final gradients have left.
         freed = memory.activations_bytes + memory.gradients_bytes - _F32 * parameters
@@ -188,7 +188,8 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
     queries, keys = heads * model.head_size, model.kv_heads * model.head_size / tensor
     normed, is_grouped = queries + keys if model.has_qk_norm else 0, keys < queries
     scores = 0 if _has_attention_kernel(config, on_gpu) else heads * config.data.length
-    # A layer that is recomputed, or that the CPU's kernels compute.
+    # `fused` is the bytes of a layer that is recomputed, or that the CPU's kernels compute.
+    # `10 * width` below assumes that the heads together are as wide as the model. This adds what wider heads need.
     beyond_width = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
     fused = itemsize * (10 * width + (6 if model.family == "gpt" else 4) * ff + beyond_width + normed)
     if model.remat:  # its input, and on a CPU a share of the one layer that is being recomputed
@@ -222,14 +223,14 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     optimizer, kind = config.optimizer, OPTIMIZERS[config.optimizer.name]
     wants_kernels = kind.takes("implementation") and optimizer.implementation != "xla"
     has_kernels = wants_kernels and old_gpu_reason() is None
-    is_plain = kind.compresses and not (has_kernels and config.mesh.devices_of_worker == 1)
-    # These figures are fitted to XLA's programs.
+    in_plain_jax = kind.compresses and not (has_kernels and config.mesh.devices_of_worker == 1)
+    # The bytes per parameter below are fitted to XLA's compiled programs.
     if config._bits:
         per_parameter = 15 if on_gpu else 16
     elif not on_gpu:
         per_parameter = _F32
-    elif optimizer.whiten or (is_plain and not optimizer.sharded):
-        per_parameter = 13 if optimizer.whiten and is_plain else 8
+    elif optimizer.whiten or (in_plain_jax and not optimizer.sharded):
+        per_parameter = 13 if optimizer.whiten and in_plain_jax else 8
     elif optimizer.sharded:  # the new bfloat16 copy of the parameters
         per_parameter = 1 + _BF16
     else:  # the parameters that a round receives
@@ -244,6 +245,7 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
     """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
     optimizer, workers, kind = config.optimizer, config.mesh.data, OPTIMIZERS[config.optimizer.name]
+    # SCAPE counts in one byte for how many steps an entry was not sent, if its rule needs that.
     age_bytes = 1 if optimizer.staleness_power > 0 or optimizer.rule != "paper" else 0
     # What differs between workers can be offloaded: the residual, and moments and masters of the rows that they own.
     if optimizer.sharded or optimizer._replays:
@@ -339,6 +341,7 @@ def _needed_bytes(config: Config, gpu: Device | None = None) -> int:
     devices = _device_count(config, gpu)
     sharing = min(devices, jax.local_device_count()) if _on_cpu(gpu) else 1
     estimate = estimate_memory(config, on_gpu=not _on_cpu(gpu), devices=devices)
+    # Only the first device holds a swarm's buffers.
     return (estimate.total_bytes - estimate.swarm_bytes) * sharing + estimate.swarm_bytes
 
 

@@ -44,7 +44,7 @@ def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolut
     if processes == 1 or (nodes := _count_hosts(keeps_layout=is_fixed or on_tpu)) == 1:
         return lambda run: run
     is_open = _LAYOUT.isdisjoint(now.given)
-    # Whether another process was given a layout, while this one was not.
+    # If only some processes were given a layout, the others must not derive a different one.
     is_fixed_elsewhere = not all(of_all("layout", "open" if is_open else "")) and is_open
     devices = _count_devices(config, processes)
 
@@ -63,7 +63,7 @@ def _lay_out(now: Resolution, nodes: int, processes: int, available: int) -> dic
         batch = devices * data.accumulate if picks_batch else data.global_batch
         accumulate = data.accumulate
         if "data.accumulate" not in now.given and not picks_batch:
-            # A micro-batch must not outgrow the configuration's, which fits its devices.
+            # Take the fewest micro-batches that are no larger than the configured ones, which are known to fit in memory.
             rows, most = max(batch // devices, 1), batch // (config.mesh.devices * accumulate)
             accumulate = rows // largest_divisor(rows, most)
         if devices % processes == 0 and batch % (devices * accumulate) == 0:

@@ -22,16 +22,18 @@ def hidden_secs(config: Config, exchange_secs: float, compute_secs: float, on_gp
         return 0.0
     if not (on_gpu and config.optimizer.bits):
         return min(exchange_secs, compute_secs)
-    # The all-to-all has the first half of the micro-batches, or the only one's forward pass. The all-gather has the rest.
+    # The exchange has two halves. The all-to-all overlaps the first half of the micro-batches, or with only one its forward
+    # pass, a third of the time. The all-gather overlaps the rest.
     first_secs = (accumulate // 2 / accumulate or 1 / 3) * compute_secs
     return min(exchange_secs / 2, first_secs) + min(exchange_secs / 2, compute_secs - first_secs)
 
 
 def exposed_despite_delay(config: Config) -> float:
-    """Returns the share of a round's exchange that no `outer.delay` hides, since XLA runs one collective beside a loop."""
+    """Returns the share of a round's exchange that `outer.delay` cannot hide: XLA overlaps only one of its collectives."""
     pool = make_outer(config).pool(config.mesh.worker)
-    # It does so neither if a conditional chooses the peers, nor if the message has to wait for int4's sample.
+    # Nothing overlaps if a conditional chooses the peers, or if the message has to wait for int4's sample.
     if len(pool.graphs) > 1 or config.outer._is_modulo:
         return 1.0
     is_averaged = pool.all_reduce and config.outer.payload_density == 1
+    # An average takes one collective, or two if it is quantized. Gossip takes one for each message.
     return 1 - 1 / max(1, 1 + config.outer.has_residual if is_averaged else len(pool.graphs[0].messages))

@@ -144,10 +144,11 @@ class DataParallel(Method):
     def __init__(self, setup: Setup):
         self._setup = setup
         self._note: Callable[[str], Any] = print
-        self._steps_to_compile_for = 0  # from `start_at` to the first step
-        self._steps_after_first = 0  # from the first step to the second, if that starts the other compilation
-        self._steps_until_overlap = 0
-        self._resumes_at_end = False
+        # `start_at` sets these, except `_steps_after_first`. The first two tell `_prepare_programs` when to compile.
+        self._steps_to_compile_for = 0  # the steps left in the run; 0 once the first has begun
+        self._steps_after_first = 0  # the steps left, while the final density's compilation is deferred
+        self._steps_until_overlap = 0  # counts down, and is negative once overlap has begun
+        self._resumes_at_end = False  # whether the restored checkpoint is that of the last step
 
     def start_at(self, step: int, note: Callable[[str], Any]) -> None:
         self._note, self._steps_to_compile_for = note, self._setup.config.run.steps - step
@@ -186,12 +187,12 @@ class DataParallel(Method):
     def _prepare_programs(self, params: Params, opt_state: OptState, batch: Batch) -> None:
         """Announces a step that compiles. Starts the final density's program before the first step, or else the second."""
         left, self._steps_to_compile_for = self._steps_to_compile_for, 0
-        if left and self._can_defer_compile(left):
+        if left and self._can_defer_compile(left):  # the first step, with a long density warm-up ahead
             self._note("compiling the step ...")
             self._steps_after_first = left - 1
-        elif left:
+        elif left:  # the first step, which starts to compile both programs
             self.before_first(params, opt_state, batch, left)
-        elif self._steps_after_first:
+        elif self._steps_after_first:  # the second step, which starts the deferred compilation
             self._precompile_final_step(params, opt_state, batch, self._steps_after_first)
             self._steps_after_first = 0
         elif self._setup.config.optimizer.overlap and self._steps_until_overlap == -1:
@@ -208,8 +209,8 @@ class DataParallel(Method):
     def _can_defer_compile(self, left: int) -> bool:
         """Returns whether the final-density program can compile after the first step. It would stall other processes."""
         config = self._setup.config
-        warm_up = config._density_warmup_steps - (config.run.steps - left)
-        return jax.process_count() == 1 and _LONG_WARM_UP <= warm_up < left
+        warm_up_left = config._density_warmup_steps - (config.run.steps - left)
+        return jax.process_count() == 1 and _LONG_WARM_UP <= warm_up_left < left
 
     def _precompile_final_step(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> bool:
         """Starts to compile the final density's program if the `left` steps need one. Returns whether they do."""

@@ -187,7 +187,7 @@ class Rounds(Method):
     def failure(self, step: int, opt_state: OptState) -> str | None:
         counts = (opt_state.round, opt_state.skipped, opt_state.steps, skipped_steps(opt_state))
         rounds, dropped, steps, skipped = all_gather(np.stack([own_bits(x) for x in counts], axis=1)).T
-        if np.any((dropped < rounds) & (skipped < steps)):
+        if np.any((dropped < rounds) & (skipped < steps)):  # some worker has made progress
             return None
         return (
             f"every round of every worker was dropped, or all its steps skipped: in {rounds.max()} rounds none had finite "
@@ -269,11 +269,12 @@ class Rounds(Method):
         before, now = ((x.local_steps, x.adapt, x.fewest_steps) for x in (saved.config.outer, self._outer))
         if before != now:
             self._pace = Pace(self._outer, pool, self._local_slice)
+        # Workers whose step counts differ from the run's need the run's clock for their schedules (_run_clock.py).
         self._is_clocked |= bool(np.any(all_gather(own_bits(state.steps)) != saved.step))
         if pool.all_reduce and outer.mixer.averages and not make_outer(saved.config).mixer.averages:
             # Averaging pseudo-gradients would never remove the disagreement that SPICE has left.
-            leader, learned = Leader(self._round.mesh), (state.params, state.anchor, state.outer.outer)
-            params, anchor, chain = leader.set_on_workers(learned, leader.mean(learned))
+            leader, trees = Leader(self._round.mesh), (state.params, state.anchor, state.outer.outer)
+            params, anchor, chain = leader.set_on_workers(trees, leader.mean(trees))
             state = state._replace(params=params, anchor=anchor, outer=state.outer._replace(outer=chain))
         return state
 

@@ -66,7 +66,8 @@ class Stack(NamedTuple):
 
     def shard_bytes(self, blocks: Blocks) -> int:
         """Returns the size of one worker's shard of both factors and the remainder, with their scales."""
-        # Every scale takes one byte. A block has one for each row and for each column.
+        # A row of a low-rank factor has its codes and a one-byte scale, or nothing at rank 0. A block holds rows of the
+        # first factor, the remainder's codes, and a scale for each row and column. The second factor is sharded by rows.
         a_row_bytes, b_row_bytes = (rank and rank * FACTOR_BITS // 8 + 1 for rank in self.ranks)
         block_bytes = blocks.rows * (a_row_bytes + blocks.row_bytes + 1) + self.short
         return blocks.num_owned * block_bytes + -(-self.count * self.short // blocks.workers) * b_row_bytes

@@ -89,7 +89,7 @@ class GradientFlow:
         if not is_product or Kind.GRADIENT not in operands or Kind.OTHER not in operands:
             return False
         mask = eqn.invars[operands.index(Kind.OTHER)]
-        if (value := self._constant(mask)) is None:
+        if (value := self._constant(mask)) is None:  # unknown: suspect it if it spans rows and columns
             return sum(n > 1 for n in shape_of(mask)[-2:]) == 2
         return value.ndim > 1 and all(np.diff(value != 0, axis=axis).any() for axis in (-1, -2))
 
@@ -115,13 +115,14 @@ class GradientFlow:
         return Kind.OTHER
 
     def _commutes_with_mean(self, primitive: str, operands: list[Kind]) -> bool:
-        """Returns whether an operation on gradients is elementwise and affine, so that it may precede their average."""
+        """Returns whether applying an operation to each worker's gradient and then averaging equals the reverse order."""
         if primitive == "mul":
-            return operands.count(Kind.GRADIENT) == 1
+            return operands.count(Kind.GRADIENT) == 1  # scaling is linear, a product of gradients is not
         if primitive == "div":
             return operands[1] is not Kind.GRADIENT
         if primitive in ("add", "add_any", "sub", "select_n"):
-            # With a worker axis, noise in the gradient's shape is drawn for each worker, and averages out.
+            # Adding another value is fine if all workers add the same. With a worker axis it is refused: it may be noise,
+            # which would be drawn for each worker and shrink in the mean, unlike noise that is added to the mean.
             values = operands[1:] if primitive == "select_n" else operands  # without the predicate
             return not self.has_worker_axis or Kind.OTHER not in values
         return primitive in UNARY_LINEAR

@@ -21,6 +21,7 @@ _TOLERATED_COPIES = 1.5  # of the mean parameter
 def node_bytes(wire: WireBytes, workers: int, nodes: int) -> float:
     """Returns what leaves a node in a step. A ring leaves it once, but an all-to-all once from each of its workers."""
     local, shard = workers / nodes, wire.reduce_scatter_operand / workers
+    # `total_bytes` counts one worker's W - 1 shards. Instead, each local worker sends one to each worker on another node.
     return wire.total_bytes + shard * (local * (workers - local) - (workers - 1))
 
 
@@ -30,6 +31,7 @@ def flat_mesh_factor(tx: Optimizer, params: Params, workers: int, nodes: int) ->
         return None
     flat, by_node = (tx.wire(params, num_workers=n) for n in (workers, nodes))
     factor = node_bytes(flat, workers, nodes) / by_node.total_bytes
+    # A ring of n members sends 2 (1 - 1/n) times its operand, which gives the growth of a dense all-reduce.
     return factor if factor > _TOLERATED_GROWTH * (1 - 1 / workers) / (1 - 1 / nodes) else None
 
 

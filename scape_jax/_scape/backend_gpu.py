@@ -48,7 +48,7 @@ def use_gpu_kernels(opts: ScapeOptions) -> bool:
 
     By default, each operation still chooses where the program is lowered, so a wrong guess here costs speed only.
     """
-    # A kernel writes the parameters together with one worker's buffers, so each would need a copy.
+    # Workers that share a device share the parameters, but a kernel writes these with one worker's buffers.
     if is_shared():
         if opts.implementation not in (None, "xla"):
             raise NotImplementedError(
@@ -285,13 +285,14 @@ def _update_sparse_leaf(
     age = None if new.age is None else replicated(new.age)
     buffers = {"h": new.h, "mask": replicated(new.last), "age": age}
     if fuse_select:
+        # Here `selected` held each row's k, and the kernel's `last` is the newly selected mask instead of the current one.
         padded = jnp.pad(new.last, (0, leaf.next_mask.size - new.last.size))
         buffers |= {"mask": replicated(jnp.where(scalars.ok, words, mask)), "next_mask": padded[None]}
     return replicated(new.out).reshape(leaf.layout.shape), buffers
 
 
 def gpu_backend(opts: ScapeOptions) -> Backend:
-    """Returns the GPU backend. A single worker has no all-reduce to hide selection in, so its last pass selects."""
+    """Returns the GPU backend. Mask selection overlaps the all-reduce; a single worker has none, and fuses it instead."""
     if opts.mask_every > 1 or collectives.axis_size(opts.axis_name) > 1:
         return Backend(gather, select, make_passes)
     return Backend(

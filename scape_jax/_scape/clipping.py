@@ -28,7 +28,7 @@ def clip_locally(
     if opts.drops_nonfinite:  # such entries count as zero, and must not scale the others down
         grads = [jnp.where(jnp.abs(g) < LARGEST, g, 0.0) for g in grads]
     squares = sum_of_squares(grads, None if parts is None else parts.copies)
-    if control.nonfinite is None and not opts.drops_nonfinite:  # which spares the kernels their own check
+    if control.nonfinite is None and not opts.drops_nonfinite:  # the norm reveals inf and NaN at no cost
         control = control._replace(nonfinite=nonfinite_flag(squares))
     if parts is not None:
         squares = jax.lax.psum(squares, parts.axes)
@@ -36,16 +36,20 @@ def clip_locally(
 
 
 def decide_step(step: Step, squares: jax.Array, control: StepControl) -> tuple[StepStats, jax.Array, Any]:
-    """Returns (statistics, whether to take the step, the mean's clip factor), from the results of the exchange."""
+    """Returns (statistics, whether to take the step, the factor by which the mean gradient must still be clipped).
+
+    `squares` is the squared norm of the mean gradient, and `control` holds the scalars that the exchange has reduced.
+    """
     opts = step.opts
-    if isinstance(control, Control):
+    if isinstance(control, Control):  # the paper's rule, which clips the mean
         stats, ok = opts.decide_step(squares, control, step.stats, step.parts)
         return stats, ok, stats.clip_factor
+    # The compensated rule: workers have clipped already. Their average norm and factor are reported, and the mean gets 1.
     axes = () if step.parts is None else step.parts.axes
-    local_squares, factor = (mark_replicated(x, axes) for x in (control.squares, control.clip_factor))
+    worker_squares, factor = (mark_replicated(x, axes) for x in (control.squares, control.clip_factor))
     squares, reduced = reduce_within_worker(squares, Control(*control[:2]), step.parts)
-    # The norm of the mean only matters if it is not finite.
+    # Only if the mean's norm is not finite does it replace the workers', so that the step is skipped.
     stats, ok = opts.decide_step(
-        jnp.where(jnp.isfinite(squares), local_squares, squares), reduced, step.stats, None
+        jnp.where(jnp.isfinite(squares), worker_squares, squares), reduced, step.stats, None
     )
     return stats._replace(clip_factor=factor), ok, jnp.ones((), jnp.float32)

@@ -89,6 +89,7 @@ def _fit_rows(words: jax.Array, keep: jax.Array, length: jax.Array) -> jax.Array
         valid = _low_bits(length[:, None] - WORD_BITS * np.arange(words.shape[1], dtype=np.int32)[None])
         surplus = set_bits(words & valid).sum(axis=1, keepdims=True) - keep[:, None]
         candidates = jnp.where(surplus > 0, words, ~words) & valid
+        # For each word: the flips that the row still needs after all candidates in the words before it.
         to_flip = abs(surplus) - jnp.cumsum(set_bits(candidates), axis=1) + set_bits(candidates)
         # Bisection for the most low bits of each word that hold no more candidates than are still wanted.
         width = jnp.zeros_like(to_flip)
@@ -118,10 +119,10 @@ def with_checksum(step: Step) -> Step:
     place_values = np.array([base**i for i in range(1, 24) if base ** (i + 1) <= _EXACT_SUM], np.uint32)
     # Vectors are dense with any settings.
     matrices = [leaf for leaf in step.leaves if len(leaf.layout.shape) > 1 and leaf.layout.size >= WORD_BITS]
-    if base == 2 or not place_values.size or not matrices:
+    if base == 2 or not place_values.size or not matrices:  # one worker, too many, or no matrix
         return step
     moments = jnp.concatenate([_sample_moment(leaf, step.opts.density) for leaf in matrices])
-    # Only signs are compared, since workers on unlike hardware may round the moment differently.
+    # Only signs are hashed (by a random weighted sum), since workers on unlike hardware may round the moment differently.
     signs = ((moments > 0) + 2 * (moments < 0)).astype(jnp.uint32)
     digest = jnp.sum(signs * np.random.default_rng(0).integers(1 << 32, size=moments.size, dtype=np.uint32))
     bits = digest >> (31 - np.arange(place_values.size, dtype=np.uint32)) & 1
@@ -133,6 +134,7 @@ def _sample_moment(leaf: Leaf, density: float) -> jax.Array:
     h = leaf.h.reshape(-1)
     if leaf.mask is None:
         return h[np.linspace(0, h.size - 1, min(_SAMPLES, h.size)).astype(np.int32)]
+    # A window has as many mask words as hold one kept entry on average. ~w & (w - 1) is the bits below w's lowest set bit.
     window = min(math.ceil(1 / (WORD_BITS * density)), leaf.mask.size)
     starts = np.linspace(0, leaf.mask.size - window, min(_SAMPLES, leaf.mask.size)).astype(np.int32)
     word_indices = starts[:, None] + jnp.arange(window, dtype=jnp.int32)[None]
@@ -155,6 +157,6 @@ def compare_checksums(step: Step, control: _Control) -> tuple[_Control, jax.Arra
     if step.checksum is None:
         return control, None
     num_workers, total = collectives.axis_size(step.opts.axis_name), control.nonfinite.astype(jnp.int32)
-    flags = total % (num_workers + 1)
+    flags = total % (num_workers + 1)  # the last digit in base W + 1; see `with_checksum`
     agree = mark_replicated(total - flags == num_workers * step.checksum, step.opts.axis_name)
     return control._replace(nonfinite=flags.astype(jnp.float32)), agree  # type: ignore[return-value]

@@ -50,6 +50,7 @@ def resize_scape_state(
         return reshard_flat(shards, owned_rows * (block_size // unit), num_workers)
 
     if hasattr(state, "rotation") and num_workers != leaves[0].shape[0]:
+        # With rotating owners, worker n holds shard n + rotation. Resharding needs shard n on worker n.
         in_order = jax.tree.map(lambda rows: jnp.roll(rows, state.rotation, axis=0), state.next_mask)
         state = state._replace(next_mask=in_order, rotation=jnp.zeros_like(state.rotation))
     state = state._replace(

@@ -50,7 +50,7 @@ class ProgramCache:
     ) -> bool:
         """Starts compiling the final density's program if the next `steps` steps need it, and returns whether it did."""
         final = self._final
-        if final == 0 or final in self.made or self.level(arguments[1]) == final:
+        if final == 0 or final in self.made or self.level(arguments[1]) == final:  # no program is missing
             return False
         if steps is not None and self.steps_taken + steps <= self._final_count:
             return False
@@ -59,14 +59,15 @@ class ProgramCache:
         return True
 
     def level(self, opt_state: OptState) -> Level:
-        """Returns the final density level once the state has reached it, and otherwise leaves the choice to the program.
+        """Returns what the program for this state may assume about the density, and updates `steps_taken`.
 
-        After that point the program has no conditional, and no step reads from the device: a state that this object returned
-        itself is known to be past it.
+        That is the final level's index once it is reached, `WARM_UP` before, or None if the program must find out itself.
         """
+        # A final index of 0 means that there is only one level. Under a trace, the step count cannot be read.
         if self._final == 0 or any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(opt_state)):
             return None
         count = _first_step_count(opt_state)
+        # Reading the count waits for the device. After the warm-up, the state that `run` returned last needs no reading.
         if not (self._steady and count is self._last_count):
             self.steps_taken = min(map(int, _step_counts(opt_state)))
             self._steady = self.steps_taken >= self._final_count

@@ -27,6 +27,7 @@ NARROW = 128  # up to which LAPACK is no faster, and loading it only delays the 
 @functools.cache
 def newton_schulz_scales() -> tuple[float, ...]:
     """Returns the scale of each Newton-Schulz step, until all singular values have converged from [low, 1] to 1."""
+    # A step maps x to s x (3 - (s x)^2) / 2. This s gives both ends of [low, 1] the same image, which is the next `low`.
     low, scales = math.sqrt(FLOOR / 2), []
     while low < 0.999:
         scales.append(math.sqrt(3 / (1 + low + low * low)))
@@ -39,6 +40,7 @@ def inverse_root(factor: jax.Array, eps: Scalar) -> jax.Array:
     identity = jnp.broadcast_to(jnp.eye(factor.shape[-1], dtype=factor.dtype), factor.shape)
     norm = jnp.linalg.norm(factor, axis=(1, 2), keepdims=True)
     damping = eps * jnp.sum(factor * identity, (1, 2), keepdims=True) / factor.shape[-1] + FLOOR * norm
+    # The Frobenius norm bounds the eigenvalues, so this puts them below 1, as the iteration requires.
     start = jnp.where(norm > 0, (factor + damping * identity) / (MARGIN * (norm + damping)), identity)
     if factor.shape[-1] <= NARROW:
         return inverse_root_by_newton_schulz(start)
