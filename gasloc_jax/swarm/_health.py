@@ -66,6 +66,7 @@ class Health:
         if not losses or (is_alone and self._best is None):
             return False
         loss = statistics.median(losses)
+        # With peers the reference follows the current loss. Alone, it is the lowest since then.
         self._best = min(self._best, loss) if is_alone and self._best is not None else loss
         return _outliers.is_worse(min(losses), self._best)
 

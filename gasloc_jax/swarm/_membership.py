@@ -163,6 +163,7 @@ class Membership:
             self._network = Network(swarm.access, listen, [x for x in join if x != listen], *hooks)
 
         is_local = all(address.is_loopback for address in swarm.join)
+        # On one machine all members may be given the same address: the first one listens there, and the others join it.
         if swarm.listen is None and len(swarm.join) == 1 and is_local:
             try:
                 open_network(swarm.join[0], ())
@@ -179,9 +180,9 @@ class Membership:
         peers = self.compatible_peers()
         self._predecessors = {x.id for x in peers if x.steps or x.seniority < self.me.seniority}
         if is_new and any(x.round > 0 and x.phase != "joining" for x in peers):
-            self.update_status(origin="")
+            self.update_status(origin="")  # the swarm has begun, so this member must copy its model
         elif is_new and swarm.pretrained:
-            self.update_status(since=self.me.since - _HEAD_START_SECS)
+            self.update_status(since=self.me.since - _HEAD_START_SECS)  # the oldest member's model wins
         donors = _roster.donors(self.me, self.compatible_peers(), swarm.max_age + 1)
         self.update_status(phase="joining" if donors else "training")
         self.refresh_peers()

@@ -126,7 +126,7 @@ class Network:
         """
         if not wait_until(lambda: bool(self._alive) or self.has_relay(), secs):
             return False
-        if not wait_until(lambda: bool(self._alive), _ALONE_SECS):  # the first at its relay
+        if not wait_until(lambda: bool(self._alive), _ALONE_SECS):  # a relay answers, but has no member yet
             return False
         time.sleep(_SETTLE_SECS)
         wait_until(lambda: set(self._alive) <= self._statuses.keys(), 2 * _HEARTBEAT_SECS)
@@ -269,6 +269,7 @@ class Network:
         """Sends statuses periodically, and reconnects to discovered members, which zenoh itself forgets."""
         last_peer_at = time.monotonic()
         while True:
+            # Wait until a status is due or queued, and drain the queue. A false entry ends the thread after this status.
             keep_running = []
             with contextlib.suppress(queue.Empty):
                 keep_running.append(self._unsent.get(timeout=_HEARTBEAT_SECS if self._session else 0.5))
@@ -302,6 +303,7 @@ class Network:
             return False
         others, now, listen = self.others(), time.monotonic(), self._listen
         seen = collections.Counter([self._status().name, *(x.name for x in others)])
+        # Maps each member that only a peer sees to that peer. Names are counted, since they need not be unique.
         heard_by = {name: x.name for x in others for name in collections.Counter([x.name, *x.sees]) - seen}
         self._unseen_since = {name: self._unseen_since.get(name, now) for name in heard_by}
         name = next((name for name, since in self._unseen_since.items() if now - since > _UNSEEN_SECS), None)

@@ -43,7 +43,7 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     model = runs.load_config(run).model
     # A Mistral's parameters would fit a Llama, without its window.
     if not is_finetune and model.family is None:
-        # No shape shows these, so nothing else would notice that the same parameters compute another model.
+        # Copy these settings, since a mismatch changes the model's output without changing any parameter's shape.
         own, theirs = base.model.build(), model.build()
         names = [
             x for x in ("rope_theta", "rope_scaling", "norm_eps") if hasattr(own, x) and hasattr(theirs, x)
@@ -97,6 +97,7 @@ def fit_to_devices(now: Resolution, gpu: Device | None = None) -> Resolution:
     }
 
     def without(keys: Collection[str]) -> Resolution:
+        """Returns the settings that would be picked if the user had not given `keys`."""
         other = dataclasses.replace(now, given=now.given - {*keys}).set(
             {key: unset[key] for key in keys}, "preset"
         )

@@ -72,7 +72,7 @@ class Search:
                 }
             return [x for label, changes in ways.items() for x in self._try(label, self.arguments, changes)]
         runs = list(self._variants_of(name)) or list(self._variants_of("adams"))
-        if not any(x.config.optimizer.bits for x in runs):  # onebit has less than half the state
+        if not any(x.config.optimizer.bits for x in runs):  # none fits; onebit has under half the state
             onebit = {"optimizer.name": "onebit", "optimizer.density": 1, "optimizer.whiten": True}
             runs += self._with_method("onebit", nodes, onebit)
         workers = {key: dotted(config)[key] for key in ("mesh.worker", "mesh.data")}

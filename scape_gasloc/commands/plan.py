@@ -123,6 +123,7 @@ def _show_plan(
         check_folder(options.out)
     search = _make_search(arguments, plan, added)
     candidates = search.candidates()
+    # If the advised run needs recomputation, the table of all methods assumes it too, so that the times are comparable.
     if candidates and fastest(candidates).config.model.remat and not config.model.build().remat:
         recomputed = plan.for_config(settings.update(config, {"model.remat": True}))
         plan = dataclasses.replace(recomputed, local_steps=plan.local_steps)
@@ -218,7 +219,7 @@ def _memory_text(
     where = f"on {options.device}, where JAX takes {amount(room)} of {amount(gpu.memory_bytes)}"
     if options.compile:
         compiled = compiled_memory(config)
-        room -= max(0, compiled.total_bytes - estimate.total_bytes)
+        room -= max(0, compiled.total_bytes - estimate.total_bytes)  # so the larger figure decides
         yield f"Compiled: {amount(compiled.total_bytes)}, of which {amount(compiled.kept_bytes)} stay between steps."
     if estimate.total_bytes <= room:
         yield f"It fits {where}."
@@ -267,7 +268,7 @@ def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Change
     axis, other_axis = ("mesh.worker", "mesh.data") if in_rounds else ("mesh.data", "mesh.worker")
     workers = options.workers or max(before[axis], options.nodes or 1)
     wanted: Changes = {axis: workers, "mesh.platform": config.mesh.platform.replace("cpu", "auto")}
-    # The workers of a configuration without rounds would each become an island of that size.
+    # If the flags add rounds to a data-parallel configuration, its mesh.data would become each island's size. Use 1 instead.
     adds_rounds = in_rounds and base.outer.name == "none"
     wanted[other_axis] = (
         1 if options.workers and adds_rounds and other_axis not in typed else before[other_axis]

@@ -71,7 +71,7 @@ def _tune_preset(now: Resolution) -> Resolution:
         now = now.derive({_WARMUP: 0.0}, "the rule, which has its own default")
     if now.preset == "gasloc-demo":
         now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")
-    # A paper's recipe has a momentum. Whoever gives half of the step has tuned it beside the other half's default.
+    # Derive the outer step only if no preset has set a momentum, and the user gave neither its rate nor its momentum.
     if now.config.outer.momentum is None and now.given.isdisjoint(step := tuning.outer_step(now.config)):
         now = now.derive(step, "the length and number of the rounds")
     if now.preset in _UNTUNED:
@@ -90,7 +90,7 @@ def layer(request: Request) -> Resolution:
         # Only SCAPE has rules.
         if flags.get("optimizer.name", "scape") != "scape" and below.values["optimizer.rule"] != "paper":
             now = now.derive({"optimizer.rule": "paper"}, "this optimizer")
-    # No run stores invalid settings. So a problem that no flag caused is the user's edit, which no rule may undo.
+    # Stored settings are valid, so a problem that no flag caused means an edited file. Its values then count as typed.
     is_edited = request.file.is_whole and not set(_blamed_settings(below)).isdisjoint(_blamed_settings(now))
     return dataclasses.replace(now, typed=now.given) if is_edited else now
 
@@ -110,7 +110,8 @@ def _below_flags(request: Request) -> Resolution:
     if name == "finetune" and given & {"optimizer.bits", "optimizer.overlap"} and allows_bits(given):
         now = now.derive({"optimizer.name": "adamw"}, "bits or overlap")
     if file.is_whole and flags.get("outer.name", "gasloc") not in tuning.PICKED_FOR:
-        step = tuning.outer_step(now.config)  # which a run's config.json does not mark as derived
+        # config.json does not mark a derived outer step. Recognize it by its values, and reset it for the new method.
+        step = tuning.outer_step(now.config)
         if tuple(now.values[key] for key in step) == tuple(step.values()) != PUBLISHED_STEP:
             now = now.set({key: _DEFAULTS[key] for key in step}, "default")
     source = flags.get(_SOURCE, now.values[_SOURCE])

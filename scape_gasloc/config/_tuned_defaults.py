@@ -85,12 +85,13 @@ def _onebit_defaults(config: Config) -> dict[str, Any]:
 def _learning_rate_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     """Returns the schedule settings. As in muP, the layers' rate falls with the width and the embedding's does not."""
     width, optimizer = config.model.build().width, config.optimizer
+    # Relative to the tuned runs, the rate falls as steps^(-1/3) and grows as (tokens per step)^(1/6).
     scale = (_STEPS / max(config.run.steps, _SHORTEST)) ** (1 / 3)
     scale *= (config.tokens_per_step / _TOKENS) ** (1 / 6)
     rate = _RATE_BY_WIDTH[optimizer.name] / width * (2**0.5 if _is_sparse_onebit(config) else 1)
     peak = config.schedule.learning_rate if _PEAK in chosen else _round_to_two_digits(scale * rate)
     end = config.schedule.end_learning_rate
-    # The end never rises, so that a program may still lower the peak of a configuration as far as it ever could.
+    # The final rate is never raised, so that a caller who lowers the peak afterwards does not end up below it.
     values: dict[str, Any] = {_PEAK: max(peak, end)} if _END in chosen else {_PEAK: peak}
     values[_END] = min(end, _round_to_two_digits(peak / 10))
     warmup = _round_to_two_digits(_WARMUP * min(1, _STEPS / config.run.steps))
@@ -115,6 +116,7 @@ def momentum_for(local_steps: int, steps: int) -> float:
     much longer, which a run with a short warm-up does not bear.
     """
     highest = max(momentum for fewest, momentum in _MAX_MOMENTUM.items() if local_steps >= fewest)
+    # The run must last 7 times the momentum's memory. Above 0.3, it must also have 200 steps for each round of that memory.
     limit = min(highest, 1 - 7 * local_steps / steps, max(0.3, 1 - 200 / steps))
     return max((momentum for momentum in MOMENTA if momentum <= round(limit, 6)), default=0.0)
 
@@ -122,6 +124,6 @@ def momentum_for(local_steps: int, steps: int) -> float:
 def rate_for(momentum: float, topology: str | None = None) -> float:
     """Returns the outer learning rate for a momentum. A higher one would make pairs of workers diverge.
 
-    Nesterov's step takes a worker rate x (1 + momentum) of the way to the mix. The exponential graph gains from hitting it.
+    Nesterov's step moves a worker by rate x (1 + momentum) of its distance to the mix. On the exponential graph 1 is best.
     """
     return round(min(1.0, 1.05 / (1 + momentum) if topology == "exponential" else 1.15 - momentum / 2), 2)

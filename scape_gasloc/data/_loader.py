@@ -254,7 +254,7 @@ class EvalBatches:
     _counted_rows: int = 0  # of each of the `max_batches`, if they are not the batches that are yielded
 
     def _windows(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Returns the file and the number of each window."""
+        """Returns the file and number of each window. With `max_batches`, each file gives its share, evenly spaced."""
         sizes = RowLayout(self.text.files, self.length, None).sizes(short_rows=True)
         counts = sizes
         if self.max_batches is not None:

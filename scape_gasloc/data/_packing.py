@@ -62,6 +62,7 @@ def _pack_chats_into_rows(path: Path, header: TokenHeader, length: int) -> NDArr
     rows, chat = [], 0
     while chat < len(starts) - 1:
         next_chat = max(int(first_not_fitting[chat]), chat + 1)
+        # Walk back from `end`: each row stops at the last target that is left, and reaches back at most `length` tokens.
         first, end = int(starts[chat]), int(starts[next_chat])
         while (answer := np.searchsorted(answer_starts, end) - 1) >= 0:  # the last that begins before `end`
             last_target = min(end, answers[answer, 1]) - 1
@@ -116,7 +117,7 @@ class RowLayout:
             if file in self._chats:
                 bounds, prompts = self._chats[file]
                 first, last = bounds[rows[i]].tolist()
-                is_answer = np.searchsorted(prompts, targets, "right") % 2
+                is_answer = np.searchsorted(prompts, targets, "right") % 2  # the pieces alternate
                 extras["weight"][i] = is_answer * (targets > first) * (targets <= last)
             if (index := self._documents.get(file)) is not None:
                 # The token that ends a document stands before the next, but a chat begins with its own first token.

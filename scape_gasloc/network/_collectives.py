@@ -47,7 +47,7 @@ def gossip_round(
     if links.workers == 1:
         return ready
     if pool.all_reduce:
-        shard_bytes = sent_bytes / (2 * (links.workers - 1))
+        shard_bytes = sent_bytes / (2 * (links.workers - 1))  # each half of an all-reduce sends W - 1 shards
         if halves:
             return ring_all_gather(links, all_to_all(links, ready, shard_bytes), shard_bytes)
         return ring_all_reduce(links, ready, shard_bytes * links.workers)

@@ -82,6 +82,7 @@ class TokenFiles:
                 ends = _document_ends(span.file, start, stop, tokenizer) - start
                 if stop == span.stop and not _document_continues(span, spans[number + 1 :]):
                     ends = np.union1d(ends, [len(ids)])
+                # `ends` are the offsets after the documents. An inserted end token shifts its own and all later ones.
                 lacks_end = ids[ends - 1] != end
                 ids, ends = np.insert(ids, ends[lacks_end], end), ends + np.cumsum(lacks_end)
                 text_bytes = int(sizes.of_targets(np.insert(ids, 0, end)).sum())

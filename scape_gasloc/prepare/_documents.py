@@ -109,7 +109,7 @@ def _raw_documents(block: Block, column: str, limit: int, notes: Notes) -> Itera
             is_broken = text is not value
         if kind in (Kind.TOO_LONG, Kind.BROKEN_ROW, Kind.DAMAGED):
             notes.add(kind.value, place)
-        elif len(text) * 4 > limit and len(text.encode()) > limit:
+        elif len(text) * 4 > limit and len(text.encode()) > limit:  # a character has at most 4 bytes
             notes.add(TOO_LONG, place)
         elif kind is Kind.JSON:
             if text and not text.isspace():
@@ -181,7 +181,7 @@ def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: N
         return other or name
     last = record[other][-1] if isinstance(record[other], list) else None
     answer = last.get("content") or last.get("value") if isinstance(last, dict) else None
-    # The text may be that chat, rendered.
+    # Warn of the unread chat, unless the text contains its last answer and so is probably the same chat, rendered.
     if not (isinstance(answer, str) and answer.strip() in str(record[name])):
         notes.add(UNREAD, f"{place}: {other!r}")
     return name
@@ -192,12 +192,12 @@ def _extract_document(
 ) -> Iterator[Document]:
     """Yields the text or the chat that is in this column, or that this answer belongs to."""
     value, is_of_chats = record[name], _chats.bare_name(name) in COLUMNS
-    is_written = isinstance(value, str) and (
+    is_json_chat = isinstance(value, str) and (
         is_chat(value) or (is_of_chats and value.lstrip()[:2] in ("[{", "[]", "[\n"))
     )
-    if not is_answer and not is_written and (value is None or value == [] or isinstance(value, str)):
+    if not is_answer and not is_json_chat and (value is None or value == [] or isinstance(value, str)):
         yield found._replace(text=value or "")
-    elif not (is_answer or is_written or is_chat(value) or (is_of_chats and isinstance(value, list))):
+    elif not (is_answer or is_json_chat or is_chat(value) or (is_of_chats and isinstance(value, list))):
         raise ValueError(
             f"{name!r} must hold text, got {type(value).__name__} at {found.place}. {_chats.ADVICE.format('NAME')}"
         )
@@ -205,7 +205,7 @@ def _extract_document(
         try:
             yield found._replace(text=parse_chat(name, record, is_answer))
         except InvalidChat as error:
-            # A text may only begin like a chat.
+            # Outside a column of chats, a string that does not parse is plain text that happens to begin like one.
             if isinstance(value, str) and not is_answer and not is_of_chats:
                 yield found._replace(text=value)
             else:

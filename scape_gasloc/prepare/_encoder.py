@@ -108,6 +108,7 @@ class Encoder:
         sizes, lost, tokens = (dict.fromkeys(SPLITS, 0) for _ in range(3))
         for place, split, document in self._encode_documents(block, notes):
             if document.counted is not None:
+                # The loss mask is stored as the (start, stop) positions of the runs of tokens that do not count.
                 changes = np.flatnonzero(np.diff(document.counted, prepend=True, append=True))
                 prompts[split].append(tokens[split] + changes)
             if isinstance(tokenizer, FastTokenizer) and (
@@ -179,6 +180,7 @@ class Encoder:
         """Tokenizes a chat with its loss mask, or notes why it is unusable and returns None."""
         tokenizer, template = self.tokenizer, getattr(self.tokenizer, "template", None)
         turn_change = chat.is_pair and template and template.turn_separator
+        # A question that contains the template's turn separator is formatted already, and must not be wrapped again.
         is_formatted = turn_change and turn_change in chat.messages[-2]["content"]
         if not isinstance(tokenizer, FastTokenizer) or template is None or is_formatted:
             return self._encode_prompt_answer(chat, place, notes)
@@ -228,6 +230,7 @@ class Encoder:
         else:
             ids = np.concatenate([asked := tokenizer.encode(question), tokenizer.encode(answer)])
             counted = np.arange(len(ids)) >= len(asked)
+        # Prepend the beginning-of-text tokens unless they are there. The final True is for the end token.
         bos = self._first[: 0 if np.array_equal(ids[: self._first.size], self._first) else None]
         counted = np.concatenate([np.zeros(len(bos), bool), counted, [True]])
         return _Document(text, np.concatenate([bos, ids]), counted)

@@ -98,17 +98,17 @@ def run_steps(links: Links, machine: Machine, exchange: Exchange, steps: int, *,
     update = machine.secs("update", workers)
     now, ends, timeline = np.zeros(workers), [], _Timeline(links, exchange, record)
     for _ in range(steps):
-        gathered = collectives.ring_all_gather(links, now, exchange.gathered_bytes)
+        gathered_at = collectives.ring_all_gather(links, now, exchange.gathered_bytes)
         if machine.overlap:
-            timeline.add_segments("beside", now, gathered)
+            timeline.add_segments("beside", now, gathered_at)
         else:
-            timeline.add_exposed(now, gathered)
-            now = gathered
+            timeline.add_exposed(now, gathered_at)
+            now = gathered_at
         timeline.add_segments("forward", now, now + forward)
-        computed = now + forward + backward
-        timeline.add_segments("backward", now + forward, computed)
-        ready = np.maximum(gathered, computed)
-        timeline.add_exposed(computed, ready)
+        computed_at = now + forward + backward
+        timeline.add_segments("backward", now + forward, computed_at)
+        ready = np.maximum(gathered_at, computed_at)
+        timeline.add_exposed(computed_at, ready)
         scattered = ready
         if exchange.scattered_bytes:
             scattered = collectives.ring_reduce_scatter(links, ready, exchange.scattered_bytes)

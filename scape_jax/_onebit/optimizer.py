@@ -140,8 +140,8 @@ def scale_by_onebit(
             bit_exchange.send, passes=passes, grads=grads, factor=factor, moves=flag_words, count=count, ok=ok
         )
         # One branch for each density level that `level` allows.
-        turns = [levels.levels[i] for i in levels.reachable_levels(level)]
-        branches = [functools.partial(send, x, residuals=residuals, m=m) for x in turns]
+        periods = [levels.levels[i] for i in levels.reachable_levels(level)]
+        branches = [functools.partial(send, x, residuals=residuals, m=m) for x in periods]
         new_residual_rows, m, leaf_signs, flag_words = lax.switch(levels.index_after(count), branches)
         masks = touched.masks(flag_words, shapes)
         steps = []

@@ -128,10 +128,10 @@ class ShardMapDispatcher:
 
     def call(self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
         """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
-        # Outside jit, once is all that a run can afford.
+        # Outside jit this runs in every step, so the slow check is done only once.
         if _is_traced(updates) or not self._has_checked_chain:
             self._check_chain(updates)
-        if (step := extra.pop("in_step", None)) is not None:
+        if (step := extra.pop("in_step", None)) is not None:  # make_train_step calls it through wrappers
             return step.run(self.optimizer, self.workers, updates, state, params, extra)
         if self.workers:
             if "nonfinite" not in extra:  # which our own steps compute from all gradients
@@ -309,7 +309,7 @@ class ShardMapDispatcher:
             s.stats.usual_loss is not None for s in communicating_states(state)
         ):
             raise ValueError("skip_spike needs the loss: call update(grads, state, params, value=loss).")
-        # Inside, the boxes of Flax are those of the parameters again.
+        # Give the state the layout's treedef, whose Flax boxes match the parameters'. The caller's is restored at the end.
         leaves, treedef = jax.tree.flatten(state)
         if len(leaves) == len(jax.tree.leaves(layout.like)):
             state = jax.tree.structure(layout.like).unflatten(leaves)

@@ -300,9 +300,10 @@ def score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
     accumulate = functools.partial(
         semi_updated, b1=opts.b1, rest=step.clip(1 - opts.b1), finite=opts.drops_nonfinite
     )
-    if opts.compensates:
+    if opts.compensates:  # the shard is another worker's, so its moment is unknown here
         return accumulate(e, g, jnp.zeros((), bool))
     if opts.replays:
+        # Entries that this step sends, which in the first step are all, will have no residual.
         being_sent = unpack(leaf.next_mask.reshape(-1), e.size) | (step.count == 0)
         return jnp.where(being_sent, 0.0, accumulate(e, g, jnp.zeros((), bool)))
     return accumulate(e + leaf.moment[0], g, unpack(owned_shard(leaf.mask, leaf.layout, worker, 32), e.size))

@@ -41,7 +41,7 @@ def decide_step(step: Step, squares: jax.Array, control: StepControl) -> tuple[S
     `squares` is the squared norm of the mean gradient, and `control` holds the scalars that the exchange has reduced.
     """
     opts = step.opts
-    if isinstance(control, Control):  # the paper's rule, which clips the mean
+    if isinstance(control, Control):  # no worker has clipped, so the mean is clipped as in the paper
         stats, ok = opts.decide_step(squares, control, step.stats, step.parts)
         return stats, ok, stats.clip_factor
     # The compensated rule: workers have clipped already. Their average norm and factor are reported, and the mean gets 1.

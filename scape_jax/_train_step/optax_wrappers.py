@@ -61,6 +61,7 @@ class _StepContext:
         """Calls `tx.update` with the step's extra arguments, and records the call."""
         extra["value"] = extra.pop("own_value")
         names = lambda tree: {name for name, _ in named_leaves(tree)}  # noqa: E731
+        # If an earlier optimizer in the chain has exchanged these gradients, the extra arguments come from its state.
         for call in self.calls:
             if call.workers and not call.tx.in_front and names(grads) & names(call.grads):
                 extra = extra_args_after_exchange(extra, call.new_state)
@@ -129,11 +130,13 @@ def recover_optimizer(
     def inspect_calls(grads: Grads, state: OptState, params: Params) -> None:
         calls: list[_RecordedCall] = []
         results = update(grads, state, params, calls=calls)
+        # The counts are equal if `in_step` has reached every optimizer that communicates.
         if sum(not call.tx.in_front for call in calls) == len(communicating_states(state)):
             _copy_metadata(optimizer, calls, (grads, state, params), results)
             if any(call.tx.sharded for call in calls):
                 _adopt_master_weights(optimizer, calls[-1], params, results[0], replica)
             if replica is not None:
+                # Under inject_hyperparams, a second call builds new optimizers.
                 again: list[_RecordedCall] = []
                 update(grads, state, params, calls=again)
                 optimizer.is_injected = any(x.tx is not y.tx for x, y in zip(calls, again, strict=True))
