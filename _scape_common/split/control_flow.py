@@ -228,7 +228,7 @@ def _cond(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) 
             name="cond",
             inputs=[*choices, index],
             forms={len(choices): Form.GLOBAL},
-            layout=row_rules.join_layouts(choices),
+            layout=next((x.layout for x in choices if x.layout.points_to), row_rules.join_layouts(choices)),
             is_per_device=any(x.is_per_device for x in (*choices, index)),
         )
         for choices in zip(*results, strict=True)

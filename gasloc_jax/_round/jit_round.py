@@ -101,8 +101,9 @@ class RoundBuilder:
         layout = self._layout
 
         def on_worker(params: Params, rest: Rest) -> RoundState:
-            device = lax.axis_index((layout.axis_name, *layout.inner_axes))
-            return self._worker.init(params, per_worker_keys(rest, device))
+            # The devices of an island share their keys, from which each draws for its own rows.
+            first_device = lax.axis_index(layout.axis_name) * layout.island_size
+            return self._worker.init(params, per_worker_keys(rest, first_device))
 
         init = lambda out_specs: layout.shard_map(on_worker, (layout.model, PartitionSpec()), out_specs)  # noqa: E731
         like = jax.eval_shape(init(PartitionSpec()), params, rest)

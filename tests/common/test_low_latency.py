@@ -93,7 +93,9 @@ def test_a_step_is_the_same_in_few_round_trips(request, name, trips):
     batch = rng.standard_normal((8, 64), np.float32)
 
     def loss(params, x):
-        return ((x @ params["w"] @ params["v"] / 999 - x) ** 2).mean() + (params["bias"] * x[0, :5]).mean()
+        return ((x @ params["w"] @ params["v"] / 999 - x) ** 2).mean() + (
+            params["bias"] * x[:, :5].mean(0)
+        ).mean()
 
     def train():
         step = scape_jax.make_train_step(loss, getattr(scape_jax, name)(0.01, axis_name="data"), mesh)

@@ -63,7 +63,7 @@ def test_round_of_a_module_matches_its_workers_alone():
 
 @pytest.mark.long
 def test_an_island_is_a_step_of_its_devices():
-    """One worker of two devices: their gradients are averaged in every step, their statistics when the model is read."""
+    """One worker of two devices: their gradients and statistics are those of its whole batch."""
     tx = optax.chain(scape_jax.all_reduce_gradients("data"), optax.sgd(0.1))
     outer = gasloc_jax.diloco(1.0, 0.0, axis_name="worker", island_axis="data")
     run_round = gasloc_jax.make_round(gasloc_jax.make_local_step(loss_fn, tx), outer, make_mesh(1, 2))

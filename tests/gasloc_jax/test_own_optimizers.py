@@ -85,13 +85,7 @@ PLACES = {"pmap": in_pmap, "shard_map": in_shard_map, "make_round": in_round}
 def test_the_chain_is_refused_in_every_kind_of_step(place, axis):
     tx = WRONG["adamw"](gj.gasloc(axis_name=axis))
     with pytest.raises(ValueError, match=CLIMBS):
-        if (place, axis) == ("make_round", "data"):
-            with raises(
-                ValueError, "must not communicate over the workers' axis .. give that to make_round alone"
-            ):
-                in_round(tx)
-        else:
-            PLACES[place](tx)
+        PLACES[place](tx)
 
 
 @long

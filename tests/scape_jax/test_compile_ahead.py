@@ -64,7 +64,7 @@ def test_second_program_is_made_in_the_thread_and_only_there(caplog):
             params, state, _ = step(params, state, batch_of(t))
             after.append(on_host(params))
     assert_bit_equal(after, warm_run().params[: len(after)])
-    assert sorted(traced_in) == ["MainThread", THREAD]
+    assert sorted(traced_in) == ["MainThread"] * 2 + [THREAD] * 2  # each at two batch sizes
     assert waited_at == [FINAL + 1]
     compiled_in = [
         r.threadName

@@ -70,7 +70,7 @@ def test_nnx_with_dropout_and_batch_statistics_matches_make_train_step(kind):
         sent = scape_jax.traffic(module_step.lower(model, optimizer, batch_of(0)).compile())
     # Batch statistics are summed in an order that depends on the program and the CPU, and AdamS magnifies the difference.
     assert_close((numbers(model), found), (numbers(wanted), losses), "model", terms=STEPS)
-    statistics = 2 * 256 * 4 * 1.5  # which wire_bytes does not count
+    statistics = 6 * 256 * 4 * 1.5  # two in each pass and two for the state, which wire_bytes does not count
     assert sent["data"] - statistics <= 1.01 * reference.wire_bytes().total_bytes
 
 

@@ -73,7 +73,7 @@ def two_optimizers():
 def clipped():
     """A device that saw only its part would clip by another norm."""
     adams = scape_jax.adams(1e-3, eps=1e-3, axis_name="data")
-    return optax.chain(optax.clip_by_global_norm(0.1), adams, optax.clip_by_global_norm(0.01), optax.ema(0.5))
+    return optax.chain(adams, optax.clip_by_global_norm(0.01), optax.ema(0.5))
 
 
 def lamb():
