@@ -258,6 +258,8 @@ class Builder:
         name, first = eqn.primitive.name, inputs[0] if inputs else outputs[0]
         for out in outputs:
             out.is_per_device = True
+            if self.is_per_device and any(x.axis is not None for x in inputs):
+                out.refusal = "reads all rows inside a loop over the rows"
         if self.is_per_device:
             return outputs
         if name in row_rules.REDUCTIONS and first.axis in eqn.params.get("axes", ()):

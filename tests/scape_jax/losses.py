@@ -209,6 +209,10 @@ REFUSED = {
         lambda e, m: lax.scan(lambda h, x: (h / 2 + x.sum(), h), 0.0, e)[0],
         "row to row",
     ),
+    "a loop over indices": (
+        lambda e, m: lax.map(lambda i: e[i].sum(), jnp.arange(len(e))).mean(),
+        "reads all rows",
+    ),
     "a Python loop": (lambda e, m: sum(x.sum() for x in e), "Python loop"),
     "two halves": (lambda e, m: jnp.mean(e[: len(e) // 2] * e[len(e) // 2 :]), "slice of the rows"),
     "two groups": (lambda e, m: jnp.mean(jnp.multiply(*e.reshape(2, -1, 6))), "groups of rows"),
