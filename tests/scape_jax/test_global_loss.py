@@ -22,7 +22,15 @@ from tests.scape_jax.own_steps import mesh_of
 from tests.scape_jax.test_value_and_grad import assert_as_jax, ours
 
 LOSSES = ADDITIVE | COUPLED
-QUICK = [*list(ADDITIVE)[:10], *list(ADDITIVE)[-7:-2], *list(COUPLED)[:3]]
+QUICK = {
+    "a fixed divisor",
+    "chunks of tokens",
+    "two chunks",
+    "a custom rule",
+    "logged",
+    "a kernel",
+    *list(COUPLED)[:2],
+}
 MEAN = functools.partial(scape_jax.all_reduce_gradients, "data", None)
 
 
@@ -372,7 +380,7 @@ COUPLED_RULE = jax.custom_vjp(jnp.sin)
 COUPLED_RULE.defvjp(lambda x: (jnp.sin(x), x), lambda x, g: (g * jnp.cos(x) - g.mean(0),))
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, *(pytest.param(i, marks=long) for i in range(3, 40))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(i, marks=long) for i in range(2, 40))])
 def test_random_losses_equal_jax(seed):
     rng = np.random.default_rng(seed)
     layers = [_layer(rng) for _ in range(3)]

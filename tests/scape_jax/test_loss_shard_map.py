@@ -94,7 +94,7 @@ def make_loss(name, mesh, check_vma):
 
 def cases(*axes):
     chosen = pairs(*axes)
-    return [*chosen[:3], *(pytest.param(*case, marks=long) for case in chosen[3:])]
+    return [*chosen[:2], *(pytest.param(*case, marks=long) for case in chosen[2:])]
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def optimizer(name: str, factor: float) -> Any:
 
 def after_steps(tx: Any, *batches: np.ndarray) -> Any:
     def loss(params: Any, batch: jax.Array) -> jax.Array:
-        return jnp.sum((params["embed"] + params["head"]) * batch[0])
+        return jnp.sum((params["embed"] + params["head"]) * batch.mean(0))
 
     step, params = scape_jax.make_train_step(loss, tx, make_mesh(2)), PARAMS
     state = step.init(params)
