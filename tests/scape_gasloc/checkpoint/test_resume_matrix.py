@@ -78,7 +78,6 @@ CASES = {
         ["residual", "trace"],
     ),
     "islands": (ISLANDS, 4, ["trace", "h"]),
-    "islands with fsdp": ({**ISLANDS, "mesh.fsdp": 2}, 2, ["h"]),
     "diloco": ({**ROUNDS, "outer.name": "diloco"}, 4, ["trace"]),
 }
 

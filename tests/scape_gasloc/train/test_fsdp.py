@@ -67,3 +67,31 @@ def test_settings_that_do_not_divide_are_refused(byte_corpus):
         setup_of(byte_corpus, mesh__data=2, mesh__tensor=4)
     with pytest.raises(ValueError, match=r"outer.delay must be 0 with .* mesh.fsdp or mesh.tensor above 1"):
         setup_of(byte_corpus, **ISLANDS, mesh__fsdp=2, outer__delay=1)
+
+
+@long
+def test_sharded_islands_resume_exactly(byte_corpus, tmp_path):
+    """With SCAPE inside, from a checkpoint, to the bit."""
+    setup = setup_of(byte_corpus, **ROUNDS, **{"mesh.fsdp": 2})
+    state = start(setup)
+    with Checkpoints(tmp_path) as checkpoints:
+        round_of(setup, state)
+        save(setup, state, checkpoints)
+        checkpoints.wait()
+        on, again = round_of(setup, state), restore(setup, checkpoints)
+    assert round_of(setup, again) == on
+    assert_bit_equal((again.params, again.opt_state), (state.params, state.opt_state))
+    for one in (state, again):
+        one.loader.close()
+
+
+ROUNDS = {"outer.name": "gasloc", "outer.local_steps": 2, "mesh.worker": 2, "mesh.data": 2, "run.steps": 4}
+
+
+def round_of(setup, state):
+    """One round."""
+    batch = state.method.read(state.loader, 2)
+    state.params, state.opt_state, measured = state.method.advance(state.params, state.opt_state, batch, 2)
+    state.step += 2
+    (told,) = state.method.collect([measured])
+    return [float(told[name]) for name in ("loss", "grad_norm", "loss_worker_max")]
