@@ -83,7 +83,7 @@ DEMO_FOLDER := runs/comparison-$(shell date +%Y%m%d-%H%M%S)
 DEMO_TRAIN = $(VENV)/bin/scape-gasloc train --config demo --model.n_layers 2 --model.width 64 --model.ff_width 192 \
 	--data.length 64 --run.steps 4000 --schedule.learning_rate 0.002 --link.bandwidth 100mbit \
 	--eval.every 500 --eval.batches 64 --log.every 250 --checkpoint.every 0
-DEMO_SCAPE = --optimizer.name scape --optimizer.rule compensated --optimizer.density 0.1 --optimizer.whiten False
+DEMO_SCAPE = --optimizer.name scape --optimizer.density 0.1
 DEMO_GASLOC = --mesh.worker 4 --mesh.data 1 --outer.name gasloc --outer.topology exponential --outer.local_steps 4 \
 	--outer.payload_dtype int4 --outer.learning_rate 0.8 --outer.momentum 0.3 --outer.evaluate_workers False
 demo: $(VENV)/.installed-test

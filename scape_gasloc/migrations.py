@@ -11,8 +11,8 @@ import numpy as np
 
 from scape_gasloc._files import ABOUT
 
-RUN_FORMAT = 3
-"""That of a run's config.json and of its checkpoints' metadata. 1 is up to version 0.3, and 2 up to 0.5."""
+RUN_FORMAT = 4
+"""That of a run's config.json and of its checkpoints' metadata. 1 is up to version 0.3, 2 up to 0.5, and 3 is 0.6."""
 MANIFEST_FORMAT = 2
 """That of the manifest.json beside token files. 1 is up to version 0.5."""
 SETTINGS_STAMP = {"settings_version": RUN_FORMAT}  # in the section ABOUT
@@ -70,7 +70,44 @@ def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
             )
         if is_onebit and values.get("optimizer.implementation") == "pallas":
             migrated["optimizer.implementation"] = "auto"  # its kernels are in Triton now
+    if number < 4:
+        is_run = number > 1 or values.keys() >= _ALWAYS_IN_FORMAT_1
+        migrated |= _defaults_that_format_3_implied(values) if is_run else {}
+        if values.pop("optimizer.mask_every", 1) != 1 and values.get("optimizer.name", "scape") == "scape":
+            notes.append("optimizer.mask_every is gone: SCAPE goes on with a new mask in every step")
+        if rule := _replaced_rule(values):
+            notes.append(f"SCAPE goes on with today's compensated rule, in place of {rule}")
+            migrated |= {
+                "optimizer.rule": "compensated",
+                "optimizer.clip_order": "before",
+                "optimizer.implementation": "auto",
+            }
+        values.pop("optimizer.staleness_power", None)
+        if str(values.get("optimizer.rule")).startswith("replay"):
+            values["optimizer.rule"] = "compensated"
     return StoredSettings(values, migrated, notes=tuple(notes))
+
+
+def _defaults_that_format_3_implied(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a run's rule and payload, where it has the defaults of that time."""
+    is_scape = stored.get("optimizer.name") == "scape"
+    implied = {"optimizer.rule": stored.get("optimizer.rule", "paper") if is_scape else "compensated"}
+    is_default = stored.get("optimizer.payload_dtype") == "float32"
+    return implied | ({"optimizer.payload_dtype": "auto"} if is_default else {})
+
+
+def _replaced_rule(stored: Mapping[str, Any]) -> str | None:
+    """Describes a rule of SCAPE that format 3 had and that today's compensated one replaces, or returns None."""
+    if stored.get("optimizer.name", "scape") != "scape":
+        return None
+    if stored.get("optimizer.staleness_power"):
+        return "optimizer.staleness_power"
+    replaced = {
+        "replay": "the rule replay",
+        "replay_adam": "the rule replay_adam",
+        "compensated": "its top-k in float32",
+    }
+    return replaced.get(stored.get("optimizer.rule", "paper"))
 
 
 def _settings_that_format_1_implied(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -88,7 +125,10 @@ def _settings_that_format_1_implied(stored: Mapping[str, Any]) -> dict[str, Any]
 
 
 def migrate_checkpoint(meta: Mapping[str, Any], name: object) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Returns a checkpoint's metadata, and the notes on its settings."""
+    """Returns a checkpoint's metadata, and the notes on its settings.
+
+    If SCAPE's state has a layout that is gone, the metadata has the `stored_rule` of `scape_jax.migrate_state`.
+    """
     version = meta.get("format", 1)  # Format 2 stored no number here, and the steps for 1 leave it as it is.
     _require_known(version, RUN_FORMAT, name)
     settings, data, totals = _migrate_values(meta["config"], version), meta["data"], meta["totals"]
@@ -99,6 +139,9 @@ def migrate_checkpoint(meta: Mapping[str, Any], name: object) -> tuple[dict[str,
         if isinstance(data["method"], Mapping) and "next_round" in data["method"]:
             data["method"] = {"every": 5, **data["method"]}  # rounds between choices of the local steps
     current = {"format": RUN_FORMAT, "config": settings.current, "data": data, "totals": totals}
+    if version < 4 and _replaced_rule(stored := meta["config"]):
+        rule = stored.get("optimizer.rule", "paper")
+        current |= {"stored_rule": rule} if rule != "compensated" or stored["optimizer.sharded"] else {}
     return {**meta, **current}, settings.notes
 
 

@@ -5,7 +5,8 @@ Start with `compress`, a 2-bit all-reduce for any optimizer, and `value_and_grad
     grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data")
     tx = optax.chain(scape_jax.compress(axis_name="data"), optax.adamw(1e-3))
 
-`scape` (arXiv 2607.01678) and `onebit` are optimizers that send fewer bytes, but need their own learning rates.
+`scape` (arXiv 2607.01678) and `onebit` are optimizers that send fewer bytes. `scape` takes dense AdamS's settings, and
+`onebit` needs its own learning rate.
 """
 
 from _scape_common.collectives.traffic import traffic
@@ -29,6 +30,7 @@ from scape_jax._onebit.optimizer import onebit, scale_by_onebit
 from scape_jax._onebit.state import LingeringOneBitState, OneBitState
 from scape_jax._optax.make_method import make_method
 from scape_jax._optax.preflight import check_equal_on_workers
+from scape_jax._scape.migration import migrate_state
 from scape_jax._scape.optimizer import scale_by_scape, scape
 from scape_jax._scape.options import STATIC_ARGS
 from scape_jax._scape.state import ScaleByScapeState, ShardedScapeState
@@ -75,6 +77,7 @@ __all__ = [
     "make_method",
     "make_replica",
     "make_train_step",
+    "migrate_state",
     "on_parts",
     "onebit",
     "resize_workers",

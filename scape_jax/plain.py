@@ -33,7 +33,7 @@ def scape_step(
     weight_decay: float = 0.0,
     clip_norm: float = 1.0,
 ) -> tuple[Array, Array, Array, Array]:
-    """Takes step t = 1, 2, ... of SCAPE, and returns the new (theta, m, e, mask).
+    """Takes step t = 1, 2, ... of SCAPE as published, and returns the new (theta, m, e, mask).
 
     With g^n the gradient of worker n, e^n its residual, and M the mask, which is the same on all workers:
 
@@ -51,7 +51,7 @@ def scape_step(
       theta, m, mask: the matrix, its first moment (0 at first) and the mask (True at first), each of N entries.
       e, g: (W, *shape of theta), e 0 at first. W must divide N.
       t: number of this step, from 1 on.
-      density: d. Selection is that of `scape(selection="leaf")`.
+      density: d. Selection is that of `scape(rule="paper", block_size="leaf")`.
       clip_norm: c; jnp.inf for no clipping.
 
     Example:
@@ -98,16 +98,18 @@ def compensated_step(
     weight_decay: float = 0.0,
     clip_norm: float = 1.0,
 ) -> tuple[Array, Array, Array, Array, Array]:
-    """Takes step t = 1, 2, ... of `scape(rule="compensated")`, and returns the new (theta, m, e, mask, tau).
+    """Takes step t = 1, 2, ... of `scape`'s default rule, and returns the new (theta, m, e, mask, tau).
 
     It differs from `scape_step`, whose arguments it takes, in three lines:
 
-        g^n = g^n min(1, c / |g^n|)                     each worker clips, so no residual is clipped away
+        g^n = g^n min(1, c sqrt(W) / |g^n|)             each worker clips, so no residual is clipped away
         v_t = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2        s = min(tau, sqrt(tau / (1-b1))) makes the step s times as long
-        M_t = the largest entries |mt^n| in shard (n + t) mod W of each worker n
+        M_t = the largest |mt^n| of each window of 1 / d entries, in shard (n + t) mod W of each worker n
+
+    The library also quantizes the values that it sends to int8.
 
     Args:
-      tau: for each entry the steps since it was last sent, 1 at first and at most 256.
+      tau: for each entry the steps since it was last sent, 1 at first and at most 255.
 
     Example:
       >>> import jax.numpy as jnp
@@ -119,7 +121,7 @@ def compensated_step(
       >>> int((state[-1] == 2).sum())  # the entries that step 2 did not send
       96
     """
-    g = jax.vmap(lambda x: x * jnp.minimum(1.0, clip_norm / jnp.linalg.norm(x)))(g)
+    g = jax.vmap(lambda x: x * jnp.minimum(1.0, clip_norm * len(g) ** 0.5 / jnp.linalg.norm(x)))(g)
     semi = b1 * m[None] + (1 - b1) * g + e
     e = jnp.where(mask[None], 0.0, semi)
     m_new = jnp.where(mask, semi.mean(0), 0.0)
@@ -127,12 +129,13 @@ def compensated_step(
     v = b2 * m**2 + (1 - b2) * (ghat / jnp.minimum(tau, jnp.sqrt(tau / (1 - b1)))) ** 2
     u = m_new / (1 - b1**t) / (jnp.sqrt(v / (1 - b2**t)) + eps)
     theta = theta - learning_rate * (u + weight_decay * theta)
-    tau = jnp.where(mask, 1, jnp.minimum(tau + 1, 256))
+    tau = jnp.where(mask, 1, jnp.minimum(tau + 1, 255))
 
-    shard = jnp.arange(len(g))
-    local = jnp.abs(semi).reshape(len(g), len(g), -1)[(shard - t) % len(g), shard]
-    _, largest = jax.lax.top_k(local, round(density * local.shape[1]))
-    mask = jnp.zeros(local.shape, bool).at[shard[:, None], largest].set(True)
+    shard, window = jnp.arange(len(g)), round(1 / density)
+    padding = (0, 0), (0, -theta.size % (len(g) * window))
+    scores = jnp.pad(jnp.abs(semi).reshape(len(g), -1), padding, constant_values=-1)
+    local = scores.reshape(len(g), len(g), -1, window)[(shard - t) % len(g), shard]
+    mask = jax.nn.one_hot(local.argmax(-1), window, dtype=bool).reshape(-1)[: theta.size]
     return theta, m_new, e, mask.reshape(theta.shape), tau
 
 

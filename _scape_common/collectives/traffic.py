@@ -78,7 +78,7 @@ class Traffic:
         return round(self._sent_bytes(self._nodes, self._validate_axes(axes), steady=True).max())
 
     def most(self, axes: Axes) -> int:
-        """Returns the most bytes that a worker sends across the axis in any step, such as SCAPE's dense first step."""
+        """Returns the most bytes that a worker sends across the axis in any choice of branches."""
         return round(self._sent_bytes(self._nodes, self._validate_axes(axes), steady=False).max())
 
     def __repr__(self) -> str:
@@ -190,10 +190,11 @@ def traffic(compiled: Any, mesh: Mesh | AbstractMesh | None = None) -> Traffic:
     """Counts the bytes that a compiled step sends across each axis of its mesh, without running it.
 
     Bytes are those that ring algorithms send, as in `wire_bytes`. They count for the steady step, which takes the last
-    branch of each conditional: SCAPE's final density, after its dense first step and its warm-up. If the last branch
+    branch of each conditional: the final density, after a warm-up. If the last branch
     sends nothing, the one that sends the most counts. So a step that gossips only now and then counts as one that does.
     `most` and the table also give the most that any choice of branches sends. A loop counts as often as it runs; if only
-    the run can tell, it counts once and the table says so. What a kernel or a callback sends by itself is not seen.
+    the run can tell, it counts once and the table says so. SCAPE's loop runs once after its warm-up. What a kernel or a
+    callback sends by itself is not seen.
 
     Args:
       compiled: `jax.jit(step).lower(...).compile()`, or the same of `nnx.jit`. A lowered program is compiled here.

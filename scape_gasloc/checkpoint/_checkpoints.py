@@ -39,6 +39,7 @@ from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._peer_errors import lost_peer
 from scape_gasloc.migrations import RUN_FORMAT
 from scape_gasloc.report import metrics
+from scape_jax._scape.migration import from_stored_layout, to_stored_layout
 
 CHECKPOINT_FOLDER, DAMAGED_FOLDER, _REWOUND_FOLDER = "checkpoints", "damaged", "rewound"
 
@@ -254,8 +255,12 @@ class Checkpoints:
         Raises:
           ValueError: the checkpoint does not fit; then nothing is allocated.
         """
-        wanted = {"params": params, "opt_state": opt_state}
-        saved, to_resize = self._validate(step, wanted, config, resize)
+        saved, wanted = self._load_metadata(step), {"params": params, "opt_state": opt_state}
+        # A state in the layout of a removed option is read as it is, for its own workers, and converted afterwards.
+        stored_rule = None if saved.restarts_optimizer(config) else saved.meta.get("stored_rule")
+        if stored_rule:
+            wanted["opt_state"], resize, init = to_stored_layout(opt_state, stored_rule), None, None
+        to_resize = self._validate(saved, wanted, config, resize)
         reader = self._open(saved)
         reader.require_params()
         restarted = reader.restarted_leaves(init)  # first, so that two whole states are never in memory
@@ -268,6 +273,8 @@ class Checkpoints:
         with self._explain_read_errors(saved.step):
             restored = {item: reader.read(item, tree, not_read[item]) for item, tree in to_read.items()}
         notes = saved.change_notes(config) + reader.loss_notes()
+        if stored_rule:
+            restored["opt_state"] = from_stored_layout(restored["opt_state"], opt_state)
         if convert:
             restored = convert(restored)
             restored["opt_state"] = like(opt_state, by_path(restored["opt_state"]) | restarted)
@@ -283,10 +290,9 @@ class Checkpoints:
         )
 
     def _validate(
-        self, step: int | None, wanted: Mapping[str, Any], config: Config, resize: Resize | None
-    ) -> tuple[Saved, dict[str, Any] | None]:
-        """Adapts a checkpoint's metadata to changed settings, and validates it. Returns it, and any trees to resize."""
-        saved = self._load_metadata(step)
+        self, saved: Saved, wanted: Mapping[str, Any], config: Config, resize: Resize | None
+    ) -> dict[str, Any] | None:
+        """Adapts a checkpoint's metadata to changed settings, and validates it. Returns any trees to resize."""
         if saved.restarts_optimizer(config):
             saved.restart_optimizer(wanted["opt_state"])
         elif saved.switches_bits(config):
@@ -301,7 +307,7 @@ class Checkpoints:
             resized = dict(zip(to_resize, jax.eval_shape(resize, *to_resize.values()), strict=True))
         saved.check_leaves(wanted, config, resized)
         saved.check_settings(config)
-        return saved, to_resize
+        return to_resize
 
     def restore_params(self, params: Params, config: Config, step: int | None = None) -> Any:
         """Restores only the parameters, with the shapes and shardings of `params`; see `_parameters.restore`."""

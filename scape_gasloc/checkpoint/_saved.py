@@ -25,7 +25,7 @@ _MAY_CHANGE = (
     "optimizer.b1", "optimizer.b2", "optimizer.eps", "optimizer.bias_correction", "optimizer.embedding_factor",
     "optimizer.weight_decay", "optimizer.clip_norm", "optimizer.clip_order",
     "optimizer.skip_spike", "optimizer.skip_nonfinite", "optimizer.finite_check",
-    "optimizer.density", "optimizer.density_warmup_fraction", "optimizer.mask_every",
+    "optimizer.density", "optimizer.density_warmup_fraction",
     "outer.learning_rate", "outer.momentum", "outer.local_steps", "outer.adapt", "outer.fewest_steps", "outer.measure",
     "outer.evaluate_workers", "outer.leaving_drift", "outer.random_signs",
 )  # fmt: skip
@@ -140,12 +140,15 @@ class Saved:
         """Returns whether the run goes on with another method, and can do so without losing parameters or gradients."""
         runs = self.config, config
         methods = {
-            (x.optimizer.name, x.optimizer.rule, x.optimizer.name == "scape" and x.optimizer.density < 1)
+            (
+                x.optimizer.name,
+                x.optimizer._compensates,
+                x.optimizer.name == "scape" and x.optimizer.density < 1,
+            )
             for x in runs
         }
         return len(methods) > 1 and all(
             x.optimizer.name in _RESTARTABLE
-            and x.optimizer.rule != "replay_adam"  # whose second moment would miss its bias correction
             and x.outer.name == "none"
             and not (x.optimizer.sharded or x.optimizer.overlap)
             for x in runs
@@ -238,6 +241,8 @@ class Saved:
         free: tuple[str, ...] = _MAY_CHANGE + _PAYLOAD
         if self.switches_bits(config):
             free += ("optimizer.dense",)  # bits allow only its default
+        if config.optimizer.name != "scape":
+            free += ("optimizer.rule",)
         if not config.optimizer.sharded:  # whose master weights may be stored divided by their decay
             free += ("optimizer.no_decay",)
         sections = ("model.",) if self.restarts_optimizer(config) else ("model.", "optimizer.", "outer.")

@@ -27,6 +27,7 @@ from scape_gasloc.train._overlap import EXTRA_STEPS
 
 ALONE = "alone"
 _FEWEST_ROUNDS = 10
+_DENSITIES = (0.1, 0.01)  # at which SCAPE's steps to the dense loss are measured
 _TOO_LARGE = "does not fit"
 _DEFAULTS = dotted(Config())
 # What `finetune` would pick differently for another mesh or machine.
@@ -75,6 +76,9 @@ class Search:
         if not any(x.config.optimizer.bits for x in runs):  # none fits; onebit has under half the state
             onebit = {"optimizer.name": "onebit", "optimizer.density": 1, "optimizer.whiten": True}
             runs += self._with_method("onebit", nodes, onebit)
+        for density in _DENSITIES:
+            scape = {"optimizer.name": "scape", "optimizer.rule": "compensated", "optimizer.density": density}
+            runs += self._with_method(f"scape_d{density:g}", nodes, scape)
         workers = {key: dotted(config)[key] for key in ("mesh.worker", "mesh.data")}
         steps = {"run.steps": steps_to_loss(config, config.run.steps)}
         label = _method_name(config, {*self.left_out, *(x.name for x in runs)})

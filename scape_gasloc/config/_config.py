@@ -178,7 +178,7 @@ class Config(Settings):
 
     @property
     def _density_warmup_steps(self) -> int:
-        if self.optimizer.rule == "compensated" and not self.optimizer.density_warmup_fraction:
+        if self.optimizer._compensates and not self.optimizer.density_warmup_fraction:
             return min(COMPENSATED_WARMUP_STEPS, self.run.steps // 2)  # a short run reaches its density too
         return round(self.optimizer.density_warmup_fraction * self.run.steps)
 

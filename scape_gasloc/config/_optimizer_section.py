@@ -30,8 +30,8 @@ class OptimizerConfig(Settings):
     name: OptimizerName = "scape"
     """The optimizer, which also decides what the workers send in a step. `scape-gasloc train --help` describes each."""
     density: float = 0.1
-    """Fraction of its entries that a worker sends in a step: 0.1 sends a tenth, and 1 sends all. onebit takes 1, 0.5, 0.25
-    and so on."""
+    """Fraction of its entries that a worker sends in a step: 0.1 sends a tenth, and 1 sends all. SCAPE rounds it to one
+    in a whole number, and onebit takes 1, 0.5, 0.25 and so on."""
     b1: float = 0.9
     """Decay of the first moment."""
     b2: float = 0.95
@@ -41,45 +41,39 @@ class OptimizerConfig(Settings):
     weight_decay: float = 0.1
     """Decoupled weight decay, multiplied by the learning rate."""
     clip_norm: float = 1.0
-    """Largest global norm of the gradient: of the workers' mean, or of the local gradient for onebit, demo, sparseloco,
-    distributed_lion and SCAPE's rule compensated. 0 disables clipping."""
+    """Largest global norm of the gradient: of the workers' mean, or of the local gradient for onebit, demo, sparseloco
+    and distributed_lion. 0 disables clipping."""
     clip_order: Literal["before", "paper"] = "before"
-    """before clips the gradient for both of SCAPE's moments, as the authors' code does. paper clips it only for the second
-    moment, as the paper's listing does."""
+    """before clips the gradient for both moments of SCAPE's rule paper, as the authors' code does. paper clips it only for
+    the second moment, as the paper's listing does."""
     bias_correction: Literal["both", "none", "momentum"] = "both"
     """Which moments are bias-corrected."""
     selection: Literal["block", "leaf"] = "block"
-    """Whether SCAPE selects the top entries in each block, or in each worker's shard of a parameter array as the paper
-    does."""
+    """Whether SCAPE's rule paper selects the top entries in each block, or in each worker's shard of a parameter array as
+    the paper does."""
     block_size: int = 4096
     """Entries in a block, the unit in which entries are selected or rotated. Smaller parameter arrays are sent dense."""
     codec: Literal["auto", "bitmap", "index"] = "auto"
-    """Encoding of the masks. auto takes the smaller one."""
-    payload_dtype: Literal["float32", "bfloat16"] = "float32"
-    """Dtype of the exchanged values."""
+    """Encoding of the masks of SCAPE's rule paper. auto takes the smaller one."""
+    payload_dtype: Literal["auto", "float32", "bfloat16"] = "auto"
+    """Dtype of the exchanged values. auto is int8 for SCAPE's rule compensated, and else float32."""
     density_warmup_fraction: float = 0.0
     """Fraction of the run in which the density falls from 1 to its final value. The rule compensated needs such a warm-up,
     so for it 0 stands for the default of `scape_jax.scape`, or half of the run if that is shorter."""
-    mask_every: int = 1
-    """Choose a new mask every n steps."""
-    rule: Literal["paper", "compensated", "replay", "replay_adam"] = "paper"
-    """SCAPE's update rule. paper is the published one. compensated is ours: it sends the same bytes in a step, and takes
-    dense AdamS's settings. With replay, an entry that was not sent for a while takes all the AdamS steps that it missed at
-    once; with replay_adam, the Adam steps."""
-    staleness_power: float = 0.0
-    """In SCAPE's second moment, divide the gradient of an entry that was last sent t steps ago by t to this power."""
+    rule: Literal["compensated", "paper"] = "compensated"
+    """SCAPE's update rule. compensated is ours, and takes dense AdamS's settings. paper is the published one."""
     skip_nonfinite: bool = True
     """Skip a step on all workers if any gradient is not finite."""
     skip_spike: float = 0.0
     """Skip a step on all workers if the loss exceeds its recent mean by more than this many nats. 0 disables this."""
     finite_check: Literal["all", "kept"] = "all"
-    """all checks every gradient entry for NaN and infinity. With kept, SCAPE checks only those that it sends, which costs
-    nothing, and treats others that are not finite as zero."""
+    """all checks every gradient entry for NaN and infinity. With kept, SCAPE's rule paper checks only those that it sends,
+    which costs nothing, and treats others that are not finite as zero."""
     implementation: Literal["auto", "xla", "pallas", "triton"] = "auto"
-    """How scape and onebit compute their update: xla is plain JAX, pallas and triton are GPU kernels, and auto uses GPU or
-    CPU kernels where they fit. With bits, only xla and auto can be chosen."""
+    """How onebit and SCAPE's rule paper compute their update: xla is plain JAX, pallas and triton are GPU kernels, and
+    auto uses kernels where they fit. With bits, only xla and auto can be chosen."""
     sharded: bool = False
-    """Shard SCAPE's float32 parameters and moments over the workers, and give every worker a bfloat16 copy."""
+    """Shard SCAPE's float32 parameters over the workers, and give every worker a bfloat16 copy."""
     offload: Literal["off", "auto", "on"] = "off"
     """Keep each worker's local optimizer state in host memory between steps, and the outer optimizer's state during local
     steps. auto does so if the devices support it."""
@@ -111,8 +105,13 @@ class OptimizerConfig(Settings):
         return self._spec.takes("density")
 
     @property
-    def _replays(self) -> bool:
-        return self.rule in ("replay", "replay_adam")
+    def _compensates(self) -> bool:
+        return self.name == "scape" and self.rule == "compensated"
+
+    @property
+    def _scape_block_size(self) -> int | Literal["leaf"]:
+        """Returns `block_size` as the library takes it, which includes `selection`."""
+        return "leaf" if self.name == "scape" and self.selection == "leaf" else self.block_size
 
     @property
     def _title(self) -> str:
@@ -142,15 +141,13 @@ class OptimizerConfig(Settings):
 
     def check(self) -> None:
         # The optimizer checks the settings that it has. The others must still be ones that SCAPE could take.
-        keys, takes = ("b1", "b2", "mask_every", "density"), self._spec.takes
-        accepted = filter(takes, (*keys, "block_size", "staleness_power"))
+        keys, takes = ("b1", "b2", "density"), self._spec.takes
+        accepted = filter(takes, (*keys, "block_size"))
         when = "" if self._spec.build is scape_jax.scape else f" with optimizer.name {self.name}"
         self._validate_with(functools.partial(self._spec.build, 0.0), *accepted, when=when)
         self._validate_with(functools.partial(scape_jax.scape, 0.0), *(key for key in keys if not takes(key)))
         if not self._spec.has_rows:
             self._require_min(32, block_size="4096 is usual.")
-        if not takes("staleness_power"):
-            self._require_min(0, staleness_power="0 is usual.")
         if takes("linger"):
             self._require_min(0, linger="0 disables it.")
         self._require_min(
@@ -174,17 +171,10 @@ class OptimizerConfig(Settings):
             f"optimizer.sharded needs optimizer.name {names_taking('sharded')} and implementation auto or xla, got "
             f"{self.name} and {self.implementation}. Leave it out for the others.",
         )
-        is_plain = self.clip_order == "before" and not self.staleness_power
         require(
-            self.rule == "paper" or (self._spec.takes("rule") and is_plain),
-            f"optimizer.rule {self.rule} needs optimizer.name {names_taking('rule')}, clip_order before and "
-            f"staleness_power 0, got {self.name}, {self.clip_order} and {self.staleness_power}. Set these, or leave the "
-            "rule out.",
-        )
-        require(
-            allows_xla or not self._replays,
-            f"optimizer.rule {self.rule} has no GPU kernels, so it needs optimizer.implementation auto or xla, got "
-            f"{self.implementation}. Use one of these, or leave the rule out.",
+            not self._compensates or (self.clip_order == "before" and allows_xla),
+            f"optimizer.rule compensated needs optimizer.clip_order before and implementation auto or xla, got "
+            f"{self.clip_order} and {self.implementation}. Leave these out, or use --optimizer.rule paper.",
         )
         if self.bits:
             self._check_bits()
@@ -204,9 +194,10 @@ class OptimizerConfig(Settings):
             f"optimizer.bits needs optimizer.name {_DENSE}, got {self.name}, which compresses in its own way. Choose one of "
             "these, or use --optimizer.bits 0.",
         )
-        for key, default in (("payload_dtype", "float32"), ("dense", " ".join(OptimizerConfig.dense))):
+        allowed = {"payload_dtype": ("auto", "float32"), "dense": (OptimizerConfig.dense,)}
+        for key, default in (("payload_dtype", "auto"), ("dense", " ".join(OptimizerConfig.dense))):
             require(
-                getattr(self, key) == getattr(OptimizerConfig, key),
+                getattr(self, key) in allowed[key],
                 f"optimizer.{key} cannot be {getattr(self, key)} with optimizer.bits, which decides how each parameter is "
                 f"sent. Use --optimizer.{key} {default}, or --optimizer.bits 0.",
             )

@@ -67,7 +67,7 @@ def _keep_density_warmup(now: Resolution, stored: Config) -> Resolution:
 
 def _tune_preset(now: Resolution) -> Resolution:
     """Derives the settings of a new run that are tuned for its method, size and length, unless the user gave them."""
-    if now.config.optimizer.rule == "compensated":  # A preset's long warm-up would send most of the bytes.
+    if now.config.optimizer._compensates:  # A preset's long warm-up would send most of the bytes.
         now = now.derive({_WARMUP: 0.0}, "the rule, which has its own default")
     if now.preset == "gasloc-demo":
         now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")
@@ -87,9 +87,14 @@ def layer(request: Request) -> Resolution:
     if isinstance(start, Config):
         if start.data.weights and len(now.unchecked.data.sources) != len(start.data.weights):
             now = now.derive({"data.weights": ()}, "another number of sources")
-        # Only SCAPE has rules.
-        if flags.get("optimizer.name", "scape") != "scape" and below.values["optimizer.rule"] != "paper":
-            now = now.derive({"optimizer.rule": "paper"}, "this optimizer")
+    elif (
+        "optimizer.rule" in flags
+        and "optimizer.name" not in now.given
+        and now.values["optimizer.name"] != "scape"
+    ):
+        now = now.derive(
+            {key: _DEFAULTS[key] for key in ("optimizer.name", "optimizer.density")}, "a rule of SCAPE"
+        )
     # Stored settings are valid, so a problem that no flag caused means an edited file. Its values then count as typed.
     is_edited = request.file.is_whole and not set(_blamed_settings(below)).isdisjoint(_blamed_settings(now))
     return dataclasses.replace(now, typed=now.given) if is_edited else now
@@ -155,8 +160,6 @@ def _remedies(now: Resolution) -> dict[str, dict[str, Any]]:
         remedies["data.length"] = {"data.length": model.max_length}
     if config.optimizer.name == "onebit":
         remedies["optimizer.density"] = {"optimizer.density": 1.0}
-    if config.optimizer.name != "scape" and "optimizer.name" not in now.typed:  # only SCAPE has rules
-        remedies["optimizer.rule"] = {key: _DEFAULTS[key] for key in ("optimizer.name", "optimizer.density")}
     if config.outer.name == "dadam":
         remedies["outer.local_steps"] = {"outer.local_steps": 1}
     rows, rest = divmod(data.global_batch, max(mesh.batch_parts, 1))

@@ -22,7 +22,8 @@ _MAX_MOMENTUM = {1: 0.3, 2: 0.5, 4: 0.7, 10: 0.8, 30: 0.9}
 def whitened_defaults(config: Config, chosen: Collection[str] = ()) -> dict[str, Any]:
     """Returns whitening and matching hyperparameters, unless the user's `chosen` settings turn it off or it is no help."""
     optimizer = config.optimizer
-    is_scape = optimizer.name == "scape" and not optimizer._replays and not optimizer.staleness_power
+    # The rates were fitted to the published rule. Ours takes dense AdamS's.
+    is_scape = optimizer.name == "scape" and optimizer.rule == "paper"
     opted_out = "optimizer.whiten" in chosen and not optimizer.whiten
     if opted_out or not (is_scape or optimizer.name == "onebit"):
         return {}

@@ -12,7 +12,13 @@ from scape_gasloc.config._optimizers import names_taking
 from scape_gasloc.config._outer_section import _ALL_TO_ALL, FEW_BITS, WITHOUT_STEP
 
 Rule = tuple[str, str]  # a dotted setting or a whole section, and why it has no effect
-_ARGUMENTS = {"density_warmup_fraction": "density_warmup_steps", "no_decay": "weight_decay_mask"}
+# Setting -> an argument that exactly those optimizers have which use it.
+_ARGUMENTS = {
+    "density_warmup_fraction": "density_warmup_steps",
+    "no_decay": "weight_decay_mask",
+    "selection": "rule",
+    "finite_check": "rule",
+}
 
 
 def unused_settings(config: Config, given: Collection[str]) -> list[str]:
@@ -39,6 +45,9 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
         # What no optimizer takes is applied by the trainer.
         if not is_used and (others := names_taking(argument)):
             yield f"optimizer.{key}", f"with optimizer.name {optimizer.name}, only with {others}"
+    if optimizer._compensates:
+        for key in ("selection", "codec", "finite_check"):
+            yield f"optimizer.{key}", "without optimizer.rule paper"
     if config.mesh.data == 1 and config.outer.name != "none":
         yield (
             "optimizer.bits",

@@ -43,7 +43,7 @@ def demo() -> Config:
 
 
 def scape_demo() -> Config:
-    """Returns the demo with whitened SCAPE at density 0.1."""
+    """Returns the demo with SCAPE's published rule, whitened, at density 0.1."""
     return tune_with_whitening(_untuned_scape_demo())
 
 
@@ -81,7 +81,7 @@ def _untuned_demo() -> Config:
 
 
 def _untuned_scape_demo() -> Config:
-    optimizer = {"name": "scape", "density": 0.1, "density_warmup_fraction": 0.1}
+    optimizer = {"name": "scape", "rule": "paper", "density": 0.1, "density_warmup_fraction": 0.1}
     schedule = {"learning_rate": 1e-3, "end_learning_rate": 1e-4}
     return update(_untuned_demo(), {"run.name": "scape-demo", "optimizer": optimizer, "schedule": schedule})
 
@@ -194,7 +194,9 @@ def _gasloc_paper_config(name: str, steps: int, learning_rate: float) -> Config:
 
 
 def _scape_paper_config(name: str, data: DataConfig) -> Config:
-    return update(_large_run_config(name, data), {"optimizer.density_warmup_fraction": 0.1})
+    return update(
+        _large_run_config(name, data), {"optimizer": {"rule": "paper", "density_warmup_fraction": 0.1}}
+    )
 
 
 def _slimpajama_data(length: int) -> DataConfig:

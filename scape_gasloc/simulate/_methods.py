@@ -75,7 +75,8 @@ def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
     if not method.in_rounds:
         wire = optimizer.wire(params, num_workers=workers, step=None)
         # An all-gather sends its operand to W - 1 others. What it carries besides the masks follows the all-reduce.
-        masks = wire.mask_bytes // max(workers - 1, 1)
+        # Only methods with a float all-reduce gather their masks ahead of it.
+        masks = wire.mask_bytes // max(workers - 1, 1) if wire.all_reduce_operand else 0
         late, scattered = wire.all_gather_operand - masks, wire.reduce_scatter_operand
         return Exchange(wire.total_bytes, wire.all_reduce_operand, masks, late, scattered_bytes=scattered)
     sent = params
@@ -114,8 +115,10 @@ def _make_methods() -> tuple[Method, ...]:
     ]
     for density in (0.1, 0.01):
         for codec in ("bitmap", "index"):
-            methods.append(scape_method(f"scape_d{density:g}_{codec}", density, codec=codec))
-        methods.append(scape_method(f"scape_d{density:g}_bf16", density, payload_dtype=jnp.bfloat16))
+            methods.append(scape_method(f"scape_d{density:g}_{codec}", density, rule="paper", codec=codec))
+        methods.append(
+            scape_method(f"scape_d{density:g}_bf16", density, rule="paper", payload_dtype=jnp.bfloat16)
+        )
     methods.append(Method("diloco", lambda: gasloc_jax.diloco(axis_name="worker")))
     for peers, topology in ((1, gasloc_jax.random_pairs), (2, gasloc_jax.random_ring)):
         for suffix, dtype in (("", None), ("_bf16", jnp.bfloat16), ("_int8", jnp.int8), ("_int4", jnp.int4)):

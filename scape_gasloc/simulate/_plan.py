@@ -5,7 +5,6 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Any, cast
 
-import jax.numpy as jnp
 import numpy as np
 
 from scape_gasloc import models
@@ -141,8 +140,8 @@ class Plan:
             params = models.abstract_params(self.config.model.build())
             wire = method.optimizer.wire(params, num_workers=workers)
             return wire.total_bytes / node_bytes(wire, workers, self.num_links)
-        # Messages to random peers, or of an all-to-all: each of the node's workers has W - 1 equally likely receivers, of
-        # which W - per_node are on other nodes. So `direct` times one worker's bytes leave the node.
+        # A message to a random peer, or of an all-to-all, has W - 1 equally likely receivers, of which W - per_node are on
+        # other nodes. `direct` is what leaves the node that way, in units of what one worker sends.
         direct = per_node * (workers - per_node) / (workers - 1)
         if not method.optimizer.pool(workers).all_reduce:
             return 1 / direct
@@ -180,10 +179,7 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     They send narrower numbers, fewer entries, or less often. Signs come before masks, because masks end at a higher loss in
     short runs (docs/benchmarks/loss.md). Methods with more fragments than the model has layers are left out.
     """
-    sparse: list[Method] = []
-    for density in sorted(densities, reverse=True):
-        sparse.append(scape_method(f"scape_d{density:g}", density))
-        sparse.append(scape_method(f"scape_d{density:g}_bf16", density, payload_dtype=jnp.bfloat16))
+    sparse = [scape_method(f"scape_d{density:g}", density) for density in sorted(densities, reverse=True)]
     one_peer = [f"gasloc_1peer{suffix}" for suffix in ("", "_int8", "_int4", "_fragments4")]
     names = ("diloco", "gasloc_2peer", *one_peer)
     rounds = (METHODS[name] for name in names if METHODS[name].fragments <= layers)

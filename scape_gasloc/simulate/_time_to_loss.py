@@ -43,7 +43,7 @@ class Candidate:
 def _sparse_factor(config: Config, steps: int) -> float:
     """Returns how many times `steps` dense steps a sparse method needs for the same loss."""
     optimizer = config.optimizer
-    if optimizer.rule != "compensated":
+    if not optimizer._compensates:
         return _SPARSE
     by_density = [
         np.interp(math.log(steps), np.log(list(x)), list(x.values())) for x in _COMPENSATED.values()

@@ -103,13 +103,13 @@ def _pick_optimizer(config: Config, given: _Inputs) -> dict[str, Any]:
         return {"optimizer.name": "adamw", "optimizer.bits": 2}
     if name == "onebit":
         return {"optimizer.name": name, "optimizer.b1": 0.95}
-    warmup = 0.0 if config.optimizer.rule == "compensated" else 0.1  # that rule has a default of its own
+    warmup = 0.0 if config.optimizer._compensates else 0.1  # that rule has a default of its own
     sparse = {"optimizer.density": 0.1, "optimizer.density_warmup_fraction": warmup}
     return {"optimizer.name": name} | (sparse if OPTIMIZERS[name].takes("density") else {})
 
 
 def _pick_lr(config: Config, given: _Inputs) -> dict[str, Any]:
-    factor = 1 if config.optimizer.rule == "compensated" else _RATE_FACTORS.get(config.optimizer.name, 1)
+    factor = 1 if config.optimizer._compensates else _RATE_FACTORS.get(config.optimizer.name, 1)
     rate = _RATE_BY_WIDTH * factor / max(config.model.build().width, 128)
     return {"schedule.learning_rate": max(float(f"{rate:.2g}"), config.schedule.end_learning_rate)}
 

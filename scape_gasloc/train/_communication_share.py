@@ -103,7 +103,7 @@ class CommunicationShare:
             ):
                 return f"Stop the run and resume it with --optimizer.overlap True to save up to {hidden:.0%}."
             if saved >= _WORTHWHILE_GAIN:
-                dtype = " --optimizer.payload_dtype float32" * (optimizer.payload_dtype != "float32")
+                dtype = " --optimizer.payload_dtype auto" * (optimizer.payload_dtype == "bfloat16")
                 return f"Stop the run and resume it with --optimizer.bits {bits}{dtype} to save up to {saved:.0%}."
         elif optimizer.has_density and optimizer.density >= 0.1 and gain(sent / 4) >= _WORTHWHILE_GAIN:
             return f"A new run with --optimizer.density {optimizer.density / 4:g} would send less."

@@ -56,7 +56,7 @@ def pairs_by_axis(setup: Setup) -> dict[str, set[Pairs]]:
     """Returns, per mesh axis, the pairings in which gloo exchanges (_scape_common/collectives/gloo.py)."""
     config, shape = setup.config, setup.mesh.shape
     pairs: dict[str, set[Pairs]] = {}
-    if config.optimizer.payload_dtype != "float32" and shape[AXIS_NAME] % 2 == 0:
+    if config.optimizer.payload_dtype == "bfloat16" and shape[AXIS_NAME] % 2 == 0:
         pairs[AXIS_NAME] = set(tournament(shape[AXIS_NAME]))
     if setup.in_rounds and shape[WORKER_AXIS] > 1:
         workers = shape[WORKER_AXIS]

@@ -79,7 +79,8 @@ def _time_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> float:
 def _compile_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> Callable[[], jax.Array]:
     """Builds an all-reduce between the workers, or an all-to-all and an all-gather, which load a link differently."""
     mesh, workers, axis = setup.mesh, setup.config.linked_workers, setup.mesh.axis_names[0]
-    dtype = jnp.dtype("float32" if setup.in_rounds else setup.config.optimizer.payload_dtype)
+    is_narrow = setup.config.optimizer.payload_dtype == "bfloat16" and not setup.in_rounds
+    dtype = jnp.dtype("bfloat16" if is_narrow else "float32")
     # An all-reduce sends 2 (W - 1) rows of `entries` numbers from each of a worker's devices.
     entries = max(1, round(sent_bytes * workers / (mesh.size * 2 * (workers - 1) * dtype.itemsize)))
 

@@ -229,6 +229,8 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
         per_parameter = 15 if on_gpu else 16
     elif not on_gpu:
         per_parameter = _F32
+    elif optimizer._compensates and not optimizer.whiten:
+        per_parameter = 2
     elif optimizer.whiten or (in_plain_jax and not optimizer.sharded):
         per_parameter = 13 if optimizer.whiten and in_plain_jax else 8
     elif optimizer.sharded:  # the new bfloat16 copy of the parameters
@@ -246,12 +248,12 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
     """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
     optimizer, workers, kind = config.optimizer, config.mesh.data, OPTIMIZERS[config.optimizer.name]
     # SCAPE counts in one byte for how many steps an entry was not sent, if its rule needs that.
-    age_bytes = 1 if optimizer.staleness_power > 0 or optimizer.rule != "paper" else 0
+    age_bytes = 1 if optimizer._compensates else 0
     # What differs between workers can be offloaded: the residual, and moments and masters of the rows that they own.
-    if optimizer.sharded or optimizer._replays:
-        owned_arrays = 1 + optimizer.sharded + (optimizer.rule == "replay_adam")
+    if optimizer.sharded:
+        owned_arrays = 1 if optimizer._compensates else 2
         offloadable = _F32 + _F32 * owned_arrays / workers
-        size = offloadable + _MASK_BYTES + age_bytes / workers
+        size = offloadable + _MASK_BYTES + age_bytes
     else:
         size = kind.state_bytes + kind.owned_bytes / workers + age_bytes
         offloadable = size - age_bytes - kind.common_bytes + (_F32 if config._bits else 0)

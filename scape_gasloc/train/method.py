@@ -271,6 +271,4 @@ class DataParallel(Method):
 
 def resize_workers(opt_state: OptState, num_workers: int, optimizer: OptimizerConfig) -> Any:
     """Converts the state of the optimizer that the settings describe to another number of workers."""
-    return scape_jax.resize_workers(
-        opt_state, num_workers, block_size=optimizer.block_size, selection=optimizer.selection
-    )
+    return scape_jax.resize_workers(opt_state, num_workers, block_size=optimizer._scape_block_size)

@@ -62,11 +62,16 @@ def _build_base_optimizer(config: Config, schedule: Schedule, axis_name: str | N
         clip_norm=settings.clip_norm or None,
         axis_name=axis_name,
         skip_spike=settings.skip_spike or None,
-        payload_dtype=jnp.dtype(settings.payload_dtype),
         dense=path_predicate(settings.dense),
         density_warmup_steps=config._density_warmup_steps,
         implementation=None if settings.implementation == "auto" else settings.implementation,
     )
+    if settings.payload_dtype == "auto":
+        del arguments["payload_dtype"]  # each optimizer has its own default
+    if settings.name == "scape":
+        arguments["block_size"] = settings._scape_block_size
+        if settings.skip_nonfinite and settings.finite_check == "kept":
+            arguments["skip_nonfinite"] = "kept"
     kind = OPTIMIZERS[settings.name]
     return kind.build(schedule, **{name: x for name, x in arguments.items() if kind.takes(name)})
 

@@ -19,10 +19,10 @@ from pallas_kernels import _compress as passes
 from pallas_kernels._compress import codes
 from pallas_kernels._compress.blocks import Blocks, Lines, Quantized, dot
 from pallas_kernels._compress.reference import ACTIVE, NONFINITE
-from scape_jax._compress.all_reduce import shard_rows
 from scape_jax._compress.layout import FACTOR_BITS
 from scape_jax._compress.subspace import Basis
 from scape_jax._core.exchange import Implementation
+from scape_jax._core.quantized_all_reduce import shard_rows
 
 # A factor's levels include 0, so that a dominant direction adds no noise along the others.
 MAX_LEVEL = 7

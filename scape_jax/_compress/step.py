@@ -12,13 +12,13 @@ from jax import lax
 from pallas_kernels._compress.blocks import Lines, Quantized
 from pallas_kernels._compress.codes import prevent_fusion
 from scape_jax._compress import subspace
-from scape_jax._compress.all_reduce import Payload, all_reduce
 from scape_jax._compress.codec import Codec, Local, Message, reduce_factors
 from scape_jax._compress.layout import Stack, group_by_shape
 from scape_jax._compress.series import Series, find_series
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Gradients, Implementation, reduce_within_worker
 from scape_jax._core.norms import sum_of_squares
+from scape_jax._core.quantized_all_reduce import Payload, all_reduce
 from scape_jax._core.varying import AxisName
 
 SPIKE = 8.0  # a gradient norm above this multiple of its recent peak is a spike

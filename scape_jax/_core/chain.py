@@ -33,8 +33,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
       apply: (grads, state, params, **extra) -> (new params, new state), update and apply_updates in one; or None.
       wire: (params, num_workers, step) -> WireBytes, by keyword; the closed form for these settings.
       final_level: index of the density level that stays in force after `final_count` steps.
-      final_count: see final_level.
-      mask_every: steps for which one mask is used.
+      final_count: steps of the density warm-up.
       learning_rate: as it was given; None for a bare rule.
       sharded: functions that `make_train_step` needs if the step takes a working copy of the parameters; else None.
       in_front: whether it only preprocesses local gradients, which a later optimizer exchanges.
@@ -45,7 +44,6 @@ class Optimizer(optax.GradientTransformationExtraArgs):
     wire: Callable[..., Any]
     final_level: int = 0
     final_count: int = 0
-    mask_every: int = 1
     learning_rate: Any = None
     sharded: MasterWeightFns | None = None
     in_front: bool = False

@@ -29,14 +29,17 @@ def check_positive_or_none(name: str, value: Any, hint: str) -> None:
         check_number(name, value, "a finite number > 0", lambda x: 0 < x < math.inf, hint)
 
 
-def check_payload_dtype(dtype: DTypeLike | None, name: str = "payload_dtype") -> None:
-    """Raises ValueError unless `dtype` is float32 or bfloat16."""
+def check_payload_dtype(
+    dtype: DTypeLike | None, name: str = "payload_dtype", allows_int8: bool = False
+) -> None:
+    """Raises ValueError unless `dtype` is float32 or bfloat16, or int8 where that is allowed."""
     try:
         dtype = jnp.dtype(dtype)
     except TypeError:
         pass  # no dtype at all: the error shows it as it is
-    if dtype not in PAYLOAD_DTYPES:
-        raise ValueError(f"{name} must be jnp.float32 or jnp.bfloat16, got {dtype!r}. Use one of these.")
+    if dtype not in PAYLOAD_DTYPES and not (allows_int8 and dtype == jnp.int8):
+        allowed = "jnp.int8, " * allows_int8 + "jnp.float32 or jnp.bfloat16"
+        raise ValueError(f"{name} must be {allowed}, got {dtype!r}. Use one of these.")
 
 
 def check_hyperparameters(b1: Scalar, b2: Scalar, eps: Scalar) -> None:

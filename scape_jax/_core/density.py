@@ -23,22 +23,20 @@ class DensityLevels:
     Attributes:
       levels: the densities, falling, of which the first is 1. `onebit` has 1/d in their place.
       warmup_steps: T; 0 goes to the last level after step 1.
-      mask_every: steps for which one mask is used.
     """
 
     levels: tuple[Any, ...]
     warmup_steps: int
-    mask_every: int = 1
 
     @classmethod
-    def of(cls, density: float, warmup_steps: int, mask_every: int) -> "DensityLevels":
+    def of(cls, density: float, warmup_steps: int) -> "DensityLevels":
         """Builds SCAPE's levels, which are evenly spaced in the logarithm of the density."""
         if density >= 1:
-            return cls((1.0,), warmup_steps, mask_every)
+            return cls((1.0,), warmup_steps)
         # There is about one level for each halving of the density, and at most 8, since each is compiled.
         num_levels = max(2, min(8, round(np.log2(1 / density) + 0.5))) if warmup_steps else 1
         warmup_levels = [float(density ** (j / num_levels)) for j in range(num_levels)]
-        return cls((*warmup_levels, density), warmup_steps, mask_every)
+        return cls((*warmup_levels, density), warmup_steps)
 
     @property
     def last(self) -> int:
@@ -50,7 +48,7 @@ class DensityLevels:
         """Returns the number of steps after which the density is final."""
         if self.last == 0:
             return 0
-        return 1 + self.mask_every * -(-max(self.warmup_steps - 1, 0) // self.mask_every)
+        return max(self.warmup_steps, 1)
 
     def reachable_levels(self, level: Level) -> list[int]:
         """Returns the indices of the density levels for which a program needs a branch."""
@@ -60,12 +58,7 @@ class DensityLevels:
 
     def index_after(self, count: Scalar) -> Any:
         """Returns the index of the density level after `count` steps, as an int or a traced int32."""
-        where, minimum = (np.where, np.minimum) if isinstance(count, int) else (jnp.where, jnp.minimum)
-        # The mask in force was selected in one of the steps 1, 1 + mask_every, ...
-        selecting_step = (count - 1) // self.mask_every * self.mask_every + 1
-        if self.warmup_steps:
-            index = minimum(selecting_step, self.warmup_steps) * self.last // self.warmup_steps
-        else:
-            index = where(count > 0, self.last, 0)
-        index = where(count > 0, index, 0)
-        return int(index) if isinstance(count, int) else index.astype(jnp.int32)
+        minimum: Any = min if isinstance(count, int) else jnp.minimum
+        steps = max(self.warmup_steps, 1)
+        index = minimum(count, steps) * self.last // steps
+        return index if isinstance(count, int) else index.astype(jnp.int32)

@@ -35,8 +35,8 @@ class StepStats(NamedTuple):
 
     Attributes:
       loss: float32 (), mean over workers of the `value` that update() was given, else 0.
-      grad_norm: float32 (), the global norm that clipping goes by: of the averaged gradient, in SCAPE of its kept entries
-        with their residuals, and where each worker clips its local gradient, as in `onebit` and SCAPE's rule "compensated",
+      grad_norm: float32 (), the global norm that clipping goes by: of the averaged gradient, in SCAPE's published rule
+        of its kept entries with their residuals, and where each worker clips its local gradient, as in `scape` and `onebit`,
         the root mean square of their norms. NaN if the gradient of a worker was not finite and the step was taken all the
         same.
       clip_factor: float32 (), the factor that the gradient was multiplied by.
@@ -237,7 +237,11 @@ class Exchange:
         parts = gradients.parts
         squares = sum_of_squares(gradients.float32, None if parts is None else parts.copies)
         squares, control = reduce_within_worker(squares, gradients.control, parts)
-        return squares, clip_factor(jnp.sqrt(squares), self.clip_norm), control
+        return squares, clip_factor(jnp.sqrt(squares), self.local_limit()), control
+
+    def local_limit(self) -> Any:
+        """Returns the norm to which a worker clips its local gradient, or None."""
+        return self.clip_norm
 
     def decide_from_local_norms(
         self, means: jax.Array, control: Control, old: StepStats

@@ -151,13 +151,13 @@ def leaf_layouts(
     """Returns the row layout of every leaf, in tree order, and the tree's structure.
 
     Dense are scalars, vectors, leaves named as norm scales or biases, leaves smaller than one block, and leaves whose
-    path `dense` returns True for. `by_name` is for methods whose stored states depend on `goes_by_name`'s rule in any tree.
+    path `dense` returns True for. With `by_name`, so is every leaf with a norm anywhere in its path.
 
     Raises:
       TypeError: a leaf is not a real floating-point array; names its path.
     """
     flat, treedef = jax.tree_util.tree_flatten_with_path(tree)
-    layouts, by_name = [], by_name or goes_by_name(tree)
+    layouts = []
     for path, leaf in flat:
         name = path_name(path)
         check_real(name, leaf)

@@ -18,7 +18,7 @@ import numpy as np
 
 from _scape_common.arrays.resize import resize_worker_axis
 from _scape_common.arrays.trees import named_leaves
-from _scape_common.checks import check_integer, check_one_of
+from _scape_common.checks import check_integer
 from _scape_common.typing import OptState, PyTree
 from scape_jax._core.exchange import is_communicating_state, is_preprocessor_state
 from scape_jax._core.flax_boxes import unbox
@@ -31,7 +31,6 @@ def resize_workers(
     num_workers: int,
     *,
     block_size: int | Literal["leaf"] = BLOCK_SIZE,
-    selection: Literal["block", "leaf"] = "block",  # see ScapeOptions
 ) -> Any:
     """Converts the optimizer state of W workers into one for `num_workers`.
 
@@ -57,8 +56,7 @@ def resize_workers(
       [(4, 8, 8)]
     """
     check_integer("num_workers", num_workers, 1, "One worker is an axis of size 1.")
-    check_one_of("selection", selection, ("block", "leaf"))
-    row_length = None if "leaf" in (selection, block_size) else int(block_size)
+    row_length = None if block_size == "leaf" else int(block_size)
 
     def is_state(node: PyTree) -> bool:
         return isinstance(node, OverlapState) or is_communicating_state(node) or is_preprocessor_state(node)
@@ -92,8 +90,8 @@ def _check_global(node: PyTree) -> None:
     counts = {name: x.shape[0] if np.ndim(x) else 0 for name, x in per_worker}
     if 0 in counts.values() or len(set(counts.values())) > 1:
         raise ValueError(
-            f"the field {next(iter(counts))!r} of this {type(node).__name__} has no axis of workers. Pass the state as "
-            "init of make_train_step made it, not one worker's shard."
+            f"the field {min(counts, key=counts.__getitem__)!r} of this {type(node).__name__} has no axis of workers. "
+            "Pass the state as init of make_train_step made it, not one worker's shard."
         )
 
 

@@ -158,10 +158,12 @@ def _is_round_state(state: OptState) -> bool:
 def check_local_state(
     state: OptState, init: Callable[[Any], Any], updates: Grads, parts: Any, converts: bool = True
 ) -> Any:
-    """Checks at trace time, inside `shard_map`, that `state` matches what `init` creates for these gradients.
+    """Returns `state`, converted if need be, after checking at trace time that `init` would create its like.
 
-    parts: as given to `update`; if a worker has several devices, the step has compared the whole state.
-    converts: whether the caller goes on with the returned state, which `convert_state` may then have changed.
+    Args:
+      parts: the devices of this worker if it spans several, and else None. With several, nothing is checked here, because
+        the step has checked the whole state.
+      converts: whether to try `convert_state` on a mismatch before raising.
 
     Raises:
       ValueError: the state is for another number of workers, for another model, or not sharded over the workers.

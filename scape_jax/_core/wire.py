@@ -32,7 +32,7 @@ class WireBytes:
       dense_bytes: sent for the dense leaves and the two control scalars.
       dense_total_bytes: what a float32 ring all-reduce of all parameters would send.
       density: fraction of all parameters whose values are exchanged.
-      reduce_scatter_operand: bytes a worker puts into the reduce-scatter (sharded=True, replay rules, methods of one bit).
+      reduce_scatter_operand: bytes a worker puts into the reduce-scatter or an all-to-all.
     """
 
     all_reduce_operand: int
@@ -104,7 +104,7 @@ def wire_bytes(
       >>> params = {"w": jax.ShapeDtypeStruct((4096, 4096), jnp.float32)}
       >>> sent = scape_jax.wire_bytes(params, num_workers=64, density=0.01)
       >>> round(sent.ratio)
-      80
+      275
     """
     if num_workers < 1:
         raise ValueError(f"num_workers must be >= 1, got {num_workers}.")

@@ -2,7 +2,7 @@
 
 Worker n owns a shard of each leaf's rows, and only it holds their moment q.
 
-`rule="paper"`, arXiv 2607.01678, Algorithm 2, on the mask M_{t-1}:
+Source: arXiv 2607.01678, Algorithm 2, on the mask M_{t-1}:
 
     sum_n g^n + e^n / (1-b1)             reduce-scatter: every owner gets the sums of its rows
     ghat = clip(mean_n(...) + c / (1-b1))
@@ -10,16 +10,10 @@ Worker n owns a shard of each leaf's rows, and only it holds their moment q.
 
 c is what a moment leaves behind when its entry drops out of the mask, b1 m: the other backends add it to the residual of
 every worker, here the owner keeps it, in q. The results agree up to rounding.
-
-`rule="compensated"` is the same, except that a worker selects in rotating shards, whose m and c it lacks. It goes by its
-residual and gradient alone, so its masks differ from those of the other backends.
-
-The replay rules of `rule.py` freeze q while an entry waits.
 """
 
 import dataclasses
 import functools
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -30,20 +24,16 @@ from pallas_kernels.bits import unpack
 from pallas_kernels.compact import in_turn, is_computed, materialize
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core import collectives
-from scape_jax._core.exchange import pack_control, unpack_control
+from scape_jax._core.exchange import Control, pack_control, unpack_control
 from scape_jax._core.leaf_mask import LeafMask, materialize_indices, split_rows
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
-from scape_jax._scape.backend_xla import increment_age, sequence_after
+from scape_jax._scape.backend_xla import semi_updated_moment, sequence_after
 from scape_jax._scape.consistency import add_checksum
 from scape_jax._scape.decay_factor import follow_copy
 from scape_jax._scape.masks import gather_masks, selected_columns
-from scape_jax._scape.rule import replay_missed_steps, update_kept
 from scape_jax._scape.selection import make_selector, owned_rows, owned_shard
-from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step, StepControl
-
-# (step, leaf index, its mask, the values gathered from the owners, whether to write) -> (result, new h, packed mask)
-SparsePass = Callable[[Step, int, LeafMask, jax.Array, jax.Array], tuple[jax.Array, jax.Array, jax.Array]]
+from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
 
 
 class OwnedEntries(NamedTuple):
@@ -65,11 +55,9 @@ class OwnedEntries(NamedTuple):
         return shard.at[0, jnp.where(write, self.at, shard.size)].set(values, mode="drop")
 
 
-def sharded_backend(scale: Scalar = None) -> Backend:
+def sharded_backend(scale: Scalar) -> Backend:
     """Returns the backend with sharded moments. `scale` is the new weight decay factor s of `sharded.py`."""
-    return Backend(
-        gather_masks, make_selector(score), functools.partial(make_passes, 1.0 if scale is None else scale)
-    )
+    return Backend(gather_masks, make_selector(score), functools.partial(make_passes, scale))
 
 
 def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
@@ -78,9 +66,7 @@ def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], se
     if index > 0:
         layouts, density = [leaf.layout for leaf in step.sparse], step.densities.levels[index]
         masks = materialize_indices(masks, layouts, density, is_computed(step.count))
-        columns = selected_columns(
-            with_owned_masks(step, masks), [layout.count_kept(density)[0] for layout in layouts]
-        )
+        columns = selected_columns(step, [layout.count_kept(density)[0] for layout in layouts])
     corrected, turn = [], is_computed(step.count)
     for leaf, kept in zip(step.sparse, masks, strict=True):
         corrected.append(in_turn(turn, functools.partial(_corrected_gradient, step, leaf), kept))
@@ -88,26 +74,13 @@ def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], se
     owned = owned_entries(step, index, columns)
     return Passes(
         functools.partial(reduce_to_owners, step, owned, corrected),
-        functools.partial(update_and_gather, scale, step, masks, owned, _write_sparse_leaf),
+        functools.partial(update_and_gather, scale, step, masks, owned),
     )
-
-
-def with_owned_masks(step: Step, masks: list[LeafMask]) -> Step:
-    """Returns the step with the owned shard of M_{t-1} as each leaf's `next_mask`, unless it is that in any case."""
-    if step.rotation is None and step.opts.mask_every == 1:
-        return step
-    worker, sparse_masks = collectives.worker_index(step.opts.axis_name), iter(masks)
-
-    def with_owned(leaf: Leaf) -> Leaf:
-        words = next(sparse_masks).to_words(leaf.layout)
-        return dataclasses.replace(leaf, next_mask=owned_shard(words, leaf.layout, worker, 32)[None])
-
-    return dataclasses.replace(step, leaves=[with_owned(x) if x.layout.sparse else x for x in step.leaves])
 
 
 def reduce_to_owners(
     step: Step, owned: list[OwnedEntries], corrected: list[jax.Array]
-) -> tuple[Any, jax.Array, StepControl]:
+) -> tuple[Any, jax.Array, Control]:
     """Reduce-scatters the error-corrected gradients on the masks, and all-reduces the dense leaves and the norm.
 
     Returns four lists, the squared norm and the control. For each sparse leaf, the first three have the mean gradient and
@@ -123,16 +96,13 @@ def reduce_to_owners(
     ghats, m_prevs = [], []
     for last_mask, leaf, entries, mean in zip(last_masks, step.sparse, owned, means, strict=True):
         was_kept, moment = entries.take(last_mask), entries.take(leaf.moment)
-        if not opts.replays:  # off the last mask there is only what an earlier moment left behind
-            mean, moment = (
-                mean + jnp.where(was_kept, 0.0, moment) / (1 - opts.b1),
-                jnp.where(was_kept, moment, 0.0),
-            )
+        # Off the last mask there is only what an earlier moment left behind.
+        mean += jnp.where(was_kept, 0.0, moment) / (1 - opts.b1)
         ghats.append(jnp.where(entries.exists, mean, 0.0))
-        m_prevs.append(moment)
+        m_prevs.append(jnp.where(was_kept, moment, 0.0))
 
     # Clipping needs the norm of all rows, so one all-reduce follows. The dense leaves are sent in it.
-    dense = [step.clip(leaf.g).astype(opts.payload_dtype) for leaf in step.leaves if not leaf.layout.sparse]
+    dense = [leaf.g.astype(opts.payload_dtype) for leaf in step.leaves if not leaf.layout.sparse]
     squares = sum_of_squares(ghats, _replica_counts(step, sparse=True))
     scalars = pack_control((*add_checksum(step, step.control), squares))
     dense, scalars = collectives.all_reduce_sum((dense, scalars), opts.axis_name)
@@ -146,7 +116,6 @@ def update_and_gather(
     step: Step,
     masks: list[LeafMask],
     owned: list[OwnedEntries],
-    write_leaf: SparsePass,
     means: Any,
     verdict: Decision,
 ) -> list[LeafResult]:
@@ -158,23 +127,19 @@ def update_and_gather(
         for i, entries, ghat, m_prev, last in zip(indices, owned, ghats, m_prevs, last_masks, strict=True)
     ]
 
-    # Everybody gets the new values of the kept entries, or how these change.
+    # Everybody gets the new values of the kept entries.
     received = iter(())
     if updated:
         values = [value for _, value in updated]
         gathered = collectives.all_gather(jnp.concatenate(values), step.opts.axis_name)
         received = iter(split_rows(gathered, [x.size for x in values], axis=1))
     results = []
-    sparse_inputs, dense_means = iter(zip(masks, owned, updated, strict=True)), iter(dense)
+    sparse_inputs, dense_means = iter(zip(masks, updated, strict=True)), iter(dense)
     for i, leaf in enumerate(step.leaves):
         if leaf.layout.sparse:
-            kept, entries, (new, _) = next(sparse_inputs)
-            out, h, words = write_leaf(step, i, kept, next(received), write)
+            kept, (new, _) = next(sparse_inputs)
+            out, h, words = _write_sparse_leaf(step, i, kept, next(received), write)
             new |= {"h": h, "mask": jnp.where(write, words, leaf.mask)}
-            if leaf.age is not None:
-                new["age"] = entries.put(
-                    increment_age(leaf.age, write), jnp.zeros((entries.exists.size,), jnp.uint8), write
-                )
         else:
             out, new = _update_dense(step, i, next(dense_means), verdict)
         results.append((out, new))
@@ -214,7 +179,7 @@ def _reduce_scatter_means(
 
 
 def _corrected_gradient(step: Step, leaf: Leaf, kept: LeafMask) -> jax.Array:
-    return step.clip(kept.take(leaf.g)) + kept.take(leaf.h) / (1 - step.opts.b1)
+    return kept.take(leaf.g) + kept.take(leaf.h) / (1 - step.opts.b1)
 
 
 def _update_shard(
@@ -230,27 +195,15 @@ def _update_shard(
 ) -> tuple[dict[str, Any], jax.Array]:
     """Updates this worker's shard of leaf `i`, and returns its new buffers and the values to all-gather.
 
-    `had_m` is the last mask in the shard. The values are the updates, or with master weights the new working copy.
+    `had_m` is the last mask in the shard. The values are the new working copy's.
     """
     opts, leaf, emit = step.opts, step.leaves[i], step.emit
-    age = None if leaf.age is None else entries.take(leaf.age)
-    buffers: dict[str, Any] = {"second": None, "master": None}
-    if opts.replays:
-        second = None if leaf.second is None else entries.take(leaf.second)
-        m, second, u = replay_missed_steps(opts, step.number, ghat, m_prev, second, clip_factor, age)
-        buffers["moment"] = entries.put(leaf.moment, m, write)
-        if second is not None:
-            buffers["second"] = entries.put(leaf.second, second, write)
-    else:
-        m, u = update_kept(opts, step.number, ghat, m_prev, clip_factor, age)
-        left_behind = jnp.where(write & had_m, opts.b1 * leaf.moment, leaf.moment)
-        buffers["moment"] = entries.put(left_behind, m, write)
-    if leaf.master is None:
-        return buffers, u.astype(opts.payload_dtype)
+    m, u = step.update_kept(ghat, m_prev, clip_factor)
+    left_behind = jnp.where(write & had_m, opts.b1 * leaf.moment, leaf.moment)
     working_copy = owned_shard(emit.theta[i], leaf.layout, collectives.worker_index(opts.axis_name))
     phi = follow_copy(entries.take(leaf.master), entries.take(working_copy), emit.old_scale)
     phi -= emit.eta * u / (scale if emit.scaled[i] else 1.0)
-    buffers["master"] = entries.put(leaf.master, phi, write)
+    buffers = {"moment": entries.put(left_behind, m, write), "master": entries.put(leaf.master, phi, write)}
     return buffers, phi.astype(emit.dtypes[i])
 
 
@@ -262,28 +215,17 @@ def _write_sparse_leaf(
     num_kept = kept.count(leaf.layout)
     kept = dataclasses.replace(kept, words=kept.to_words(leaf.layout))
     values = materialize(gathered.reshape(-1)[:num_kept])
-    if leaf.master is None:
-        out = step.emit.leaf(i, kept, values.astype(jnp.float32), write)
-    else:
-        out = kept.put(step.emit.theta[i], values, write)
+    out = kept.put(step.emit.theta[i], values, write)
     holds_m = jnp.zeros((), bool)
-    grown = semi_updated(leaf.h, leaf.g[None], holds_m, opts.b1, step.clip(1 - opts.b1), opts.drops_nonfinite)
+    grown = semi_updated(leaf.h, leaf.g[None], holds_m, opts.b1, 1 - opts.b1, opts.drops_nonfinite)
     return out, kept.clear(jnp.where(write, grown, leaf.h), write), kept.words
 
 
 def _update_dense(step: Step, i: int, ghat: jax.Array, verdict: Decision) -> LeafResult:
     """Updates the dense leaf `i`, identically on all workers."""
-    opts, leaf = step.opts, step.leaves[i]
-    clip_factor, write = verdict.clip_factor, verdict.write
-    m_prev, second = verdict.if_agreed(mark_replicated(leaf.h[0], opts.axis_name)), None
-    if leaf.second is None:
-        m, u = update_kept(opts, step.number, ghat, m_prev, clip_factor, None)
-    else:
-        v_prev, age = mark_replicated(leaf.second[0], opts.axis_name), jnp.zeros((), jnp.uint8)
-        m, v, u = replay_missed_steps(opts, step.number, ghat, m_prev, v_prev, clip_factor, age)
-        second = jnp.where(write, v, v_prev)[None]
-    out = step.emit.leaf(i, LeafMask(), u, write)
-    return out, {"h": jnp.where(write, m, m_prev)[None], "second": second}
+    m_prev = verdict.if_agreed(mark_replicated(step.leaves[i].h[0], step.opts.axis_name))
+    m, u = step.update_kept(ghat, m_prev, verdict.clip_factor)
+    return step.emit.leaf(i, LeafMask(), u, verdict.write), {"h": jnp.where(verdict.write, m, m_prev)[None]}
 
 
 def _replica_counts(step: Step, sparse: bool) -> list[int] | None:
@@ -294,16 +236,6 @@ def _replica_counts(step: Step, sparse: bool) -> list[int] | None:
 
 
 def score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:
-    """Returns the top-k scores in a shard's rows: mt^n, its local part if owners rotate, or a replay's next residual."""
-    opts = step.opts
+    """Returns the top-k scores, the semi-updated moment mt^n, in the rows that the worker owns."""
     e, g = (owned_shard(x, leaf.layout, worker) for x in (leaf.h, leaf.g))
-    accumulate = functools.partial(
-        semi_updated, b1=opts.b1, rest=step.clip(1 - opts.b1), finite=opts.drops_nonfinite
-    )
-    if opts.compensates:  # the shard is another worker's, so its moment is unknown here
-        return accumulate(e, g, jnp.zeros((), bool))
-    if opts.replays:
-        # Entries that this step sends, which in the first step are all, will have no residual.
-        being_sent = unpack(leaf.next_mask.reshape(-1), e.size) | (step.count == 0)
-        return jnp.where(being_sent, 0.0, accumulate(e, g, jnp.zeros((), bool)))
-    return accumulate(e + leaf.moment[0], g, unpack(owned_shard(leaf.mask, leaf.layout, worker, 32), e.size))
+    return semi_updated_moment(step, e + leaf.moment[0], g, owned_shard(leaf.mask, leaf.layout, worker, 32))

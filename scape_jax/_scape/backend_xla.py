@@ -1,6 +1,6 @@
 """Runs a SCAPE step in plain JAX, which works on every device.
 
-Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. Only the kept entries are computed with; the full-size
+Source: arXiv 2607.01678, Algorithm 1, as `step.py` writes it. Only the kept entries are computed with; the full-size
 work is one pass over h and, in the caller's `emit`, one over the parameters.
 """
 
@@ -12,19 +12,17 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels.apply_pass import MAX_AGE
 from pallas_kernels.bits import bit_at, unpack
 from pallas_kernels.compact import in_turn, is_computed, materialize
 from pallas_kernels.moment_pass import semi_updated
-from scape_jax._core.exchange import all_reduce_mean
+from scape_jax._core.exchange import Control, all_reduce_mean
 from scape_jax._core.leaf_mask import LeafMask, delay_mask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.consistency import add_checksum
 from scape_jax._scape.masks import gather_masks
-from scape_jax._scape.rule import update_kept
 from scape_jax._scape.selection import make_selector, owned_shard
-from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step, StepControl
+from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
 
 
 def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:
@@ -59,8 +57,8 @@ def make_fallback_passes(step: Step, index: int, masks: list[LeafMask], selected
 
 
 def all_reduce_payload(
-    step: Step, payload: Sequence[jax.Array], control: StepControl, bundle: bool
-) -> tuple[list[jax.Array], jax.Array, StepControl]:
+    step: Step, payload: Sequence[jax.Array], control: Control, bundle: bool
+) -> tuple[list[jax.Array], jax.Array, Control]:
     """Averages each leaf's payload in one all-reduce, and returns (means, squared norm, control scalars)."""
     ghats, control = all_reduce_mean(
         list(payload), add_checksum(step, control), step.opts.axis_name, step.opts.payload_dtype, bundle
@@ -77,17 +75,15 @@ def _update_leaves(
 ) -> list[LeafResult]:
     """Updates one leaf after the other from its mean gradient, and returns their outputs and new buffers."""
     written, write = [], verdict.write
-    rule = functools.partial(update_kept, step.opts, step.number)
     for i, (leaf, kept, m_prev, ghat) in enumerate(zip(step.leaves, leaf_masks, m_prevs, ghats, strict=True)):
         kept = delay_mask(write, kept, leaf.layout)
-        age = None if leaf.age is None else kept.take(leaf.age)
-        values = ghat, verdict.if_agreed(m_prev), verdict.clip_factor, age
-        m, u = rule(*values) if kept.at is None else in_turn(write, rule, *values)
+        values = ghat, verdict.if_agreed(m_prev), verdict.clip_factor
+        m, u = step.update_kept(*values) if kept.at is None else in_turn(write, step.update_kept, *values)
         out = step.emit.leaf(i, kept, u, write)
-        h, age = _next_moment_and_residual(step, leaf, kept, m, write), _next_age(leaf, kept, write)
+        h = _next_moment_and_residual(step, leaf, kept, m, write)
         write = sequence_after(step, write, out, h)
         mask = None if kept.words is None else jnp.where(write, kept.words, leaf.mask)
-        written.append((out, {"h": h, "mask": mask, "age": age}))
+        written.append((out, {"h": h, "mask": mask}))
     return written
 
 
@@ -95,12 +91,8 @@ def update_dense_leaf(step: Step, i: int, ghat: jax.Array, verdict: Decision, ok
     """Applies AdamS to the dense leaf `i`, for which there is no kernel."""
     leaf, ghat = step.leaves[i], ghat.reshape(-1)
     m_prev = mark_replicated(leaf.h.reshape(-1), step.opts.axis_name)
-    m, u = update_kept(step.opts, step.number, ghat, verdict.if_agreed(m_prev), verdict.clip_factor, None)
-    return step.emit.leaf(i, LeafMask(), u, ok), {
-        "h": LeafMask().put(leaf.h, m, ok),
-        "mask": None,
-        "age": leaf.age,
-    }
+    m, u = step.update_kept(ghat, verdict.if_agreed(m_prev), verdict.clip_factor)
+    return step.emit.leaf(i, LeafMask(), u, ok), {"h": LeafMask().put(leaf.h, m, ok), "mask": None}
 
 
 def sequence_after(step: Step, turn: jax.Array, *values: jax.Array) -> jax.Array:
@@ -117,14 +109,9 @@ def sequence_after(step: Step, turn: jax.Array, *values: jax.Array) -> jax.Array
     return mark_replicated(materialize(after), step.opts.axis_name)
 
 
-def increment_age(age: jax.Array, ok: jax.Array) -> jax.Array:
-    """Increments each entry's uint8 age with saturation, unless the step is skipped."""
-    return jnp.where(ok & (age < MAX_AGE), age + 1, age)
-
-
 def gather_kept(step: Step, leaf: Leaf, kept: LeafMask) -> tuple[jax.Array, jax.Array]:
     """Returns m_{t-1} and the error-corrected gradient g^n + e^n / (1-b1) on a leaf's kept entries."""
-    g, old, b1 = step.clip(kept.take(leaf.g)), kept.take(leaf.h), step.opts.b1
+    g, old, b1 = kept.take(leaf.g), kept.take(leaf.h), step.opts.b1
     if not leaf.layout.sparse:
         return old, g
     # h holds m where the entry was kept in the last step, the residual elsewhere.
@@ -135,24 +122,20 @@ def gather_kept(step: Step, leaf: Leaf, kept: LeafMask) -> tuple[jax.Array, jax.
 def semi_updated_moment(step: Step, h: jax.Array, g: jax.Array, mask: jax.Array) -> jax.Array:
     """Computes mt^n = b1 m_{t-1} + (1-b1) g^n + e^n, where `h` holds m on `mask` and the residual e elsewhere."""
     holds_m, b1 = unpack(mask, h.size).reshape(h.shape), step.opts.b1
-    return semi_updated(h, g.reshape(h.shape), holds_m, b1, step.clip(1 - b1), step.opts.drops_nonfinite)
+    return semi_updated(h, g.reshape(h.shape), holds_m, b1, 1 - b1, step.opts.drops_nonfinite)
 
 
 def _next_moment_and_residual(
     step: Step, leaf: Leaf, kept: LeafMask, m: jax.Array, ok: jax.Array
 ) -> jax.Array:
-    """Returns the new buffer `h`, with `m` on the mask and mt^n off it, or the old one in a skipped step."""
+    """Returns the new buffer `h`, or the old one in a skipped step.
+
+    It has the moment `m` on this step's kept entries, and elsewhere this worker's local moment, which becomes its residual.
+    """
     h = leaf.h
-    if kept.at is not None:
+    if kept.at is not None:  # Some entries are not sent. `leaf.mask` has those that the last step sent.
         h = jnp.where(ok, semi_updated_moment(step, h, leaf.g, leaf.mask), h)
     return kept.put(h, m, ok)
-
-
-def _next_age(leaf: Leaf, kept: LeafMask, ok: jax.Array) -> jax.Array | None:
-    """Returns the steps since each entry was sent, which are reset on the mask and incremented off it."""
-    if leaf.age is None:
-        return None
-    return kept.put(increment_age(leaf.age, ok), jnp.zeros((kept.count(leaf.layout),), jnp.uint8), ok)
 
 
 def _score(step: Step, leaf: Leaf, worker: jax.Array) -> jax.Array:

@@ -10,7 +10,7 @@ invariants that it relies on, and repairs a state that breaks them. Neither chec
 
 import dataclasses
 import math
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -19,12 +19,11 @@ from jax import lax
 
 from pallas_kernels.bits.reference import WORD_BITS
 from scape_jax._core import collectives
+from scape_jax._core.exchange import Control
 from scape_jax._core.layout import LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import split_rows
 from scape_jax._core.varying import mark_replicated
-from scape_jax._scape.types import Leaf, Step, StepControl
-
-_Control = TypeVar("_Control", bound=StepControl)
+from scape_jax._scape.types import Leaf, Step
 
 # Entries of each leaf's moment that enter the checksum. All would cost another pass over the state.
 _SAMPLES = 256
@@ -32,31 +31,21 @@ _EXACT_SUM = 1 << 24  # float32 adds whole numbers exactly up to here
 
 
 def with_fitted_masks(step: Step) -> Step:
-    """Returns the step with exactly k entries in each row of the next masks that this worker holds."""
-    if not step.sparse:
-        return step
-    axis_name = step.opts.axis_name
-    shard = collectives.worker_index(axis_name)
-    if step.rotation is not None:
-        shard = (shard + step.rotation) % collectives.axis_size(axis_name)
-    fitted = iter(fit_masks(step, [leaf.next_mask for leaf in step.sparse], shard))
-    leaves = [dataclasses.replace(x, next_mask=next(fitted)) if x.layout.sparse else x for x in step.leaves]
-    return dataclasses.replace(step, leaves=leaves)
-
-
-def fit_masks(step: Step, masks: list[jax.Array], shard: jax.Array | None = None) -> list[jax.Array]:
-    """Cuts or fills the rows of each sparse leaf's packed mask, whole or one `shard` of it, to this step's density."""
-    layouts, fitted = [leaf.layout for leaf in step.sparse], []
+    """Returns the step with the rows of this worker's next masks cut or filled to exactly k entries."""
+    layouts, masks = [leaf.layout for leaf in step.sparse], [leaf.next_mask for leaf in step.sparse]
+    shard, fitted = collectives.worker_index(step.opts.axis_name), []
     for group in group_leaves(layouts, [x.size for x in masks]):
-        width = layouts[group[0]].row_words
-        rows = [jnp.pad(masks[i].reshape(-1), (0, -masks[i].size % width)).reshape(-1, width) for i in group]
+        rows = [masks[i].reshape(-1, layouts[i].row_words) for i in group]
         num_rows = [len(x) for x in rows]
-        keep, length = _row_sizes(step, [layouts[i] for i in group], num_rows, 0 if shard is None else shard)
+        keep, length = _row_sizes(step, [layouts[i] for i in group], num_rows, shard)
         # No mask has been selected before the first step.
         words = _fit_rows(jnp.concatenate(rows), keep * (step.count > 0), length)
-        for i, x in zip(group, split_rows(words, num_rows), strict=True):
-            fitted.append(x.reshape(-1)[: masks[i].size].reshape(masks[i].shape))
-    return fitted
+        fitted += [x.reshape(1, -1) for x in split_rows(words, num_rows)]
+    remaining = iter(fitted)
+    leaves = [
+        dataclasses.replace(x, next_mask=next(remaining)) if x.layout.sparse else x for x in step.leaves
+    ]
+    return dataclasses.replace(step, leaves=leaves)
 
 
 def _row_sizes(
@@ -144,19 +133,19 @@ def _sample_moment(leaf: Leaf, density: float) -> jax.Array:
     return h.at[first_kept].get(mode="fill", fill_value=0.0)
 
 
-def add_checksum(step: Step, control: _Control) -> _Control:
+def add_checksum(step: Step, control: Control) -> Control:
     """Returns the control scalars as they are sent."""
     if step.checksum is None:
         return control
     flag = (control.nonfinite != 0) + step.checksum
-    return control._replace(nonfinite=flag.astype(jnp.float32))  # type: ignore[return-value]
+    return control._replace(nonfinite=flag.astype(jnp.float32))
 
 
-def compare_checksums(step: Step, control: _Control) -> tuple[_Control, jax.Array | None]:
+def compare_checksums(step: Step, control: Control) -> tuple[Control, jax.Array | None]:
     """Returns the reduced control scalars without the checksums, and whether these were all equal."""
     if step.checksum is None:
         return control, None
     num_workers, total = collectives.axis_size(step.opts.axis_name), control.nonfinite.astype(jnp.int32)
     flags = total % (num_workers + 1)  # the last digit in base W + 1; see `with_checksum`
     agree = mark_replicated(total - flags == num_workers * step.checksum, step.opts.axis_name)
-    return control._replace(nonfinite=flags.astype(jnp.float32)), agree  # type: ignore[return-value]
+    return control._replace(nonfinite=flags.astype(jnp.float32)), agree

@@ -17,7 +17,6 @@ from scape_jax._core.layout import INDEX16_MAX_ROW, LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import LeafMask, flat_positions, split_rows
 from scape_jax._core.shared_code import share_trace, split
 from scape_jax._core.varying import mark_replicated
-from scape_jax._scape.consistency import fit_masks
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.types import Step
 
@@ -49,12 +48,7 @@ def resolve_codec(opts: ScapeOptions, layouts: Sequence[LeafLayout]) -> str:
 
 def current_masks(step: Step, gather: Gather) -> list[LeafMask]:
     """Returns the current mask M_{t-1} of every sparse leaf at the final density."""
-    if not step.sparse:
-        return []
-    codec = _pick_mask_codec(step)
-    if step.opts.mask_every == 1:
-        return gather(step, codec)
-    return _gather_if_fresh(step, codec, gather, lambda: fit_masks(step, [leaf.mask for leaf in step.sparse]))
+    return gather(step, _pick_mask_codec(step)) if step.sparse else []
 
 
 def masks_at_level(step: Step, index: int, masks: list[LeafMask], gather: Gather) -> list[LeafMask]:
@@ -64,27 +58,11 @@ def masks_at_level(step: Step, index: int, masks: list[LeafMask], gather: Gather
     if index == step.densities.last or _pick_mask_codec(step) == "bitmap":
         return masks
     # The indices gathered for the final density hold only a part of this larger mask: send its bitmap.
-    if step.opts.mask_every == 1:
-        return gather(step, "bitmap")
-    return _gather_if_fresh(step, "bitmap", gather, lambda: [kept.words for kept in masks])
+    return gather(step, "bitmap")
 
 
 def _pick_mask_codec(step: Step) -> str:
     return resolve_codec(step.opts, [leaf.layout for leaf in step.leaves])
-
-
-def _gather_if_fresh(
-    step: Step, codec: str, gather: Gather, otherwise: Callable[[], list[Any]]
-) -> list[LeafMask]:
-    """All-gathers the masks if the last step selected new ones, and otherwise takes the packed masks `otherwise()`."""
-
-    def gather_packed() -> list[jax.Array]:
-        return [
-            kept.to_words(leaf.layout) for kept, leaf in zip(gather(step, codec), step.sparse, strict=True)
-        ]
-
-    is_fresh = (step.count - 1) % step.opts.mask_every == 0
-    return [LeafMask(words) for words in lax.cond(is_fresh, gather_packed, otherwise)]
 
 
 def gather_masks(step: Step, codec: str) -> list[LeafMask]:
@@ -111,8 +89,6 @@ def gather_rows(step: Step, local: list[jax.Array]) -> list[jax.Array]:
     gathered = collectives.all_gather(jnp.concatenate(local), step.opts.axis_name)
     if step.after is not None:
         gathered, _ = lax.optimization_barrier((gathered, step.after))
-    if step.rotation is not None:
-        gathered = jnp.roll(gathered, step.rotation, axis=0)
     return [x.reshape(-1) for x in split(gathered, [x.size for x in local], axis=1)]
 
 

@@ -1,21 +1,6 @@
-"""Defines SCAPE, an AdamS whose workers exchange only the entries of a shared mask (arXiv 2607.01678, Algorithm 1).
+"""Defines SCAPE, an AdamS whose workers exchange only the entries of a shared mask (arXiv 2607.01678).
 
-One step of worker n, as computed here (docs/algorithms.md maps the letters):
-
-    mt^n  = b1 m_{t-1} + (1-b1) g^n + e^n             semi-updated first moment
-    e^n  <- mt^n off M_{t-1}, 0 on it                  residual
-    ghat  = mean_n (g^n + e^n / (1-b1)) on M_{t-1}     the only all-reduce
-    ghat  = clip_by_global_norm(ghat)
-    m_t, u_t = AdamS(ghat, m_{t-1}) on M_{t-1}, 0 off it
-    M_t   = refresh(|mt^n|): each owner selects in its own rows; gathered at the start of the next step
-
-Two things differ from the paper's listing, neither in what is computed. The paper sends mt^n[M] and subtracts
-b1 m_{t-1} from the mean; m_{t-1} is the same on all workers, so sending g + e/(1-b1) gives the same ghat without the
-cancellation. And m and e never overlap (m_t is zero off M_{t-1}, e_t is zero on it), so one buffer h holds both.
-
-`plain.scape_step` is the same in a few lines of readable JAX.
-
-`step.py` takes a step from one state to the next; the lines of ghat, m_t and u_t are in `rule.py`.
+`step.py` has the published rule, and `_compensated/step.py` ours.
 """
 
 import dataclasses
@@ -29,6 +14,7 @@ import optax
 from jax.typing import DTypeLike
 
 from _scape_common.typing import LeafMask
+from scape_jax._compensated import step as compensated
 from scape_jax._core.adams import BiasCorrection, output_dtypes
 from scape_jax._core.chain import Optimizer, decaying_leaves, per_leaf_weight_decay
 from scape_jax._core.checks import check_rates
@@ -36,9 +22,9 @@ from scape_jax._core.exchange import Implementation
 from scape_jax._core.varying import AxisName
 from scape_jax._optax.auto_shard_map import auto_shard_map
 from scape_jax._scape import sharded as sharded_parameters
-from scape_jax._scape.options import ClipOrder, Codec, Rule, ScapeOptions
+from scape_jax._scape import step as published
+from scape_jax._scape.options import ClipOrder, Codec, Rule, ScapeOptions, Score
 from scape_jax._scape.state import init
-from scape_jax._scape.step import take_step
 from scape_jax._scape.types import OutputSpec
 from scape_jax._scape.wire import scape_bytes
 
@@ -59,7 +45,7 @@ def scale_by_scape(density: float | None = None, **options: Any) -> optax.Gradie
             return kept.put(jnp.zeros(leaves[i].shape, jnp.float32), u, ok).astype(dtypes[i])
 
         emit = OutputSpec(leaf, update=True, dtypes=dtypes, eta=-1.0, lam=None, theta=[])
-        return take_step(opts, emit, updates, state, extra_args)
+        return _take_step(opts, emit, updates, state, extra_args)
 
     rule = optax.GradientTransformationExtraArgs(functools.partial(init, opts), update)
     return _wrap_with_metadata(rule, opts, None)
@@ -71,10 +57,13 @@ def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: optax.Scalar
         opts.axis_name,
         learning_rate,
         wire=functools.partial(scape_bytes, opts),
-        final_level=opts.densities.last,
+        final_level=0 if opts.compensates else opts.densities.last,
         final_count=opts.densities.final_count,
-        mask_every=opts.mask_every,
     )
+
+
+def _take_step(opts: ScapeOptions, *arguments: Any) -> tuple[Any, Any]:
+    return (compensated if opts.compensates else published).take_step(opts, *arguments)
 
 
 def _make_scape_optimizer(
@@ -107,7 +96,7 @@ def _make_scape_optimizer(
             return jnp.where(ok, -eta * change, -0.0).astype(dtypes[i])
 
         emit = OutputSpec(leaf, update=True, dtypes=dtypes, eta=eta, lam=lam, theta=theta)
-        return take_step(opts, emit, updates, state, extra_args)
+        return _take_step(opts, emit, updates, state, extra_args)
 
     def apply(updates, state, params, **extra_args):
         theta = jax.tree.structure(updates).flatten_up_to(params)
@@ -122,11 +111,11 @@ def _make_scape_optimizer(
             return kept.add(decayed, jnp.where(ok, -eta * u, -0.0)).astype(theta[i].dtype)
 
         emit = OutputSpec(leaf, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta)
-        return take_step(opts, emit, updates, state, extra_args)
+        return _take_step(opts, emit, updates, state, extra_args)
 
     if opts.sharded:
         decays = functools.partial(decaying_leaves, weight_decay_mask)
-        optimizer = sharded_parameters.make_sharded_optimizer(opts, rates, decays)
+        optimizer = sharded_parameters.make_sharded_optimizer(opts, rates, decays, _take_step)
     else:
         optimizer = Optimizer(functools.partial(init, opts), update)
         optimizer.apply = apply
@@ -148,84 +137,74 @@ def scape(
     axis_name: AxisName = None,
     block_size: int | Literal["leaf"] | None = None,
     codec: Codec = "auto",
-    payload_dtype: DTypeLike | None = "float32",
+    payload_dtype: DTypeLike | None = None,
     dense: Callable[[str], bool] | None = None,
     density_warmup_steps: int | None = None,
-    rule: Rule = "paper",
-    staleness_power: float | None = None,
+    rule: Rule = "compensated",
+    score: Score | None = None,
     skip_nonfinite: bool | Literal["kept"] = True,
     skip_spike: float | None = None,
     implementation: Implementation = None,
     sharded: Any = False,
-    # Accepted, but without a use that another option does not serve better; see ScapeOptions.
-    selection: Literal["block", "leaf"] = "block",
-    mask_every: int | None = None,
-    finite_check: Literal["all", "kept"] = "all",
-    working_dtype: DTypeLike | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Builds SCAPE, an AdamS with decoupled weight decay that exchanges only a fraction `density` of the entries.
 
-    On the mask M, with e the residual (error feedback) and n the workers,
+    It takes dense AdamS's settings. With e the residual (error feedback) and n the workers, the entries that are sent get
 
     .. math::
-      \hat g = \mathrm{clip}\Big(\mathrm{mean}_n\,(g^n + e^n/(1-b_1))\Big)
+      \hat g = \mathrm{mean}_n\,(\mathrm{clip}(g^n) + e^n/(1-b_1))
 
-      m_t = b_1 m_{t-1} + (1-b_1)\hat g, \quad v_t = b_2 m_{t-1}^2 + (1-b_2)\hat g^2
+      m_t = b_1 m_{t-1} + (1-b_1)\hat g, \quad v_t = b_2 m_{t-1}^2 + (1-b_2)(\hat g/s)^2
 
       \theta \leftarrow \theta - \eta\,(m_t/(\sqrt{v_t}+\epsilon) + \lambda\theta)
 
-    and off it only the decay acts. Step 1 exchanges everything.
+    where s lengthens the step of an entry that has waited. On the others only the decay acts. Step 1 exchanges everything.
 
-    Communicated per worker and step (W workers, P parameters, ring algorithms): one all-reduce of d*P values of
-    `payload_dtype` plus the dense leaves and 8 bytes, and one all-gather of the masks' shards: P/8 bytes as a bitmap,
-    2*d*P as 16-bit indices. `scape_jax.wire_bytes` gives the exact counts.
-    State per worker: 4 bytes per parameter, 1 bit + 1/W bit for the masks, 1 byte more with staleness_power > 0 or
-    rule="compensated".
+    An entry that is sent costs one byte each way and log2(1/density) bits for its position; `scape_jax.wire_bytes` gives the
+    exact counts. The state has 5 bytes per parameter.
 
     Args:
       learning_rate: number or optax schedule of the step count; the first update uses schedule(0).
-      density: fraction d of the entries exchanged, in (0, 1]; 0.1 by default. 1.0 is dense AdamS.
+      density: fraction d of the entries exchanged, in (0, 1]; 0.1 by default. One entry is sent from each window of
+        round(1/d) consecutive ones, so a density above 2/3 is dense AdamS.
       b1: decay of the first moment, in [0, 1).
       b2: weight of the old moment in the rebuilt second one, in [0, 1).
       eps: added to the denominator.
       weight_decay: decoupled, applied to all entries in every step.
       weight_decay_mask: as in optax.adamw, a tree or a function of the parameters.
-      clip_norm: largest global norm of the averaged gradient (with its residual), which is scaled down to it; with
-        rule="compensated", of each worker's local gradient. None disables clipping.
-      clip_order: "before" clips what enters both m and v; "paper" clips only what enters v, as the paper's listing
-        does, which makes the step larger whenever clipping acts.
+      clip_norm: the limit that you would give the averaged gradient's global norm. Each of W workers scales its local
+        gradient down to sqrt(W) times this. None disables clipping.
       bias_correction: "both", "none" or "momentum", see `adams_rule`.
       axis_name: mesh axis (or axes) of the workers; None for one worker.
-      block_size: B, a multiple of 32, 4096 by default: max(1, round(d*B)) entries are kept in every row of B. Leaves smaller
-        than this are dense. "leaf" is the paper's selection, a top-k over each owner's shard of a leaf.
-      codec: how masks are encoded: "bitmap", "index", or "auto" for the cheaper one.
-      payload_dtype: type of the exchanged values, float32 or bfloat16.
+      block_size: a multiple of 32, 4096 by default. Leaves smaller than this are dense. The published rule keeps
+        max(1, round(d*B)) entries in every row of B, and with "leaf" takes a top-k over each owner's shard of a leaf, as the
+        paper does.
+      payload_dtype: type of the exchanged values, int8, bfloat16 or float32. The default is int8, and float32 for the
+        published rule, which has no int8.
       dense: returns True for the path of each leaf to be sent densely, as scalars, vectors, norm scales and biases are.
-      density_warmup_steps: T of d_t = d^min(1, t/T), rounded up to a few levels. By default only step 1 is dense,
-        and T is 800 with rule="compensated", which needs a warm-up.
-      rule: "paper" is the published rule, written above. "compensated" (ours) is for runs of thousands of steps at dense
-        AdamS's settings: the workers take turns to select in each shard, an entry that waited takes a longer step, and each
-        worker clips its local gradient. It sends 8 bytes more a step.
-        "replay_adam": an entry that waited tau steps takes the tau Adam steps that it missed at once (ours, see
-        docs/algorithms.md); b2 = 0.99 suits it. Owners hold both moments and the waiting time, 9/W bytes a parameter; sums
-        go to them and updates come back, which sends what the all-reduce did, with padding if rows do not divide among the
-        workers. "replay" does so with AdamS, 4/W bytes less. Neither has GPU kernels.
-      staleness_power: p: an entry that waited tau steps enters v as ghat / tau^p. 0, the default, is the paper's rule; 1 is
-        better at small densities (docs/benchmarks/loss.md).
-      skip_nonfinite: a non-finite gradient on any worker makes all workers skip the step, bit for bit. "kept" looks only at
-        what is exchanged, which costs no extra read of the gradients; elsewhere a non-finite entry counts as zero, as does
-        one beyond 2^40. False takes the step: what is sent reaches the parameters, the rest counts as zero, and the norm in
-        the stats is NaN.
+      density_warmup_steps: T of d_t = d^min(1, t/T). The default is 800, which the rule needs even in a short run. The
+        published rule has none by default, and rounds d_t up to a few levels.
+      rule: "compensated" is ours, and written above. "paper" is the published Algorithm 1, which clips the mean with its
+        residuals, has s = 1, and selects a top-k in rows (docs/algorithms.md). It needs 4 bytes of state per parameter.
+      score: (moment, tau) -> the scores by which each window's entry is selected, the largest first; abs(moment) by default.
+        Both have a row for each window: a worker's float32 first moment with its residual, and as uint8 the steps since an
+        entry was sent. It is not for the published rule.
+      skip_nonfinite: a non-finite gradient on any worker makes all workers skip the step, bit for bit. False takes the step:
+        such entries count as zero, and the norm in the stats is NaN. With False the published rule passes on those that it
+        sends, and with "kept" it checks only these, which saves a read of the gradients.
       skip_spike: skip a step if the mean loss exceeds its mean over about 20 steps by more than this many nats. A
         lasting rise is accepted in the end. update() needs the `value` for that, as make_train_step gives it. None
         disables this.
-      implementation: None takes kernels on GPUs and CPUs where they fit (block_size a power of two up to 8192) and plain JAX
-        elsewhere; "xla" is plain JAX everywhere; "pallas" or "triton" is that kind of kernel (the mask's codec is Pallas' in
-        both) or NotImplementedError. XLA cannot partition kernels by itself, so with several devices give axis_name.
-      sharded: True, or the type jnp.bfloat16 (the same) or jnp.float32, shards the float32 master weights and first moments
-        over the workers, at 8/W bytes per parameter. The step takes and returns a working copy in this type (Algorithm 2).
-        Use it through make_train_step, by itself or last in a chain; `step.weights` gathers the exact parameters. It has no
-        GPU kernels.
+      sharded: True, or the type jnp.bfloat16 (the same) or jnp.float32, shards float32 master weights over the workers, and
+        with the published rule the first moments too. The step takes and returns a working copy in this type (Algorithm 2).
+        Use it through make_train_step, by itself or last in a chain; `step.weights` gathers the exact parameters.
+      clip_order: for the published rule. "before" clips what enters both m and v; "paper" clips only what enters v, as the
+        paper's listing does, which makes the step larger whenever clipping acts.
+      codec: how the published rule encodes masks: "bitmap", "index", or "auto" for the cheaper one.
+      implementation: for the published rule. None takes kernels on GPUs where they fit (block_size a power of two up to
+        8192, not sharded) and plain JAX elsewhere; "xla" is plain JAX everywhere; "pallas" or "triton" is that kind of
+        kernel (the mask's codec is Pallas' in both) or NotImplementedError. XLA cannot partition kernels by itself, so with
+        several devices give axis_name.
 
     Returns:
       An ordinary optax transformation. With an axis_name it takes per-worker gradients: under `jax.set_mesh` those of

@@ -4,10 +4,11 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any, Literal, get_args, get_origin
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 
-from _scape_common.checks import check_integer, check_number, check_one_of, check_static_number
+from _scape_common.checks import check_integer, check_one_of
 from _scape_common.typing import PyTree
 from pallas_kernels import MAX_KERNEL_BLOCK
 from scape_jax._core import checks as check
@@ -15,72 +16,62 @@ from scape_jax._core import collectives
 from scape_jax._core.adams import BiasCorrection
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.exchange import Exchange, Implementation
-from scape_jax._core.layout import BLOCK_SIZE, DENSITY, LeafLayout, leaf_layouts
+from scape_jax._core.layout import BLOCK_SIZE, DENSITY, LeafLayout, goes_by_name, leaf_layouts
 
 ClipOrder = Literal["before", "paper"]
 Codec = Literal["auto", "bitmap", "index"]
-Rule = Literal["paper", "compensated", "replay", "replay_adam"]
+Rule = Literal["compensated", "paper"]
+Score = Callable[[jax.Array, jax.Array], jax.Array]
 
 # The density warm-up of rule="compensated" unless one is given. docs/reproduce.md has what shorter ones cost.
 COMPENSATED_WARMUP_STEPS = 800
+# Selection keeps an offset in the lowest bits of a float32 score, which must leave it some precision.
+_MIN_WINDOW_DENSITY = 2**-16
 
 # Numbers that optax.inject_hyperparams may change between steps.
 _TRACED = ("b1", "b2", "eps", "clip_norm", "skip_spike")
-# Numbers that fix shapes. Their default in `scape` is None, since inject_hyperparams traces any number that it finds there.
-_STATIC_NUMBERS = ("density", "block_size", "density_warmup_steps", "mask_every", "staleness_power")
 
 
 @dataclasses.dataclass(frozen=True)
 class ScapeOptions(Exchange):
-    """Holds the arguments of `scape`, except for the learning rate and weight decay.
-
-    Three fields hold what `scape` documents as a value of another option. Both spellings are accepted:
-
-        block_size="leaf"          selection="leaf", where block_size is the size below which leaves are dense
-        sharded=jnp.float32        sharded=True, working_dtype=jnp.float32
-        skip_nonfinite="kept"      finite_check="kept"
-    """
+    """Holds the arguments of `scape`, except for the learning rate and weight decay. None becomes the rule's default."""
 
     skip_nonfinite: Any = True
-    density: float = DENSITY
+    density: Any = None
     b1: Any = 0.9
     b2: Any = 0.95
     eps: Any = 1e-8
     clip_order: ClipOrder = "before"
     bias_correction: BiasCorrection = "both"
-    block_size: Any = BLOCK_SIZE
+    block_size: Any = None
     codec: Codec = "auto"
-    payload_dtype: Any = "float32"
+    payload_dtype: Any = None
     dense: Callable[[str], bool] | None = None
-    density_warmup_steps: Any = None  # the rule's default
-    rule: Rule = "paper"
-    staleness_power: float = 0.0
+    density_warmup_steps: Any = None
+    rule: Rule = "compensated"
+    score: Score | None = None
     implementation: Implementation = None
     sharded: Any = False
-    mask_every: int = 1  # steps for which one mask is used
-    selection: Literal["block", "leaf"] = "block"
-    finite_check: Literal["all", "kept"] = "all"
-    working_dtype: Any = None
 
     def __post_init__(self) -> None:
-        self._normalize_aliases()
+        self._fill_defaults()
         super().__post_init__()
         self._check_values()
-        self._check_combinations()
+        self._check_rule()
 
-    def _normalize_aliases(self) -> None:
-        defaults = {field.name: field.default for field in dataclasses.fields(self)}
-        defaults["density_warmup_steps"] = COMPENSATED_WARMUP_STEPS if self.compensates else 0
-        changed = {name: defaults[name] for name in _STATIC_NUMBERS if getattr(self, name) is None}
+    def _fill_defaults(self) -> None:
+        # `scape` has None for the numbers that fix shapes, since inject_hyperparams traces any number that it finds there.
+        defaults = {
+            "density": DENSITY,
+            "block_size": BLOCK_SIZE,
+            "density_warmup_steps": COMPENSATED_WARMUP_STEPS if self.compensates else 0,
+            "payload_dtype": "int8" if self.compensates else "float32",
+        }
+        changed = {name: x for name, x in defaults.items() if getattr(self, name) is None}
         changed |= {"b1": check.clamp_decay(self.b1), "b2": check.clamp_decay(self.b2)}
-        if self.payload_dtype is None:
-            changed["payload_dtype"] = defaults["payload_dtype"]
-        if isinstance(self.block_size, str) and self.block_size == "leaf":
-            changed |= {"block_size": BLOCK_SIZE, "selection": "leaf"}
         if isinstance(self.sharded, str | type | np.dtype):
-            changed |= {"sharded": True, "working_dtype": self.sharded}
-        if self.skip_nonfinite == "kept":
-            changed |= {"skip_nonfinite": True, "finite_check": "kept"}
+            check.check_payload_dtype(self.sharded, "sharded")
+            changed["sharded"] = jnp.dtype(self.sharded).name
         for name, value in changed.items():
             object.__setattr__(self, name, value)
 
@@ -92,78 +83,73 @@ class ScapeOptions(Exchange):
                 check_one_of(field.name, getattr(self, field.name), get_args(field.type))
         if isinstance(self.skip_nonfinite, str):
             check_one_of("skip_nonfinite", self.skip_nonfinite, (True, False, "kept"))
-        check_integer("block_size", self.block_size, 32, "Typical: 4096.")
-        if self.block_size % 32:
-            raise ValueError(f"block_size must be a multiple of 32, got {self.block_size}. Typical: 4096.")
-        check_integer("mask_every", self.mask_every, 1, "Use 1 for a new mask in every step.")
+        check_integer("block_size", self.row, 32, "Typical: 4096.")
+        if self.row % 32:
+            raise ValueError(f"block_size must be a multiple of 32, got {self.row}. Typical: 4096.")
         check_integer("density_warmup_steps", self.density_warmup_steps, 0, "0 disables the warm-up.")
         if self.density_warmup_steps >= 1 << 24:
             raise ValueError(
                 f"density_warmup_steps must be below 2**24, got {self.density_warmup_steps}. Use fewer."
             )
-        check_static_number("staleness_power", self.staleness_power)
-        check_number(
-            "staleness_power", self.staleness_power, "in [0, 4]", lambda p: 0 <= p <= 4, "0 disables it."
-        )
-        check.check_payload_dtype(self.payload_dtype)
+        check.check_payload_dtype(self.payload_dtype, allows_int8=self.compensates)
+        object.__setattr__(self, "payload_dtype", jnp.dtype(self.payload_dtype))
 
-    def _check_combinations(self) -> None:
-        if self.rule != "paper" and (self.staleness_power or self.clip_order == "paper"):
-            raise ValueError(
-                f"staleness_power and clip_order='paper' are for rule='paper', got {self.staleness_power} and "
-                f"{self.clip_order!r} with rule={self.rule!r}, which takes waiting into account itself. Leave them out."
-            )
-        if self.rule == "replay_adam" and self.bias_correction != "both":
-            raise ValueError(
-                f"bias_correction {self.bias_correction!r} does not work with rule='replay_adam', which corrects both "
-                "moments. Leave it out."
-            )
-        if self.sharded:
-            check.check_payload_dtype(self.copy_dtype, "sharded")
-        elif self.working_dtype is not None:
-            raise ValueError(
-                f"working_dtype {self.working_dtype} has no effect without sharded=True. Leave it out."
-            )
-        if self.implementation in ("pallas", "triton"):
-            if reason := self.no_kernel():
-                raise NotImplementedError(
-                    f"implementation={self.implementation!r}: there is no kernel for {reason}. Use None."
+    def _check_rule(self) -> None:
+        """Refuses the options that belong to the other rule."""
+        has_kernels = self.implementation in ("pallas", "triton")
+        if self.compensates:
+            if self.clip_order == "paper":
+                raise ValueError(
+                    "clip_order='paper' is for the published rule. Add rule='paper', or leave it out."
                 )
-            if self.shards_moments:
-                form = "sharded=True" if self.sharded else f"rule={self.rule!r}"
+            if has_kernels:
                 raise NotImplementedError(
-                    f"implementation={self.implementation!r}: there are no kernels for {form} yet. Use None."
+                    f"implementation={self.implementation!r}: the compensated rule is plain JAX on all devices. Leave "
+                    "it out, or add rule='paper' for the published rule and its kernels."
                 )
+            if self.density < _MIN_WINDOW_DENSITY:
+                raise ValueError(
+                    f"density must be at least 2**-16, got {self.density}. Typical: 0.01 to 0.1."
+                )
+        elif self.score is not None:
+            raise ValueError("score is for the compensated rule. Leave out rule='paper', or score.")
+        elif has_kernels and (reason := "sharded=True" if self.sharded else self.no_kernel()):
+            raise NotImplementedError(
+                f"implementation={self.implementation!r}: there is no kernel for {reason}. Use None."
+            )
+
+    @property
+    def compensates(self) -> bool:
+        return self.rule == "compensated"
+
+    @property
+    def window(self) -> int:
+        """Returns the number of consecutive entries of which the compensated rule sends one in a step."""
+        return round(1 / self.density)
+
+    @property
+    def row(self) -> int:
+        """Returns the entries of a row, which is also the size below which leaves are dense."""
+        return BLOCK_SIZE if self.selects_in_leaves else self.block_size
+
+    @property
+    def selects_in_leaves(self) -> bool:
+        return isinstance(self.block_size, str) and self.block_size == "leaf"
 
     @property
     def copy_dtype(self) -> Any:
         """Returns the dtype of the working copy of sharded parameters."""
-        return jnp.bfloat16 if self.working_dtype is None else self.working_dtype
+        return jnp.dtype(self.sharded) if isinstance(self.sharded, str) else jnp.bfloat16
 
     @property
-    def replays(self) -> bool:
-        """Returns whether stale entries replay the steps that they missed."""
-        return self.rule in ("replay", "replay_adam")
-
-    @property
-    def compensates(self) -> bool:
-        """Returns whether owners rotate, stale entries take a longer step, and each worker clips its local gradient."""
-        return self.rule == "compensated"
-
-    @property
-    def shards_moments(self) -> bool:
-        """Returns whether the moments are sharded over the workers, each of which updates its shard for all."""
-        return self.sharded or self.replays
-
-    @property
-    def counts_ages(self) -> bool:
-        """Returns whether the state tracks the steps since each entry was last sent."""
-        return self.staleness_power > 0 or self.rule != "paper"
+    def dense_dtype(self) -> Any:
+        """Returns the dtype in which a tree without sparse leaves is sent."""
+        return jnp.float32 if self.payload_dtype == jnp.int8 else self.payload_dtype
 
     @property
     def checks_all(self) -> bool:
-        """Returns whether every gradient entry is checked for NaN and infinity before the exchange."""
-        return self.finite_check == "all"
+        """Returns whether the published rule checks every gradient entry for NaN and infinity before the exchange."""
+        return self.skip_nonfinite != "kept"
 
     @property
     def drops_nonfinite(self) -> bool:
@@ -175,26 +161,36 @@ class ScapeOptions(Exchange):
 
     @property
     def densities(self) -> DensityLevels:
-        """Returns the density levels of the warm-up."""
-        return DensityLevels.of(self.density, self.density_warmup_steps, self.mask_every)
+        """Returns the density levels of the published rule's warm-up."""
+        return DensityLevels.of(self.density, self.density_warmup_steps)
+
+    def local_limit(self) -> Any:
+        """Widens the limit, which is meant for the mean: noise makes a worker's gradient up to sqrt(W) times as long."""
+        return (
+            None if self.clip_norm is None else self.clip_norm * collectives.axis_size(self.axis_name) ** 0.5
+        )
 
     def no_kernel(self) -> str | None:
         """Returns the reason why no kernel supports this row layout, or None if one does."""
-        if self.selection != "block":
-            return f"selection={self.selection!r}, whose rows may have any length"
-        if self.block_size & (self.block_size - 1) or self.block_size > MAX_KERNEL_BLOCK:
-            return f"block_size={self.block_size}, no power of two up to {MAX_KERNEL_BLOCK}"
+        if self.selects_in_leaves:
+            return "block_size='leaf', whose rows may have any length"
+        if self.row & (self.row - 1) or self.row > MAX_KERNEL_BLOCK:
+            return f"block_size={self.row}, no power of two up to {MAX_KERNEL_BLOCK}"
         return None
+
+    def goes_by_name(self, tree: PyTree) -> bool:
+        """Returns whether every leaf with a norm in its path is dense, as the published rule's stored states need."""
+        return not self.compensates and (bool(self.sharded) or goes_by_name(tree))
 
     def layouts(self, tree: PyTree, num_workers: int | None = None) -> tuple[list[LeafLayout], Any]:
         """Returns the row layouts of a pytree for `num_workers`, by default the size of the worker axis."""
         return leaf_layouts(
             tree,
-            density=self.density,
-            block_size=self.block_size,
-            selection=self.selection,
+            density=1 / self.window if self.compensates else self.density,
+            block_size=self.row,
+            selection="leaf" if self.selects_in_leaves else "block",
             dense=self.dense,
-            by_name=self.shards_moments,  # whose stored buffers have another shape or scale for a dense leaf
+            by_name=self.goes_by_name(tree),
             num_workers=collectives.axis_size(self.axis_name) if num_workers is None else num_workers,
         )
 

@@ -17,22 +17,15 @@ from scape_jax._core.resize import reshard_flat
 from scape_jax._core.state_layout import leaves_or_none, match_leaves
 
 
-def resize_scape_state(
-    state: OptState, num_workers: int, block_size: int | None, *, owners_hold_m: bool
-) -> Any:
+def resize_scape_state(state: OptState, num_workers: int, block_size: int | None) -> Any:
     """Resizes a SCAPE state to `num_workers`. `block_size` is None if each worker owns one row per leaf."""
     leaves, treedef = jax.tree.flatten(state.h)
-    masks = treedef.flatten_up_to(state.mask)
 
-    def resize_buffer(h: jax.Array, mask: jax.Array | None) -> jax.Array:
-        if mask is None:  # a dense leaf: m alone
-            return jnp.broadcast_to(h[:1], (num_workers, *h.shape[1:]))
-        if owners_hold_m:
-            return resize_worker_axis(h, num_workers)
-        holds_m = unpack(mask, h[0].size).reshape(h.shape[1:])
+    def resize_buffer(h: jax.Array, holds_m: jax.Array | bool) -> jax.Array:
+        # With sharded moments it holds zeros there, which all workers share too.
         return jnp.where(holds_m, h[:1], resize_worker_axis(jnp.where(holds_m, 0.0, h), num_workers))
 
-    def reshard_tree(tree: PyTree, unit: int = 1) -> Any:
+    def reshard_tree(tree: PyTree, unit: int) -> Any:
         """Reshards the owners' arrays, which have one element per `unit` entries, for the new workers."""
         pairs = zip(treedef.flatten_up_to(tree), leaves, strict=True)
         return treedef.unflatten([None if x is None else reshard(x, h[0].size, unit) for x, h in pairs])
@@ -49,31 +42,29 @@ def resize_scape_state(
         owned_rows = math.ceil(math.ceil(size / block_size) / num_workers)
         return reshard_flat(shards, owned_rows * (block_size // unit), num_workers)
 
-    if hasattr(state, "rotation") and num_workers != leaves[0].shape[0]:
-        # With rotating owners, worker n holds shard n + rotation. Resharding needs shard n on worker n.
-        in_order = jax.tree.map(lambda rows: jnp.roll(rows, state.rotation, axis=0), state.next_mask)
-        state = state._replace(next_mask=in_order, rotation=jnp.zeros_like(state.rotation))
-    state = state._replace(
-        h=treedef.unflatten([resize_buffer(h, mask) for h, mask in zip(leaves, masks, strict=True)]),
-        next_mask=reshard_tree(state.next_mask, unit=32),
-    )
-    if not owners_hold_m:
-        return state
-    age = None if state.age is None else reshard_tree(state.age)
-    state = state._replace(moment=reshard_tree(state.moment), master=reshard_tree(state.master), age=age)
-    if state.second is None:
-        return state
-    second = [
-        jnp.broadcast_to(v[:1], (num_workers, *v.shape[1:])) if mask is None else reshard(v, h[0].size, 1)
-        for v, mask, h in zip(treedef.flatten_up_to(state.second), masks, leaves, strict=True)
-    ]
-    return state._replace(second=treedef.unflatten(second))
+    h = [resize_buffer(*pair) for pair in zip(leaves, last_sent(state), strict=True)]
+    units = {"next_mask": 32, "moment": 1, "master": 1}
+    shards = {
+        name: reshard_tree(getattr(state, name), unit)
+        for name, unit in units.items()
+        if name in state._fields
+    }
+    return state._replace(h=treedef.unflatten(h), **shards)
+
+
+def last_sent(state: OptState) -> list[Any]:
+    """Returns for each leaf where the last step sent it, as a bool array of its shape. For a dense leaf that is True."""
+    leaves, treedef = jax.tree.flatten(state.h)
+    if state.age is not None:
+        return [True if age is None else age == 0 for age in treedef.flatten_up_to(state.age)]
+    pairs = zip(leaves, treedef.flatten_up_to(state.mask), strict=True)
+    return [True if mask is None else unpack(mask, h[0].size).reshape(h.shape[1:]) for h, mask in pairs]
 
 
 def convert_scape_state(state: Any, like: Any) -> Any:
     """Converts the buffers of leaves that were dense and are sparse in `like`, or the reverse.
 
-    A dense leaf's moment becomes its residual, as that of any entry does that leaves the mask. A sparse leaf's mean residual
+    A dense leaf's moment is kept, as that of any entry is that leaves the mask. A sparse leaf's mean residual
     becomes its moment. Master weights begin as zeros, and so take the values of the working copy.
     """
     (leaves, treedef), old_masks, new_masks = (

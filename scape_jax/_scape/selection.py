@@ -1,8 +1,4 @@
-"""Selects the next mask M_t, in which each worker keeps the largest local |mt^n| of one shard's rows.
-
-In the paper that is always the worker's own shard. With `rule="compensated"` it is the next one for every new mask. A fixed
-owner never selects what only other workers have seen, and spends half of its mask on the entries that are just being sent.
-"""
+"""Selects the published rule's next mask M_t, in which each worker keeps the largest local |mt^n| of its own rows."""
 
 import functools
 from collections.abc import Callable
@@ -40,35 +36,18 @@ def owned_shard(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int =
     return lax.dynamic_slice(x, (worker * size,), (size,))
 
 
-def next_rotation(step: Step) -> jax.Array:
-    """Returns the rotation after this step, which advances with every new mask so that no shard is passed over."""
-    assert step.rotation is not None
-    is_new = step.count % step.opts.mask_every == 0
-    return (step.rotation + is_new) % collectives.axis_size(step.opts.axis_name)
-
-
 def next_masks(
     step: Step, select_rows: Callable[[Step, list[jax.Array], jax.Array], list[jax.Array]]
 ) -> list[jax.Array | None]:
-    """Returns each leaf's packed next mask in this worker's rows, which is the old one between refreshes."""
+    """Returns each leaf's packed next mask in this worker's rows."""
     if not step.sparse:
         return [None for _ in step.leaves]
     worker, levels = collectives.worker_index(step.opts.axis_name), step.densities.levels
-    if step.rotation is not None:
-        worker = (worker + next_rotation(step)) % collectives.axis_size(step.opts.axis_name)
     next_level = step.densities.index_after(step.count + 1)
     # Leaves with equal counts share one array, and so the kernels that read it.
     at_level = functools.cache(lambda table: jnp.array(table, jnp.int32)[next_level])
     keeps = [at_level(tuple(leaf.layout.count_kept(d)[:2] for d in levels)) for leaf in step.sparse]
-
-    def select_new() -> list[jax.Array]:
-        return select_rows(step, keeps, worker)
-
-    if step.opts.mask_every > 1:
-        old = [leaf.next_mask for leaf in step.sparse]
-        rows = iter(lax.cond(step.count % step.opts.mask_every == 0, select_new, lambda: old))
-    else:
-        rows = iter(select_new())
+    rows = iter(select_rows(step, keeps, worker))
     return [next(rows) if leaf.layout.sparse else None for leaf in step.leaves]
 
 

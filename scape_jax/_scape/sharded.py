@@ -1,7 +1,7 @@
 """Shards SCAPE's master weights over the workers (arXiv 2607.01678, Algorithm 2).
 
-Owners (`backend_sharded.py`) also hold the float32 parameters phi of their rows; every worker has a working copy of all
-parameters.
+Owners hold the float32 parameters phi of their rows, and every worker has a working copy of all parameters. Each rule steps
+them by itself, in `backend_sharded.py` and `_compensated/masters.py`.
 
     phi <- phi - eta u_t / s             all-gather, in the type of the working copy
 
@@ -26,7 +26,6 @@ from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._scape.decay_factor import fold_scale, follow_copy
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.state import ShardedScapeState, init
-from scape_jax._scape.step import take_step
 from scape_jax._scape.types import OutputSpec
 
 
@@ -39,6 +38,7 @@ def make_sharded_optimizer(
     opts: ScapeOptions,
     rates: Callable[[Any, Any], tuple[Any, Any]],
     decays: Callable[[Any], list[bool]],
+    take_step: Callable[..., tuple[Any, Any]],
 ) -> Optimizer:
     """Builds SCAPE with sharded master weights. `rates` returns (eta, per-leaf decay), and `decays` the decay's mask."""
 

@@ -13,21 +13,21 @@ from jax.typing import DTypeLike
 from _scape_common.typing import Params
 from scape_jax._core import collectives
 from scape_jax._core.exchange import StepStats
-from scape_jax._core.layout import LeafLayout, goes_by_name, warn_if_dense_by_name
+from scape_jax._core.layout import LeafLayout, warn_if_dense_by_name
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.resize import convert_scape_state, resize_scape_state
 from scape_jax._scape.selection import owned_shard
 
 
 class ScaleByScapeState(NamedTuple):
-    """Holds the state of `scale_by_scape`, for one worker (local) or W workers (global).
+    """Holds the state of SCAPE's published rule, for one worker (local) or W workers (global).
 
     Attributes:
       count: int32 (), steps taken; skipped ones do not count.
       h: like the parameters with a leading worker axis, float32 (W, *shape): m_t on `mask`, the residual off it.
       mask: like the parameters, uint32 (ceil(N/32),): M of the last step, packed; None for a dense leaf.
       next_mask: like the parameters, uint32 (W, words of the owned rows): the next M in a worker's own rows.
-      age: like the parameters, uint8 (*shape,), steps since an entry was last sent; None if staleness_power is 0.
+      age: None. Stored states have this field.
       stats: statistics of the last exchange.
     """
 
@@ -38,36 +38,28 @@ class ScaleByScapeState(NamedTuple):
     age: Any
     stats: StepStats
 
-    def _resize(self, num_workers: int, block_size: int | None) -> Any:
-        return resize_scape_state(self, num_workers, block_size, owners_hold_m=False)
-
-    def _convert(self, like: Any) -> Any:
-        return convert_scape_state(self, like)
-
-
-# These fields differ between workers, and have a leading worker axis.
-ScaleByScapeState.per_worker = ("h", "next_mask")  # type: ignore[attr-defined]
+    per_worker = ("h", "next_mask")  # type: ignore[misc]  # these differ between workers, and have their axis
+    _resize, _convert = resize_scape_state, convert_scape_state  # type: ignore[misc]
 
 
 class ShardedScapeState(NamedTuple):
-    """Holds SCAPE's state with moments sharded over the workers, as for `sharded` or a replay rule.
+    """Holds the state of the published rule with `sharded`.
 
     A shard holds the rows of a leaf that a worker owns, flattened and padded.
 
     Attributes:
       count: int32 (), steps taken; skipped ones do not count.
       h: like the parameters, float32 (W, *shape): the residual, 0 on `mask`; m_t of a dense leaf.
-      mask: like the parameters, uint32 (ceil(N/32),): M of the last step, packed. None for a dense leaf, as the next four.
+      mask: like the parameters, uint32 (ceil(N/32),): M of the last step, packed. None for a dense leaf, as the next three.
       next_mask: uint32 (W, words of a shard): the next M in a worker's own rows.
-      moment: float32 (W, shard): the moment, of a waiting entry too; with rule "paper" what it left behind there.
-      master: float32 (W, shard): phi; None if all workers have the parameters themselves.
-      age: uint8 (W, shard), steps since an entry was last sent; None if the rule does not use it.
-      second: float32 (W, shard), of a dense leaf (W, *shape): the second moment; None unless the rule is "replay_adam".
-      scale: float32 (), s; 1 without masters.
+      moment: float32 (W, shard): m_t on `mask`, and off it what the moment left behind.
+      master: float32 (W, shard): the parameters phi of `sharded.py`.
+      age, second: None. Stored states have these fields.
+      scale: float32 (), s of `sharded.py`.
       stats: statistics of the last exchange.
     """
 
-    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
+    count: jax.Array  # type: ignore[assignment]
     h: Any
     mask: Any
     next_mask: Any
@@ -78,24 +70,25 @@ class ShardedScapeState(NamedTuple):
     scale: jax.Array
     stats: StepStats
 
-    def _resize(self, num_workers: int, block_size: int | None) -> Any:
-        return resize_scape_state(self, num_workers, block_size, owners_hold_m=True)
-
-    def _convert(self, like: Any) -> Any:
-        return convert_scape_state(self, like)
-
-
-ShardedScapeState.per_worker = ("h", "next_mask", "moment", "master", "age", "second")  # type: ignore[attr-defined]
+    per_worker = ("h", "next_mask", "moment", "master")  # type: ignore[misc]
+    _resize, _convert = resize_scape_state, convert_scape_state  # type: ignore[misc]
 
 
 class CompensatedState(NamedTuple):
-    """Extends `ScaleByScapeState` for rule="compensated". Another field there would keep stored states from restoring.
+    """Holds the state of the compensated rule. Its shapes do not depend on the density.
 
     Attributes:
-      rotation: int32 (), worker n holds the rows of `next_mask` in shard (n + rotation) mod W.
+      count: int32 (), steps taken; skipped ones do not count.
+      h: like the parameters with a leading worker axis, float32 (W, *shape): m_t where `age` is 0, and else the residual.
+      mask: like the parameters, uint32 (ceil(N/32),): the packed offsets of the entries that are sent next, one for each
+        window. None for a dense leaf, as the next two.
+      next_mask: not used. Stored states have this field.
+      age: like the parameters, uint8: steps since an entry was last sent.
+      stats: statistics of the last exchange.
+      rotation: int32 (), worker n has last selected in shard (n + rotation) mod W.
     """
 
-    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
+    count: jax.Array  # type: ignore[assignment]
     h: Any
     mask: Any
     next_mask: Any
@@ -103,83 +96,59 @@ class CompensatedState(NamedTuple):
     stats: StepStats
     rotation: jax.Array
 
-    def _resize(self, num_workers: int, block_size: int | None) -> Any:
-        return resize_scape_state(self, num_workers, block_size, owners_hold_m=False)
-
-    def _convert(self, like: Any) -> Any:
-        return convert_scape_state(self, like)
+    per_worker = ("h", "next_mask")  # type: ignore[misc]
+    _resize, _convert = resize_scape_state, convert_scape_state  # type: ignore[misc]
 
 
-class ShardedCompensatedState(NamedTuple):
-    """Extends `ShardedScapeState` in the same way. Only `next_mask` rotates; moments and masters keep their owners."""
+class CompensatedMasterState(NamedTuple):
+    """Holds the fields that `CompensatedState` uses, and for `sharded` the `master` and `scale` of `ShardedScapeState`."""
 
-    count: jax.Array  # type: ignore[assignment]  # a tuple's method of that name is not needed
+    count: jax.Array  # type: ignore[assignment]
     h: Any
     mask: Any
-    next_mask: Any
-    moment: Any
     master: Any
     age: Any
-    second: Any
     scale: jax.Array
     stats: StepStats
     rotation: jax.Array
 
-    def _resize(self, num_workers: int, block_size: int | None) -> Any:
-        return resize_scape_state(self, num_workers, block_size, owners_hold_m=True)
-
-    def _convert(self, like: Any) -> Any:
-        return convert_scape_state(self, like)
+    per_worker = ("h", "master")  # type: ignore[misc]
+    _resize, _convert = resize_scape_state, convert_scape_state  # type: ignore[misc]
 
 
-CompensatedState.per_worker = ScaleByScapeState.per_worker  # type: ignore[attr-defined]
-ShardedCompensatedState.per_worker = ShardedScapeState.per_worker  # type: ignore[attr-defined]
-SCAPE_STATES = ScaleByScapeState, ShardedScapeState, CompensatedState, ShardedCompensatedState
+SCAPE_STATES = ScaleByScapeState, ShardedScapeState, CompensatedState, CompensatedMasterState
 
 
 def init(opts: ScapeOptions, params: Params) -> Any:
     """Initializes one worker's SCAPE state. With sharded=True, the master weights start from `params`."""
     layouts, treedef = opts.layouts(params)
-    if opts.density < 1 and (opts.shards_moments or goes_by_name(params)):
+    if opts.density < 1 and opts.goes_by_name(params):
         warn_if_dense_by_name("scape", params, opts.dense)
-    worker = collectives.worker_index(opts.axis_name)
 
-    def map_leaves(make: Callable[[LeafLayout, jax.Array], Any], sparse_only: bool = True) -> Any:
+    def for_sparse(make: Callable[[LeafLayout, jax.Array], Any]) -> Any:
         leaves = zip(layouts, jax.tree.leaves(params), strict=True)
-        return treedef.unflatten(
-            [make(lay, x) if lay.sparse or not sparse_only else None for lay, x in leaves]
-        )
+        return treedef.unflatten([make(lay, x) if lay.sparse else None for lay, x in leaves])
 
-    def zeros(
-        shape: Callable[[LeafLayout], tuple[int, ...]], dtype: DTypeLike, sparse_only: bool = True
-    ) -> Any:
-        return map_leaves(lambda lay, _: jnp.zeros(shape(lay), dtype), sparse_only)
-
-    def shard_shape(lay: LeafLayout) -> tuple[int, ...]:
-        return (1, lay.owned_entries) if lay.sparse else (1, *lay.shape)
+    def zeros(shape: Callable[[LeafLayout], tuple[int, ...]], dtype: DTypeLike) -> Any:
+        return for_sparse(lambda lay, _: jnp.zeros(shape(lay), dtype))
 
     def master(lay: LeafLayout, x: jax.Array) -> jax.Array:
-        return owned_shard(x.astype(jnp.float32), lay, worker)[None]
+        return owned_shard(x.astype(jnp.float32), lay, collectives.worker_index(opts.axis_name))[None]
 
-    common: dict[str, Any] = {
-        "count": jnp.zeros((), jnp.int32),
-        "h": zeros(lambda lay: (1, *lay.shape), jnp.float32, sparse_only=False),
-        "mask": zeros(lambda lay: (lay.mask_words,), jnp.uint32),
-        "next_mask": zeros(lambda lay: (1, lay.owned_rows * lay.row_words), jnp.uint32),
-        "stats": opts.init_stats(),
+    makers: dict[str, Callable[[], Any]] = {
+        "count": lambda: jnp.zeros((), jnp.int32),
+        "h": lambda: treedef.unflatten([jnp.zeros((1, *lay.shape), jnp.float32) for lay in layouts]),
+        "mask": lambda: zeros(lambda lay: (lay.mask_words,), jnp.uint32),
+        "next_mask": lambda: zeros(lambda lay: (1, lay.owned_rows * lay.row_words), jnp.uint32),
+        "moment": lambda: zeros(lambda lay: (1, lay.owned_entries), jnp.float32),
+        "master": lambda: for_sparse(master),
+        "age": lambda: zeros(lambda lay: lay.shape, jnp.uint8) if opts.compensates else None,
+        "second": lambda: None,
+        "scale": lambda: jnp.ones((), jnp.float32),
+        "stats": opts.init_stats,
+        "rotation": lambda: jnp.zeros((), jnp.int32),
     }
-    replicated: Any = CompensatedState if opts.compensates else ScaleByScapeState
-    sharded: Any = ShardedCompensatedState if opts.compensates else ShardedScapeState
+    kind: Any = ShardedScapeState if opts.sharded else ScaleByScapeState
     if opts.compensates:
-        common["rotation"] = jnp.zeros((), jnp.int32)
-    if not opts.shards_moments:
-        age = zeros(lambda lay: lay.shape, jnp.uint8) if opts.counts_ages else None
-        return replicated(**common, age=age)
-    return sharded(
-        **common,
-        moment=zeros(shard_shape, jnp.float32),
-        master=map_leaves(master if opts.sharded else lambda *_: None),
-        age=zeros(shard_shape, jnp.uint8) if opts.counts_ages else None,
-        second=zeros(shard_shape, jnp.float32, sparse_only=False) if opts.rule == "replay_adam" else None,
-        scale=jnp.ones((), jnp.float32),
-    )
+        kind = CompensatedMasterState if opts.sharded else CompensatedState
+    return kind(*(makers[name]() for name in kind._fields))

@@ -1,7 +1,21 @@
-"""Takes one SCAPE step on one worker: it gathers masks, exchanges, decides whether to skip, and updates.
+"""Takes one step of SCAPE's published rule on one worker: it gathers masks, exchanges, decides whether to skip, and updates.
 
-Source: arXiv 2607.01678, Algorithm 1, as `optimizer.py` writes it. This file fixes the order. `backend_*.py` and
-`warm_up_cpu.py` supply the passes over the leaves for their devices and settings.
+Source: arXiv 2607.01678, Algorithm 1. One step of worker n, as computed here (docs/algorithms.md maps the letters):
+
+    mt^n  = b1 m_{t-1} + (1-b1) g^n + e^n             semi-updated first moment
+    e^n  <- mt^n off M_{t-1}, 0 on it                  residual
+    ghat  = mean_n (g^n + e^n / (1-b1)) on M_{t-1}     the only all-reduce
+    ghat  = clip_by_global_norm(ghat)
+    m_t, u_t = AdamS(ghat, m_{t-1}) on M_{t-1}, 0 off it
+    M_t   = refresh(|mt^n|): each owner selects in its own rows; gathered at the start of the next step
+
+Two things differ from the paper's listing, neither in what is computed. The paper sends mt^n[M] and subtracts
+b1 m_{t-1} from the mean; m_{t-1} is the same on all workers, so sending g + e/(1-b1) gives the same ghat without the
+cancellation. And m and e never overlap (m_t is zero off M_{t-1}, e_t is zero on it), so one buffer h holds both.
+
+`plain.scape_step` is the same in a few lines of readable JAX.
+
+This file fixes the order, and `backend_*.py` supply the passes over the leaves.
 """
 
 import dataclasses
@@ -20,16 +34,13 @@ from scape_jax._core.density import Level
 from scape_jax._core.exchange import Control, StepStats
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.varying import mark_varying
-from scape_jax._scape import warm_up_cpu
-from scape_jax._scape.backend_cpu import CPU_BACKEND, use_cpu_kernels
 from scape_jax._scape.backend_gpu import gpu_backend, use_gpu_kernels
 from scape_jax._scape.backend_sharded import sharded_backend
 from scape_jax._scape.backend_xla import XLA_BACKEND, sequence_after
-from scape_jax._scape.clipping import clip_locally, decide_step
 from scape_jax._scape.consistency import compare_checksums, with_checksum, with_fitted_masks
 from scape_jax._scape.masks import current_masks, masks_at_level
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.selection import next_masks, next_rotation, with_next_masks
+from scape_jax._scape.selection import next_masks, with_next_masks
 from scape_jax._scape.state import init
 from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, OutputSpec, Passes, Step
 
@@ -56,17 +67,13 @@ def take_step(
     state = opts.check(updates, state, functools.partial(init, opts), parts)
     layouts, treedef = opts.layouts(updates)
     grads = jax.tree.leaves(updates)
-    backend, has_kernels = _select_backend(opts, emit, layouts, grads, scale)
+    backend, has_kernels = _select_backend(opts, scale)
     if not has_kernels:
         grads = [g.astype(jnp.float32) for g in grads]
-    unclipped = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
-    control = clip_locally(opts, grads, unclipped, parts) if opts.compensates else unclipped
+    control = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
 
     leaves = _split_by_leaf(opts, state, layouts, grads, treedef)
-    rotation = state.rotation if opts.compensates else None
-    step = Step(
-        opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"), rotation
-    )
+    step = Step(opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"))
     step = with_checksum(with_fitted_masks(step))
     if not has_kernels:  # which check the gradients while they read them
         step = dataclasses.replace(step, control=step.checked_control())
@@ -75,8 +82,6 @@ def take_step(
     new = _join_leaves(state, leaves, written, treedef)
     if scale is not None:
         new["scale"] = jnp.where(ok, scale, state.scale)
-    if rotation is not None:
-        new["rotation"] = jnp.where(ok, next_rotation(step), rotation)
     count = jnp.where(ok, optax.safe_increment(state.count), state.count)
     return treedef.unflatten([out for out, _ in written]), state._replace(count=count, stats=stats, **new)
 
@@ -113,17 +118,11 @@ def _join_leaves(
     }
 
 
-def _select_backend(
-    opts: ScapeOptions, emit: OutputSpec, layouts: list[LeafLayout], grads: list[jax.Array], scale: Scalar
-) -> tuple[Backend, bool]:
+def _select_backend(opts: ScapeOptions, scale: Scalar) -> tuple[Backend, bool]:
     """Returns the backend for these settings and devices, and whether it uses kernels."""
-    if opts.shards_moments:
+    if opts.sharded:
         return sharded_backend(scale), False
-    if use_gpu_kernels(opts):
-        return gpu_backend(opts), True
-    if use_cpu_kernels(opts, emit, layouts, grads):
-        return CPU_BACKEND, True
-    return XLA_BACKEND, False
+    return (gpu_backend(opts), True) if use_gpu_kernels(opts) else (XLA_BACKEND, False)
 
 
 def _run_backend(backend: Backend, step: Step, level: Level) -> tuple[list[LeafResult], StepStats, jax.Array]:
@@ -138,12 +137,7 @@ def _run_backend(backend: Backend, step: Step, level: Level) -> tuple[list[LeafR
         return _exchange_and_update(step, backend.passes(step, index, level_masks, selected), selected)
 
     branches: list[Any] = [functools.partial(at_level, i) for i in step.densities.reachable_levels(level)]
-    last, index = step.densities.last, step.densities.index_after(step.count)
-    # On CPUs one branch serves all levels of the warm-up, so the index becomes 0 for those and 1 for the last.
-    if backend is CPU_BACKEND and last > 1 and branches[1:]:
-        branches[:last] = [lambda: _exchange_and_update(step, warm_up_cpu.make_passes(step, masks), selected)]
-        index //= last
-    written, stats, ok = lax.switch(index, branches)
+    written, stats, ok = lax.switch(step.densities.index_after(step.count), branches)
     return with_next_masks(step, written, selected, ok), stats, ok
 
 
@@ -153,8 +147,8 @@ def _exchange_and_update(
     """Runs the exchange, decides on clipping and skipping, and writes the results, for any backend and density."""
     means, squares, control = passes.exchange()
     control, moments_agree = compare_checksums(step, control)
-    stats, ok, clip_factor = decide_step(step, squares, control)
+    stats, ok = step.opts.decide_step(squares, control, step.stats, step.parts)
     write = sequence_after(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
     # These depend on all leaves, and XLA would compute them again in the kernels of each: a quadratic compile time.
-    verdict = materialize(Decision(ok, write, clip_factor, moments_agree))
+    verdict = materialize(Decision(ok, write, stats.clip_factor, moments_agree))
     return passes.write(means, verdict), stats, verdict.ok

@@ -1,98 +1,143 @@
 """Computes metrics about masks and residuals from SCAPE's state, on demand."""
 
+import functools
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.sharding import PartitionSpec
 
-from _scape_common.mesh.replica import Parts
+from _scape_common.arrays.trees import named_leaves
+from _scape_common.mesh.replica import Parts, state_specs
+from _scape_common.mesh.user_mesh import find_mesh, is_bound
 from _scape_common.typing import OptState
 from pallas_kernels.bits import popcount, unpack
 from scape_jax._core import collectives
 from scape_jax._core.exchange import communicating_states
-from scape_jax._core.varying import AxisName
+from scape_jax._core.flax_boxes import unbox
+from scape_jax._core.varying import AxisName, axis_tuple, mark_replicated
+from scape_jax._optax.diagnostics import missing_mesh_error
+from scape_jax._optax.placement import Placement
+from scape_jax._scape.resize import last_sent
 from scape_jax._scape.state import SCAPE_STATES
+
+Metrics = dict[str, jax.Array]
 
 
 def telemetry(
-    opt_state: OptState, axis_name: AxisName = None, parts: Parts | None = None
-) -> dict[str, jax.Array]:
-    """Returns the last step's metrics from an optax state that holds a SCAPE state. It runs inside `shard_map`.
+    opt_state: OptState, axis_name: AxisName = None, parts: Parts | None = None, *, per_leaf: bool = False
+) -> dict[str, Any]:
+    """Returns the last step's metrics from an optax state that holds a SCAPE state, in or outside `jit` and `shard_map`.
 
-    Communicates a few scalars. `parts`: as given to `update`, if a worker spans several devices.
+    It communicates a few scalars for each leaf, so all processes must call it.
+
+    Args:
+      opt_state: an optax state of any nesting. Of an nnx.Optimizer, pass its `opt_state`.
+      axis_name: as given to `scape`.
+      parts: inside `shard_map`, as given to `update` if a worker spans several devices.
+      per_leaf: return {path of a leaf: its metrics} instead of those of the whole model.
 
     Returns:
       float32 scalars, {} without a SCAPE state:
       density: fraction of all entries exchanged in the last step.
-      mask_overlap: fraction of the next mask that was in the last one, over sparse leaves.
-      residual_norm: sqrt of the mean over workers of |e^n|^2; if sharded, without what earlier moments left behind.
+      mask_overlap: fraction of a mask that the next one has too, over sparse leaves. It is exact after the warm-up.
+      residual_norm: sqrt of the mean over workers of |e^n|^2; if moments are sharded, without what they left behind.
       kept_norm: |m| over the entries exchanged.
-      max_age: steps since the entry that waited longest was sent (if the rule counts that; saturates at 255).
+      max_age: steps since the entry that waited longest was sent, up to 254. The published rule does not count them.
+
+    Example:
+      >>> import jax.numpy as jnp, scape_jax
+      >>> params, tx = {"w": jnp.ones((64, 128))}, scape_jax.scape(1e-3)
+      >>> _, state = tx.update(params, tx.init(params), params)
+      >>> float(scape_jax.telemetry(state, per_leaf=True)["w"]["density"])  # the first step sends everything
+      1.0
     """
-    states: list[Any] = [s for s in communicating_states(opt_state) if isinstance(s, SCAPE_STATES)]
-    if not states:
-        return {}
-    num_workers = collectives.axis_size(axis_name)
-    worker = collectives.worker_index(axis_name)
-    # Sums over all entries, of replicated and of per-worker quantities.
-    replicated, local = jnp.zeros((3,), jnp.float32), jnp.zeros((4,), jnp.float32)
-    ages: list[jax.Array] = []
-    for state in states:
-        h, treedef = jax.tree.flatten(state.h)
-        per_leaf = treedef.flatten_up_to
-        moments = per_leaf(state.moment) if hasattr(state, "moment") else [None] * len(h)
-        shard = (worker + state.rotation) % num_workers if hasattr(state, "rotation") else worker
-        fields = zip(h, per_leaf(state.mask), per_leaf(state.next_mask), moments, strict=True)
-        for index, leaf in enumerate(fields):
-            copies = 1 if parts is None else parts.copies[index]
-            replicated_sums, local_sums = _leaf_sums(*leaf, worker, shard, num_workers)
-            replicated += jnp.stack([jnp.asarray(x, jnp.float32) for x in replicated_sums]) / copies
-            local += jnp.stack([jnp.asarray(x, jnp.float32) for x in local_sums]) / copies
-        ages += [jnp.max(a) for a in jax.tree.leaves(state.age)]
-    if num_workers > 1:
-        local = collectives.all_reduce_sum(local, axis_name)
-    if parts is not None:
-        replicated, local = lax.psum((replicated, local), parts.axes)
-    size, sent, kept_squares = replicated
-    residual_squares, overlap, selected, sharded_squares = local
-    metrics = {
-        "density": sent / jnp.maximum(size, 1.0),
-        "mask_overlap": overlap / jnp.maximum(selected, 1.0),
-        "residual_norm": jnp.sqrt(residual_squares / num_workers),
-        "kept_norm": jnp.sqrt(kept_squares + sharded_squares),
-    }
-    if ages:
-        oldest = jnp.max(jnp.stack(ages)).astype(jnp.float32)
-        metrics["max_age"] = oldest if parts is None else lax.pmax(oldest, parts.axes)
-    return metrics
+    workers, sums = axis_tuple(axis_name), dict[str, Metrics]()
+    for state in communicating_states(unbox(opt_state)):
+        if not isinstance(state, SCAPE_STATES):
+            continue
+        if not workers or is_bound(workers):
+            sums |= _sums_by_leaf(axis_name, parts, state)
+            continue
+        if (mesh := find_mesh(workers, state)) is None:
+            raise missing_mesh_error(axis_name)
+        sums |= _sums_on_mesh(
+            Placement.from_leaves(mesh, workers, jax.tree.leaves(state.h), 1), axis_name, state
+        )
+    if per_leaf:
+        return {name: _to_metrics([x]) for name, x in sums.items()}
+    return _to_metrics(list(sums.values())) if sums else {}
 
 
-def _leaf_sums(
-    h: jax.Array,
-    mask: Any,
-    next_mask: Any,
-    moment: Any,
-    worker: jax.Array,
-    shard: jax.Array,
-    num_workers: int,
-) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
-    """Returns one leaf's replicated and per-worker sums, from which the telemetry is computed.
-
-    The first are (entries, entries sent, squares of those). The second are (squares of the residual, overlap of the next
-    mask with the last, entries of the next mask, squares of the sharded moments). `next_mask` has the rows of `shard`.
-    """
-    x = h.reshape(-1)
-    if mask is None:
-        return (x.size, x.size, jnp.sum(jnp.square(x))), (0, 0, 0, 0)
-    kept, next_words = unpack(mask, x.size), next_mask.reshape(-1)
-    padded = jnp.pad(mask, (0, max(0, next_words.size * num_workers - mask.size)))
-    owned, last_words = (
-        lax.dynamic_slice(padded, (n * next_words.size,), (next_words.size,)) for n in (worker, shard)
+@functools.partial(jax.jit, static_argnums=(0, 1))
+def _sums_on_mesh(placement: Placement, axis_name: AxisName, state: Any) -> dict[str, Metrics]:
+    """Enters `shard_map` with the shards on which the optimizer runs in a user's step."""
+    replica = placement.replica(jax.tree.map(lambda h: jax.ShapeDtypeStruct(h.shape[1:], h.dtype), state.h))
+    on_device = functools.partial(_sums_by_leaf, axis_name, None if replica is None else replica.parts)
+    return placement.shard_map(on_device, (state_specs(state, (), (axis_name,), replica),), PartitionSpec())(
+        state
     )
-    moment_squares = 0.0
-    if moment is not None:
-        moment_squares = jnp.sum(jnp.where(unpack(owned, moment.size), jnp.square(moment[0]), 0.0))
-    replicated = x.size, popcount(mask), jnp.sum(jnp.where(kept, jnp.square(x), 0.0))
-    residual = jnp.sum(jnp.where(kept, 0.0, jnp.square(x)))
-    return replicated, (residual, popcount(next_words & last_words), popcount(next_words), moment_squares)
+
+
+def _sums_by_leaf(axis_name: AxisName, parts: Parts | None, state: Any) -> dict[str, Metrics]:
+    """Returns each leaf's sums of `_local_sums` as means over the workers, and its largest age."""
+    names, leaves = zip(*named_leaves(state.h), strict=True)
+    field = lambda name: jax.tree.structure(state.h).flatten_up_to(getattr(state, name))  # noqa: E731
+    rows = []
+    for i, (h, is_sent) in enumerate(zip(leaves, last_sent(state), strict=True)):
+        buffers = {
+            x: field(x)[i]
+            for x in ("mask", "next_mask", "age", "moment")
+            if getattr(state, x, None) is not None
+        }
+        sums = _local_sums(axis_name, h[0], is_sent, buffers)
+        rows.append(jnp.array(list(sums.values()), jnp.float32) / (1 if parts is None else parts.copies[i]))
+    table = collectives.all_reduce_sum(jnp.stack(rows), axis_name) / collectives.axis_size(axis_name)
+    table = table if parts is None else lax.psum(table, parts.axes)
+    by_leaf = {name: dict(zip(sums, row, strict=True)) for name, row in zip(names, table, strict=True)}
+    if state.age is not None:
+        oldest = jnp.array([0 if age is None else age.max() for age in field("age")], jnp.float32)
+        oldest = mark_replicated(oldest if parts is None else lax.pmax(oldest, parts.axes), axis_name)
+        by_leaf = {name: x | {"max_age": age} for (name, x), age in zip(by_leaf.items(), oldest, strict=True)}
+    return by_leaf
+
+
+def _local_sums(axis_name: AxisName, h: jax.Array, is_sent: Any, buffers: dict[str, Any]) -> dict[str, Any]:
+    """Returns a leaf's counts and squares on this worker. Those of its own shard count once for each worker."""
+    sent = jnp.sum(jnp.broadcast_to(is_sent, h.shape))
+    kept_squares, in_both, selected = jnp.sum(jnp.where(is_sent, jnp.square(h), 0.0)), 0, 0
+    if (
+        buffers.get("age") is not None
+    ):  # An age of 1 marks an entry of the last mask but one that the last one lacks.
+        in_both, selected = jnp.maximum(sent - jnp.sum(buffers["age"] == 1), 0), sent
+    elif buffers["mask"] is not None:
+        workers, next_words = collectives.axis_size(axis_name), buffers["next_mask"][0]
+        padded = jnp.pad(buffers["mask"], (0, workers * next_words.size - buffers["mask"].size))
+        owned = padded.reshape(workers, -1)[collectives.worker_index(axis_name)]
+        in_both, selected = popcount(next_words & owned), popcount(next_words)
+        if (moment := buffers.get("moment")) is not None:
+            kept_squares += workers * jnp.sum(
+                jnp.where(unpack(owned, moment.size), jnp.square(moment[0]), 0.0)
+            )
+    return {
+        "entries": float(h.size),
+        "sent": sent,
+        "kept_squares": kept_squares,
+        "residual_squares": jnp.sum(jnp.where(is_sent, 0.0, jnp.square(h))),
+        "in_both": in_both,
+        "selected": selected,
+    }
+
+
+def _to_metrics(leaves: list[Metrics]) -> Metrics:
+    def total(name: str) -> jax.Array:
+        return jnp.stack([x[name] for x in leaves]).sum()
+
+    ages = [x["max_age"] for x in leaves if "max_age" in x]
+    return {
+        "density": total("sent") / jnp.maximum(total("entries"), 1.0),
+        "mask_overlap": jnp.where(total("selected") > 0, total("in_both") / total("selected"), 0.0),
+        "residual_norm": jnp.sqrt(total("residual_squares")),
+        "kept_norm": jnp.sqrt(total("kept_squares")),
+    } | ({"max_age": jnp.stack(ages).max()} if ages else {})

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.mesh.replica import Parts
+from scape_jax._core.adams import adams_rule
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.exchange import Control, StepStats, make_control
 from scape_jax._core.layout import LeafLayout
@@ -24,14 +25,12 @@ class Leaf:
     """
 
     layout: LeafLayout
-    g: jax.Array  # (*shape), the local gradient before `Step.clip`; float32, with kernels also bfloat16
+    g: jax.Array  # (*shape), the local gradient; float32, with kernels also bfloat16
     h: jax.Array
     mask: Any  # M_{t-2}, packed: where h holds m
     next_mask: Any  # the rows of M_{t-1} that this worker selected
-    age: Any = None
     moment: Any = None
     master: Any = None
-    second: Any = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -53,18 +52,6 @@ class OutputSpec:
     old_scale: Any = None
 
 
-class ClippedControl(NamedTuple):
-    """Extends `Control` for workers that clip locally. The exchange turns the last two scalars into their means."""
-
-    nonfinite: Any
-    loss: jax.Array
-    squares: jax.Array  # of this worker's gradient
-    clip_factor: jax.Array
-
-
-StepControl = Control | ClippedControl
-
-
 @dataclasses.dataclass(frozen=True)
 class Step:
     """Holds the settings and inputs of one SCAPE step."""
@@ -74,13 +61,11 @@ class Step:
     count: jax.Array  # int32 (), steps taken before
     emit: OutputSpec
     # With kernels `nonfinite` may be None: they check the gradients while they read them.
-    control: StepControl
+    control: Control
     stats: StepStats  # of the last step
     parts: Parts | None  # the devices of this worker, if it spans several
     # A scalar computed from the micro-batches. Without it XLA may wait for the masks before these begin.
     after: jax.Array | None
-    # int32 (), if owners rotate: worker n selected its rows of M_{t-1} in shard (n + rotation) mod W.
-    rotation: jax.Array | None
     checksum: jax.Array | None = None  # int32 (), of this worker's moment; see `consistency.py`
 
     @functools.cached_property
@@ -96,20 +81,20 @@ class Step:
         """Returns the step number t as a float32 scalar, counted from 1."""
         return (self.count + 1).astype(jnp.float32)
 
-    @property
-    def local_clip(self) -> jax.Array | None:
-        """Returns the factor by which every pass must multiply `Leaf.g`, or None if this worker does not clip."""
-        return self.control.clip_factor if isinstance(self.control, ClippedControl) else None
-
-    def clip(self, x: Any) -> Any:
-        """Multiplies local gradients, or their weight in a sum, by `local_clip`."""
-        return x if self.local_clip is None else self.local_clip * x
-
-    def checked_control(self) -> StepControl:
+    def checked_control(self) -> Control:
         """Returns the control scalars with the non-finite flag, for passes whose kernels do not compute it."""
         grads = [leaf.g.astype(jnp.float32) for leaf in self.leaves]
         flag = make_control(grads, self.control.nonfinite, None, self.opts.checks_all).nonfinite
         return self.control._replace(nonfinite=flag)
+
+    def update_kept(
+        self, ghat: jax.Array, m_prev: jax.Array, clip_factor: jax.Array
+    ) -> tuple[jax.Array, jax.Array]:
+        """Computes AdamS's (m_t, u_t) on kept entries from their mean gradient."""
+        opts, clipped = self.opts, clip_factor * ghat
+        constants = {"b1": opts.b1, "b2": opts.b2, "eps": opts.eps, "bias_correction": opts.bias_correction}
+        in_m = ghat if opts.clip_order == "paper" else clipped
+        return adams_rule(in_m, m_prev, self.number, g_in_v=clipped, **constants)
 
     @property
     def copies(self) -> tuple[int, ...] | None:
@@ -141,7 +126,7 @@ class Passes(NamedTuple):
     """Holds a backend's passes over the leaves, before and after the skip and clip decision."""
 
     # () -> (the mean gradients, the sum of their squares, the scalars after the exchange)
-    exchange: Callable[[], tuple[Any, jax.Array, StepControl]]
+    exchange: Callable[[], tuple[Any, jax.Array, Control]]
     # (those means, the verdict) -> each leaf
     write: Callable[[Any, Decision], list[LeafResult]]
 

@@ -6,9 +6,9 @@ from typing import Any
 import jax.numpy as jnp
 
 from _scape_common.typing import Params
+from scape_jax._compensated.exchange import sent_bytes
 from scape_jax._core.wire import (
     CONTROL_BYTES,
-    LOCAL_NORM_BYTES,
     WireBytes,
     register_wire_bytes,
     ring_all_gather_bytes,
@@ -31,6 +31,8 @@ def scape_bytes(
     opts: ScapeOptions, params: Params, *, num_workers: int, step: int | None = None
 ) -> WireBytes:
     """Returns the bytes of values and masks that a worker sends in SCAPE's step number `step`."""
+    if opts.compensates:
+        return sent_bytes(opts, params, num_workers=num_workers, step=step)
     layouts, _ = opts.layouts(params, num_workers)
     densities = opts.densities
     index = densities.last if step is None else densities.index_after(step - 1)
@@ -38,8 +40,7 @@ def scape_bytes(
     dense = sum(lay.size for lay in layouts if not lay.sparse)
     kept = sum(lay.size if index == 0 else lay.count_kept(density)[2] for lay in sparse)
     mask_bytes = 0
-    # Between refreshes the old mask is used again.
-    if sparse and (step is None or (step - 2) % opts.mask_every == 0):
+    if sparse:
         codec = resolve_codec(opts, layouts)
         # The final codec's gather stands outside the choice of level, so that it can overlap with the backward pass; a
         # warm-up level whose mask it cannot hold adds a bitmap.
@@ -47,9 +48,8 @@ def scape_bytes(
         if codec == "index" and 0 < index < densities.last:
             mask_bytes += local_mask_bytes(layouts, "bitmap", 1.0)
     itemsize = jnp.dtype(opts.payload_dtype).itemsize
-    scalar_bytes = CONTROL_BYTES + LOCAL_NORM_BYTES * opts.compensates
-    if not opts.shards_moments:
-        reduced = (kept + dense) * itemsize + scalar_bytes
+    if not opts.sharded:
+        reduced = (kept + dense) * itemsize + CONTROL_BYTES
         values = ring_all_reduce_bytes(kept * itemsize, num_workers)
         return step_bytes(
             params,
@@ -61,11 +61,11 @@ def scape_bytes(
             mask_bytes=ring_all_gather_bytes(mask_bytes, num_workers),
             dense_bytes=ring_all_reduce_bytes(reduced, num_workers) - values,
         )
-    # The kept entries are reduce-scattered, and new values or updates all-gathered. All shards are padded to one size.
+    # The kept entries are reduce-scattered, and new values all-gathered. All shards are padded to one size.
     shard_entries = sum(lay.owned_rows * lay.count_kept(density)[0] for lay in sparse)
     sums = num_workers * shard_entries * itemsize
-    values = shard_entries * jnp.dtype(opts.copy_dtype if opts.sharded else opts.payload_dtype).itemsize
-    reduced = dense * itemsize + scalar_bytes + 4  # and the squared norm of an owner's rows
+    values = shard_entries * jnp.dtype(opts.copy_dtype).itemsize
+    reduced = dense * itemsize + CONTROL_BYTES + 4  # and the squared norm of an owner's rows
     return step_bytes(
         params,
         num_workers,

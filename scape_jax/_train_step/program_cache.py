@@ -29,7 +29,7 @@ class ProgramCache:
         self._make = make
         self.made: dict[Level, Any] = {}
         self.steps_taken = 0
-        self._ahead: dict[Level, BackgroundCompilation] = {}
+        self._background_compilations: dict[Level, BackgroundCompilation] = {}
         self._last_count: Any = None
         self._steady = False
 
@@ -38,8 +38,8 @@ class ProgramCache:
         level = self.level(opt_state)
         if level not in self.made:
             self.made[level] = self._make(level)
-        if level in self._ahead:
-            self._ahead.pop(level).wait()
+        if level in self._background_compilations:
+            self._background_compilations.pop(level).wait()
         results = self.made[level](params, opt_state, *rest)
         self._last_count = _first_step_count(results[1])
         self.steps_taken += 1
@@ -55,7 +55,7 @@ class ProgramCache:
         if steps is not None and self.steps_taken + steps <= self._final_count:
             return False
         self.made[final] = self._make(final)
-        self._ahead[final] = BackgroundCompilation(self.made[final], arguments, on_wait)
+        self._background_compilations[final] = BackgroundCompilation(self.made[final], arguments, on_wait)
         return True
 
     def level(self, opt_state: OptState) -> Level:
@@ -63,14 +63,16 @@ class ProgramCache:
 
         That is the final level's index once it is reached, `WARM_UP` before, or None if the program must find out itself.
         """
-        # A final index of 0 means that there is only one level. Under a trace, the step count cannot be read.
-        if self._final == 0 or any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(opt_state)):
+        # Without a warm-up the step count is not needed. Under a trace, it cannot be read.
+        if self._final_count == 0 or any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(opt_state)):
             return None
         count = _first_step_count(opt_state)
         # Reading the count waits for the device. After the warm-up, the state that `run` returned last needs no reading.
         if not (self._steady and count is self._last_count):
             self.steps_taken = min(map(int, _step_counts(opt_state)))
             self._steady = self.steps_taken >= self._final_count
+        if self._final == 0:  # one program serves the whole warm-up too
+            return None
         if self._steady:
             return self._final
         # Of several optimizers, one may be at its final density before the others.

@@ -293,10 +293,8 @@ class TrainStep:
         tx = layout.tx
         if not hasattr(tx, "wire"):
             return bytes_sent.from_jaxpr(layout, self.num_workers)
-        # Past the warm-up the steps repeat with the period of the mask.
-        first_steady = tx.final_count + 1
-        if step is not None and step > first_steady:
-            step = first_steady + (step - first_steady) % tx.mask_every
+        if step is not None and step > tx.final_count:
+            step = None
         if step not in self._wire:
             self._wire[step] = bytes_sent.from_closed_form(tx, layout, self.num_workers, step)
         return self._wire[step]

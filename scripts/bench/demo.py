@@ -20,7 +20,7 @@ from scripts.bench._lib.trainer import Command, train
 
 _MODEL = "--config demo --model.n_layers 2 --model.width 64 --model.ff_width 192 --data.length 64"
 _STEPS, _LENGTHS = 4000, (250, 1000, 4000, 16000)
-_SCAPE = "--optimizer.rule compensated --optimizer.density 0.1 --optimizer.whiten False"
+_SCAPE = "--optimizer.rule compensated --optimizer.density 0.1"
 _GASLOC = (
     "--mesh.worker 4 --mesh.data 1 --outer.name gasloc --outer.topology exponential --outer.local_steps 4 "
     "--outer.payload_dtype int4 --outer.evaluate_workers False --outer.learning_rate {} --outer.momentum {}"

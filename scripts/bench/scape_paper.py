@@ -33,7 +33,7 @@ VARIANTS = {
     "unclipped": ("SCAPE without clipping", "--optimizer.rule paper --optimizer.clip_norm 0"),
     "compensated": ("SCAPE, compensated", "--optimizer.rule compensated"),
 }
-DENSITIES = (0.1, 0.01)
+DENSITIES = (0.1, 0.01, 1 / 128)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -55,7 +55,8 @@ def _sparse_runs(
     runs = {}
     for variant, density in itertools.product(variants, densities):
         with contextlib.suppress(Missing):
-            runs[f"{VARIANTS[variant][0]}, d = {density:g}"] = study.result(LongRun(density, variant))
+            label = "1/128" if density == 1 / 128 else f"{density:g}"
+            runs[f"{VARIANTS[variant][0]}, d = {label}"] = study.result(LongRun(density, variant))
     return runs
 
 
@@ -92,11 +93,11 @@ class Settings:
     """Folder for the runs and their tables."""
     text: pathlib.Path | None = None
     """A prepared text with 1,024 token ids. Without it only the tables are written."""
-    densities: tuple[float, ...] = DENSITIES
+    densities: tuple[float, ...] = DENSITIES[:2]
     """Densities of the long runs to train, beside dense AdamS."""
     variants: tuple[Literal["published", "unclipped", "compensated"], ...] = ("published",)
     """SCAPE in the long runs: as published, the same without clipping, or with our rule."""
-    tables: tuple[Literal["methods", "options", "settings", "lengths", "rules"], ...] = ()
+    tables: tuple[Literal["methods", "options", "settings", "rules"], ...] = ()
     """Tables of our rule in shorter runs, which replace the long ones."""
 
 

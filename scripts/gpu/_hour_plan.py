@@ -16,11 +16,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "onebit": {"optimizer.name": "onebit", "optimizer.density": 1.0},
     "diloco": _ROUNDS | {"outer.name": "diloco"},
     "gasloc": _ROUNDS | {"outer.name": "gasloc"},
-    "scape": {
-        "optimizer.name": "scape",
-        "optimizer.density": 0.1,
-        "optimizer.density_warmup_fraction": 0.1,
-    },
+    "scape": {"optimizer.name": "scape", "optimizer.density": 0.1, "optimizer.density_warmup_fraction": 0.1},
 }
 
 

@@ -126,12 +126,14 @@ def methods(implementation: str, few: bool = False) -> dict[str, Callable[[], An
     optimizers: dict[str, Callable[[], Any]] = {BASE: adamw}
     if not kind:
         optimizers["optax.clip + adamw"] = lambda: optax.chain(optax.clip_by_global_norm(1.0), adamw())
-    scape = functools.partial(scape_jax.scape, 1e-3, axis_name="data", **settings, **kind)
+    scape = functools.partial(scape_jax.scape, 1e-3, rule="paper", axis_name="data", **settings, **kind)
     for density in DENSITIES:
         name = f"scape d={density}" + (f", {implementation}" if kind else "")
         optimizers[name] = functools.partial(scape, density)
         if not kind and not few:  # this variant reads the gradient once less
-            optimizers[f"{name}, finite_check=kept"] = functools.partial(scape, density, finite_check="kept")
+            optimizers[f"{name}, skip_nonfinite=kept"] = functools.partial(
+                scape, density, skip_nonfinite="kept"
+            )
     onebit = functools.partial(scape_jax.onebit, 1e-3, axis_name="data", **settings, **kind)
     return optimizers | {f"onebit, {implementation}" if kind else "onebit": onebit}
 

@@ -215,8 +215,10 @@ def test_hlo_types_have_the_right_sizes():
 PARAMS = {"w": jnp.ones((256, 512)), "v": jnp.ones((512, 256)), "b": jnp.ones(256)}
 OPTIMIZERS = {
     "scape": lambda: scape_jax.scape(1e-3, density=0.1, axis_name="data"),
-    "warm-up": lambda: scape_jax.scape(1e-3, density=0.01, density_warmup_steps=8, axis_name="data"),
-    "old masks": lambda: scape_jax.scape(1e-3, density=0.1, mask_every=4, axis_name="data"),
+    "warm-up": lambda: scape_jax.scape(
+        1e-3, density=0.01, rule="paper", density_warmup_steps=8, axis_name="data"
+    ),
+    "sharded": lambda: scape_jax.scape(1e-3, density=0.1, sharded=True, axis_name="data"),
     "onebit": lambda: scape_jax.onebit(1e-3, axis_name="data"),
     "adamw": lambda: scape_jax.adamw(1e-3, axis_name="data"),
 }
@@ -234,12 +236,12 @@ def of_train_step(name, mesh, final, **options):
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "final"),
-    [*((name, False) for name in OPTIMIZERS), ("warm-up", True), ("old masks", True)],
+    [*((name, False) for name in OPTIMIZERS), ("warm-up", True)],
 )
 def test_train_steps_send_their_wire_bytes(name, final):
     step, t = of_train_step(name, make_mesh(4), final)
     assert t["data"] == step.wire_bytes().total_bytes
-    if name in ("scape", "warm-up"):
+    if name == "warm-up":
         assert t.most("data") == step.wire_bytes(None if final else 1).total_bytes
 
 

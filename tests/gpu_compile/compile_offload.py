@@ -26,7 +26,7 @@ def main() -> None:
     mesh = jax.make_mesh(
         (1,), ("data",), axis_types=(jax.sharding.AxisType.Auto,), devices=jax.devices("cpu")[:1]
     )
-    tx = scape_jax.scape(1e-3, 0.01, axis_name="data", implementation="xla")
+    tx = scape_jax.scape(1e-3, 0.01, axis_name="data")
     step = scape_jax.make_train_step(loss, tx, mesh, offload=True)
     params = {f"{i}": jax.ShapeDtypeStruct((WIDTH, WIDTH), np.float32) for i in range(LAYERS)}
     state = step.abstract_state(params)

@@ -30,12 +30,10 @@ WORKERS = 8
 SHAPES = {"embedding": (4001, 512), "mlp": (4, 512, 1536), "attention": (4, 512, 1024), "norm": (9, 512)}
 UPDATES: dict[str, dict[str, Any]] = {
     "d=.1": {"density": 0.1},
-    "d=.1, kept checked": {"density": 0.1, "finite_check": "kept"},
+    "d=.1, kept checked": {"density": 0.1, "skip_nonfinite": "kept"},
     "d=.1, bfloat16 payload": {"density": 0.1, "payload_dtype": jnp.bfloat16},
-    "d=.1, ages": {"density": 0.1, "staleness_power": 1.0},
     "d=.01": {"density": 0.01},
-    "d=.01, kept checked": {"density": 0.01, "finite_check": "kept"},
-    "d=.01, compensated": {"density": 0.01, "rule": "compensated"},
+    "d=.01, kept checked": {"density": 0.01, "skip_nonfinite": "kept"},
     "d=.01, Triton": {"density": 0.01, "implementation": "triton"},
     "d=.01, plain XLA": {"density": 0.01, "implementation": "xla"},
     "d=.1, plain XLA": {"density": 0.1, "implementation": "xla"},
@@ -69,7 +67,7 @@ def kernel_bytes(op: Operation, layouts: dict[int, LeafLayout], density: float, 
         result = re_types(op.result)[0]
         width = shape_bytes(result) // shape_entries(result)
         return (size if squares else taken) * widths[1] + taken * widths[0] + masks + kept * width
-    # g is read; h, theta and ages too, and written with the last mask, all in place: the results' bytes.
+    # g is read; h and theta too, and written with the last mask, all in place: the results' bytes.
     written = shape_bytes(op.result)
     return size * widths[1] + kept * widths[3] + masks + (written - layout.mask_words * 4) + written
 
@@ -121,7 +119,7 @@ def update_program(workers: Any, tx: Any, dtype: Any = jnp.float32, check_vma: b
 
 def update_report(name: str, mesh: Mesh) -> dict[str, Any]:
     settings = (UPDATES | ALONE)[name]
-    tx = scape_jax.scape(1e-3, weight_decay=0.1, axis_name="data", **settings)
+    tx = scape_jax.scape(1e-3, weight_decay=0.1, rule="paper", axis_name="data", **settings)
     compiled = update_program(mesh, tx)
     operations = entry_operations(compiled.as_text())
     params = {key: jax.ShapeDtypeStruct(shape, jnp.float32) for key, shape in SHAPES.items()}
@@ -165,7 +163,7 @@ def collectives(operations: list[Operation]) -> list[tuple[str, list[str], int]]
 def train_step_report(name: str, accumulate: int, mesh: Mesh) -> dict[str, Any]:
     """Where the masks' all-gather stands among the matrix products of forward and backward."""
     config = of_size(4.0)
-    tx = scape_jax.scape(1e-3, density=0.1, weight_decay=0.1, axis_name="data")
+    tx = scape_jax.scape(1e-3, density=0.1, rule="paper", weight_decay=0.1, axis_name="data")
     step = scape_jax.make_train_step(models.loss_fn(config), tx, mesh, accumulate=accumulate)
     params = models.abstract_params(config)
     tokens = jax.ShapeDtypeStruct((8 * WORKERS, 33), np.int32)

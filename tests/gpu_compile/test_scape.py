@@ -59,10 +59,6 @@ def test_the_update_moves_little_more_than_it_must(reports, density):
     assert reports[density]["kernel_bytes"] <= 1.15 * (floor + 4 * entries)
     if density == "d=.01":
         assert reports["d=.01, Triton"]["kernel_bytes"] == reports[density]["kernel_bytes"]
-        # The ages are read and written, and the read for the norm replaces the check.
-        assert (
-            reports["d=.01, compensated"]["kernel_bytes"] <= reports[density]["kernel_bytes"] + 2.5 * entries
-        )
     assert reports[f"{density}, plain XLA"]["kernel_bytes"] > 2 * floor, "else the kernels are not worth it"
 
 

@@ -31,7 +31,7 @@ method, implementation, *_ = *sys.argv[1:], None
 options = {"axis_name": "data", "implementation": implementation}
 tx = {
     "compress": lambda: optax.chain(scape_jax.compress(**options), optax.adamw(1e-3)),
-    "scape": lambda: scape_jax.scape(1e-3, density=0.01, density_warmup_steps=1000, **options),
+    "scape": lambda: scape_jax.scape(1e-3, density=0.01, rule="paper", density_warmup_steps=1000, **options),
     "onebit": lambda: scape_jax.onebit(1e-3, **options),
 }[method]()
 params = models.abstract_params(llama500m().model.build())

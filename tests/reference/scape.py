@@ -15,8 +15,6 @@ import numpy as np
 Tree = dict[str, np.ndarray]
 Masks = dict[str, np.ndarray]  # of bool
 
-MAX_WAIT = 255  # one byte counts the steps in which an entry was not sent
-
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
@@ -37,8 +35,6 @@ class Settings:
     payload_dtype: str = "float32"
     dense: Callable[[str], bool] | None = None
     density_warmup_steps: int = 0
-    mask_every: int = 1
-    staleness_power: float = 0.0
 
 
 def adams(m_prev: np.ndarray, m: np.ndarray, g_in_v: np.ndarray, t: int, s: Settings) -> np.ndarray:
@@ -159,7 +155,6 @@ class _Method:
         self.m = self._zeros()
         # Only for the methods whose workers share a mask.
         self.mask = {path: np.ones(p.shape, bool) for path, p in self.params.items()}
-        self.waited = self._zeros()
         self.count = 0
         self.skipped = 0
         self.grad_norm = 0.0
@@ -220,105 +215,12 @@ class Scape(_Method):
         for path, on in mask.items():
             m_prev = m[path][on]
             m_t = bbar[path] if s.clip_order == "paper" else b1 * m_prev + (1 - b1) * clipped[path]
-            tau = self.waited[path][on] + 1  # 1 for an entry kept in consecutive steps
-            g_in_v = clipped[path] / tau**s.staleness_power
             new_m[path][on] = m_t
-            update[path][on] = adams(m_prev, m_t, g_in_v, t, s)
+            update[path][on] = adams(m_prev, m_t, clipped[path], t, s)
         self.m = new_m
 
-        self.waited = {
-            path: np.where(on, 0, np.minimum(self.waited[path] + 1, MAX_WAIT)) for path, on in mask.items()
-        }
         self.scores = [{path: np.abs(x) for path, x in mt_n.items()} for mt_n in mt]
-        if (t - 1) % s.mask_every == 0:
-            self.mask = refresh(self.scores, self.dense, density_of_mask_selected_in(t, s), s)
-        return update
-
-
-class Compensated(_Method):
-    """Implements SCAPE's rule "compensated": local clipping, a longer step after a wait, and rotating owners.
-
-    r is the sum of a worker's gradients that it has not sent, and c what the moment left behind when its entry dropped out
-    of the mask. Algorithm 1's residual is e^n = (1-b1) r^n + c.
-
-    Args:
-      sharded: select without m and c, which only the owner of a shard holds with `scape(sharded=True)`.
-    """
-
-    def __init__(self, params: Tree, settings: Settings, sharded: bool = False):
-        super().__init__(params, settings)
-        self.sharded = sharded
-        self.r = [self._zeros() for _ in range(settings.num_workers)]
-        self.c = self._zeros()
-
-    def _update(self, grads: Sequence[Tree], t: int) -> Tree:
-        s, b1, update = self.s, self.s.b1, self._zeros()
-        grads, self.grad_norm, self.clip_factor = clip_own(grads, s.clip_norm)
-        scores: list[Tree] = [{} for _ in grads]
-        for path, on in self.mask.items():
-            m, c, tau = self.m[path], self.c[path], self.waited[path] + 1
-            total = [r[path] + g[path] for r, g in zip(self.r, grads, strict=True)]
-            ghat = np.mean([sent(x, s.payload_dtype) for x in total], axis=0) + c / (1 - b1)
-            m_t, length = b1 * m + (1 - b1) * ghat, np.minimum(tau, np.sqrt(tau / (1 - b1)))
-            update[path] = np.where(on, adams(m, m_t, ghat / length, t, s), 0.0)
-            self.m[path], self.c[path] = np.where(on, m_t, 0.0), np.where(on, 0.0, c + b1 * m)
-            self.waited[path] = np.where(on, 0, np.minimum(tau, MAX_WAIT))
-            for r, score, x in zip(self.r, scores, total, strict=True):
-                r[path] = np.where(on, 0.0, x)
-                score[path] = np.abs((1 - b1) * x + (0.0 if self.sharded else b1 * m + c))
-        if (t - 1) % s.mask_every == 0:
-            # For the j-th mask, worker n selects in shard (n + j) mod W.
-            j = (t - 1) // s.mask_every + 1
-            by_shard = [scores[(shard - j) % s.num_workers] for shard in range(s.num_workers)]
-            self.mask = refresh(by_shard, self.dense, density_of_mask_selected_in(t, s), s)
-        return update
-
-
-class Replay(_Method):
-    """Implements SCAPE's rules "replay" and "replay_adam", in which an entry takes all its missed steps at once.
-
-    r is the sum of a worker's gradients that it has not sent, m the moment, which is frozen while an entry waits.
-    """
-
-    def __init__(self, params: Tree, settings: Settings, adam: bool = False):
-        super().__init__(params, settings)
-        self.adam = adam
-        self.dense = {
-            path: is_dense(path, p.shape, settings, by_name=True) for path, p in self.params.items()
-        }
-        self.v = self._zeros()  # Adam's; AdamS has none
-        self.r = [self._zeros() for _ in range(settings.num_workers)]
-
-    def _update(self, grads: Sequence[Tree], t: int) -> Tree:
-        s, b1, mask = self.s, self.s.b1, self.mask
-        total = [{path: r[path] + g[path] for path in r} for r, g in zip(self.r, grads, strict=True)]
-        self.r = [{path: np.where(mask[path], 0.0, x[path]) for path in x} for x in total]
-        means = {
-            path: np.mean([sent(x[path][on], s.payload_dtype) for x in total], axis=0)
-            for path, on in mask.items()
-        }
-        clipped = self._clip(means)
-        update = self._zeros()
-        for path, on in mask.items():
-            m, tau = self.m[path][on], self.waited[path][on] + 1
-            g = clipped[path] / tau
-            m_t = b1**tau * m + (1 - b1**tau) * g
-            # The sum of the moment over the tau steps, each with the gradient g.
-            postponed = clipped[path] + (m - m_t) * b1 / (1 - b1)
-            if self.adam:
-                v = s.b2**tau * self.v[path][on] + (1 - s.b2**tau) * clipped[path] ** 2 / tau
-                u = postponed / (1 - b1**t) / (np.sqrt(v / (1 - s.b2**t)) + s.eps)
-                self.v[path][on] = v
-            else:
-                u = adams(m, postponed, g, t, s)
-            update[path][on] = np.where(tau > 1, np.clip(u, -tau, tau), u)
-            self.m[path][on] = m_t
-        self.waited = {
-            path: np.where(on, 0, np.minimum(self.waited[path] + 1, MAX_WAIT)) for path, on in mask.items()
-        }
-        self.scores = [{path: np.abs(x) for path, x in r.items()} for r in self.r]
-        if (t - 1) % s.mask_every == 0:
-            self.mask = refresh(self.scores, self.dense, density_of_mask_selected_in(t, s), s)
+        self.mask = refresh(self.scores, self.dense, density_of_mask_selected_in(t, s), s)
         return update
 
 

@@ -15,7 +15,7 @@ import optax
 import scape_jax
 from examples.powersgd import powersgd
 
-SCAPE = functools.partial(scape_jax.scape, 0.05, 0.25, block_size=64)
+SCAPE = functools.partial(scape_jax.scape, 0.05, 0.25, block_size=64, density_warmup_steps=0)
 
 # name -> (axis_name -> transformation); the second table holds rules that never communicate.
 COMMUNICATING = {
@@ -35,21 +35,26 @@ COMMUNICATING = {
     "onebit warm-up decay": lambda axis: scape_jax.onebit(
         0.05, 0.5, block_size=64, density_warmup_steps=2, weight_decay=0.1, axis_name=axis, linger=1
     ),
-    "scale_by_scape": lambda axis: scape_jax.scale_by_scape(0.25, block_size=64, axis_name=axis),
+    "scale_by_scape": lambda axis: scape_jax.scale_by_scape(
+        0.25, block_size=64, density_warmup_steps=0, axis_name=axis
+    ),
     "scape": lambda axis: SCAPE(axis_name=axis),
     "scape dense": lambda axis: scape_jax.scape(0.05, 1.0, block_size=64, axis_name=axis),
-    "scape leaf index stale": lambda axis: SCAPE(
-        selection="leaf", codec="index", staleness_power=1.0, payload_dtype=jnp.bfloat16, axis_name=axis
+    "scape warm-up decay": lambda axis: SCAPE(density_warmup_steps=3, weight_decay=0.1, axis_name=axis),
+    "scape paper": lambda axis: SCAPE(rule="paper", axis_name=axis),
+    "scape paper index decay": lambda axis: SCAPE(
+        rule="paper",
+        codec="index",
+        payload_dtype=jnp.bfloat16,
+        density_warmup_steps=3,
+        weight_decay=0.1,
+        clip_order="paper",
+        axis_name=axis,
     ),
-    "scape warm-up decay": lambda axis: SCAPE(
-        density_warmup_steps=3, mask_every=2, weight_decay=0.1, clip_order="paper", axis_name=axis
-    ),
-    "scape compensated": lambda axis: SCAPE(rule="compensated", density_warmup_steps=0, axis_name=axis),
-    "scape replay": lambda axis: SCAPE(rule="replay_adam", b2=0.99, axis_name=axis),
 }
 COMMUNICATING["whitened onebit"] = lambda axis: optax.chain(scape_jax.whiten(), COMMUNICATING["onebit"](axis))
 TABLE = {**COMMUNICATING, "scale_by_adams": lambda axis: scape_jax.scale_by_adams()}
-NEEDS_PARAMS = ("adams bf16 decay", "onebit warm-up decay", "scape warm-up decay")
+NEEDS_PARAMS = ("adams bf16 decay", "onebit warm-up decay", "scape warm-up decay", "scape paper index decay")
 
 
 def make_params(dtype: Any = jnp.float32) -> dict[str, Any]:

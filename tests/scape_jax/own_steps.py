@@ -19,7 +19,7 @@ def mesh_of(kind="auto", **shape):
 
 
 def scape(**options):
-    return scape_jax.scape(3e-3, **{"density": 0.1, "axis_name": "data"} | options)
+    return scape_jax.scape(3e-3, **{"density": 0.1, "density_warmup_steps": 0, "axis_name": "data"} | options)
 
 
 def batch_of(seed, rows=16):

@@ -134,12 +134,15 @@ def state_of(opt_state: Any, kind: type) -> Any:
 
 def mask_in_use(state: scape_jax.ScaleByScapeState, params: dict) -> dict[str, np.ndarray]:
     """M of the last step, whole for dense leaves."""
-    return {
-        path: np.ones(p.shape, bool)
-        if state.mask[path] is None
-        else numpy_unpack(state.mask[path], p.size).reshape(p.shape)
-        for path, p in params.items()
-    }
+
+    def mask(path: str, shape: tuple) -> np.ndarray:
+        if state.mask[path] is None:
+            return np.ones(shape, bool)
+        if state.age is not None:
+            return state.age[path] == 0
+        return numpy_unpack(state.mask[path], np.prod(shape)).reshape(shape)
+
+    return {path: mask(path, p.shape) for path, p in params.items()}
 
 
 def next_mask(state: scape_jax.ScaleByScapeState, params: dict, num_workers: int, **layout: Any) -> dict:

@@ -16,11 +16,12 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
-from pallas_kernels import _dispatch, masked
+from pallas_kernels import _dispatch
 from scape_jax._scape import backend_gpu
 from tests.helpers import assert_close, long, make_mesh
 from tests.pallas_kernels.triton_on_cpu import needs_pallas, needs_triton
 from tests.reference import scape as reference
+from tests.reference.compensated import Compensated
 from tests.scape_jax.side_by_side import (
     kernels_in,
     make_batches,
@@ -46,62 +47,47 @@ class Row(NamedTuple):
     shapes: dict[str, tuple] = SHAPES
 
 
+PAPER = dict(rule="paper")
+# Most rows of the compensated rule send float32, in which no value can round otherwise than in the reference.
+EXACT = dict(payload_dtype="float32", density_warmup_steps=0)
 ROWS = {
-    "rates and ages": Row(2, "apply", dict(
+    "rates": Row(2, "apply", PAPER | dict(
         learning_rate=lambda count: 0.05 / (1 + 0.1 * count), b1=0.8, b2=0.9, eps=1e-3, bias_correction="momentum",
         weight_decay=0.1, weight_decay_mask={"bias": False, "v": False, "w": True}, dense=None, density=0.05,
-        codec="bitmap", clip_norm=0.2, clip_order="paper", staleness_power=1.0, skip_nonfinite="kept", skip_spike=1.0,
+        codec="bitmap", clip_norm=0.2, clip_order="paper", skip_nonfinite="kept", skip_spike=1.0,
     )),
-    "warm-up": Row(2, "update", dict(
-        density=0.25, density_warmup_steps=2, mask_every=2, codec="index", bias_correction="none", weight_decay=0.1,
-        clip_norm=0.2, staleness_power=0.5,
+    "warm-up": Row(2, "update", PAPER | dict(
+        density=0.25, density_warmup_steps=2, codec="index", bias_correction="none", weight_decay=0.1, clip_norm=0.2,
     )),
-    "one worker": Row(1, "apply", dict(axis_name=None, block_size=128, weight_decay=0.1)),
-    "bfloat16": Row(2, "update", dict(payload_dtype="bfloat16", skip_nonfinite=False)),
-    "whole leaves": Row(2, "update", dict(selection="leaf")),
-    "float32 copy": Row(2, "apply", dict(working_dtype="float32", weight_decay=0.1)),
-    "compensated": Row(3, "apply", dict(
-        rule="compensated", density_warmup_steps=0, b1=0.6, clip_norm=0.2, weight_decay=0.1, skip_spike=1.0,
+    "one worker": Row(1, "apply", PAPER | dict(axis_name=None, block_size=128, weight_decay=0.1)),
+    "bfloat16": Row(2, "update", PAPER | dict(payload_dtype="bfloat16", skip_nonfinite=False)),
+    "whole leaves": Row(2, "update", PAPER | dict(block_size="leaf"), SHAPES | {"w": (65, 64)}),
+    "float32 copy": Row(2, "apply", PAPER | dict(sharded="float32", weight_decay=0.1)),
+    "compensated": Row(3, "apply", EXACT | dict(
+        learning_rate=lambda count: 0.05 / (1 + 0.1 * count), b1=0.6, b2=0.9, eps=1e-3, bias_correction="momentum",
+        weight_decay=0.1, weight_decay_mask={"bias": False, "v": False, "w": True}, dense=None, density=0.15,
+        density_warmup_steps=4, clip_norm=0.2, skip_spike=1.0,
     )),
-    "replay": Row(2, "update", dict(rule="replay", bias_correction="momentum", weight_decay=0.1, clip_norm=0.2)),
-    "replay_adam": Row(2, "apply", dict(rule="replay_adam", b2=0.99, weight_decay=0.1, codec="index")),
+    "compensated in int8": Row(3, "update", dict(density_warmup_steps=3, weight_decay=0.1)),
 }  # fmt: skip
-# Further combinations and second spellings, in one form each.
+# Further combinations, in one form each.
 LONG_ROWS = {
-    "more workers than rows": Row(4, "apply", dict(finite_check="kept", clip_norm=None)),
-    "one worker's warm-up": Row(1, "update", dict(density=0.25, density_warmup_steps=2, staleness_power=1.0)),
-    "bitmap in the warm-up": Row(2, "apply", dict(density=0.25, density_warmup_steps=2, weight_decay=0.1)),
-    "rows of 96": Row(2, "apply", dict(block_size=96, sharded="float32")),
-    "the paper's top-k": Row(2, "apply", dict(block_size="leaf", codec="index"), SHAPES | {"w": (65, 64)}),
-    "replay's warm-up": Row(3, "apply", dict(
-        rule="replay", density=0.25, density_warmup_steps=2, mask_every=2, bias_correction="none", skip_nonfinite="kept",
-    )),
-    "compensated's warm-up": Row(2, "update", dict(
-        rule="compensated", density=0.25, density_warmup_steps=2, mask_every=2, codec="index", clip_norm=0.2,
-        skip_nonfinite="kept",
-    )),
-    "compensated alone": Row(1, "apply", dict(
-        axis_name=None, rule="compensated", density_warmup_steps=0, clip_norm=0.2, skip_nonfinite=False,
-    )),
-    "compensated in bfloat16": Row(4, "apply", dict(rule="compensated", density_warmup_steps=0, payload_dtype="bfloat16")),
-    "replay in bfloat16": Row(2, "apply", dict(rule="replay_adam", payload_dtype="bfloat16")),
+    "more workers than rows": Row(4, "apply", PAPER | dict(skip_nonfinite="kept", clip_norm=None)),
+    "one worker's warm-up": Row(1, "update", PAPER | dict(density=0.25, density_warmup_steps=2)),
+    "bitmap in the warm-up": Row(2, "apply", PAPER | dict(density=0.25, density_warmup_steps=2, weight_decay=0.1)),
+    "rows of 96": Row(2, "apply", PAPER | dict(block_size=96, sharded="float32")),
+    "more workers than windows": Row(4, "apply", EXACT | dict(density=0.02, bias_correction="none")),
+    "own score": Row(2, "update", EXACT | dict(score=lambda moment, tau: moment * tau - 0.01)),
+    "compensated alone": Row(1, "apply", dict(axis_name=None, density_warmup_steps=0, clip_norm=0.2, skip_nonfinite=False)),
+    "compensated in bfloat16": Row(4, "apply", dict(density_warmup_steps=0, payload_dtype="bfloat16")),
 }  # fmt: skip
 ALL_ROWS = ROWS | LONG_ROWS
-# test_options.py shows that these mean the same as options in `ROWS`.
-SECOND_SPELLINGS = [("block_size", "leaf"), ("finite_check", "kept"), ("sharded", "float32")]
 
-# A rule that is not named here is an option of `reference.Scape`.
-REFERENCES = {
-    "compensated": reference.Compensated,
-    "replay": reference.Replay,
-    "replay_adam": functools.partial(reference.Replay, adam=True),
-}
 # These change what is sent, and the results by rounding at most.
-WIRE_OPTIONS = {"codec", "payload_dtype", "working_dtype", "sharded"}
+WIRE_OPTIONS = {"codec", "payload_dtype", "sharded"}
 
 BACKENDS: dict[str, dict[str, Any]] = {
     "xla": dict(implementation="xla"),
-    "cpu": dict(implementation=None),
     "pallas": dict(implementation="pallas"),
     "triton": dict(implementation="triton"),
     # The GPU's step with the plain forms of its kernels, which a card gets if a kernel fails its verification.
@@ -111,26 +97,24 @@ BACKENDS: dict[str, dict[str, Any]] = {
 # Slow cells whose code other quick cells run.
 LEFT_TO_LONG = {
     "triton": ["bfloat16"],
-    "gpu fallback": ["rates and ages", "warm-up", "bfloat16"],
+    "gpu fallback": ["rates", "warm-up", "bfloat16"],
 }
 NEEDS = {"pallas": [needs_pallas], "gpu fallback": [needs_pallas], "triton": [needs_triton]}
 
 
 def fits_kernels(options):
-    return options.get("selection") != "leaf" and options.get("block_size") not in ("leaf", 96)
+    return options.get("block_size") not in ("leaf", 96) and not options.get("sharded")
 
 
-def shards_moments(options):
-    return bool(options.get("sharded")) or options.get("rule") in ("replay", "replay_adam")
+def compensates(options):
+    return options.get("rule") != "paper"
 
 
 def refusal(backend, options, form="apply"):
     """Returns the error and its message, if the backend does not take these options."""
     options = BACKENDS[backend] | options
-    if "working_dtype" in options and not options.get("sharded"):
-        return ValueError, "has no effect without sharded=True"
-    if backend in ("pallas", "triton") and (shards_moments(options) or not fits_kernels(options)):
-        return NotImplementedError, "no kernels? for"
+    if backend in ("pallas", "triton") and (compensates(options) or not fits_kernels(options)):
+        return NotImplementedError, "plain JAX on all devices" if compensates(options) else "no kernel for"
     if options.get("sharded") and form == "update":
         return ValueError, "which no optax update can do"
     return None
@@ -139,7 +123,7 @@ def refusal(backend, options, form="apply"):
 def falls_back(backend, options):
     """Returns whether the backend leaves these options to plain JAX."""
     is_automatic = BACKENDS[backend]["implementation"] is None
-    return is_automatic and (not fits_kernels(options) or shards_moments(options))
+    return is_automatic and (not fits_kernels(options) or compensates(options))
 
 
 def cells():
@@ -171,17 +155,17 @@ def by_the_reference(row, options, masks=None):
     options = BASE | options
     if options["block_size"] == "leaf":
         options |= {"block_size": 4096, "selection": "leaf"}
-    make = REFERENCES.get(options.get("rule"), reference.Scape)
-    if make is reference.Compensated:
-        options = {"density_warmup_steps": 800} | options
-        make = functools.partial(make, sharded=bool(options.get("sharded")))
+    make = reference.Scape
+    if compensates(options):
+        options = {"density_warmup_steps": 800, "payload_dtype": "int8"} | options
+        make = functools.partial(Compensated, **{"score": options["score"]} if "score" in options else {})
     known = {field.name for field in dataclasses.fields(reference.Settings)} & set(options)
     settings = reference.Settings(row.workers, **{name: options[name] for name in known})
     make = functools.partial(make, make_params(shapes=row.shapes))
     # The reference has one weight decay for all leaves.
     ref, undecayed = make(settings), make(dataclasses.replace(settings, weight_decay=0.0))
     decays = options.get("weight_decay_mask") or dict.fromkeys(row.shapes, True)
-    checks = options.get("finite_check", options.get("skip_nonfinite", True))
+    checks = options.get("skip_nonfinite", True)
     results, mask, spikes = [], None, 0
     for t, (batch, _) in enumerate(scenario(row)):
         if t == BAD_UNSENT and checks in ("kept", False):
@@ -195,14 +179,17 @@ def by_the_reference(row, options, masks=None):
                 each.step(worker_gradients(batch, row.workers))
         result = {"params": {path: (ref if on else undecayed).params[path] for path, on in decays.items()}}
         if ref.count > before:
-            mask, is_flagged = selected, t == BAD_UNSENT and checks is False
+            mask, is_flagged = (
+                dict(ref.mask) if compensates(options) else selected,
+                t == BAD_UNSENT and checks is False,
+            )
             result |= {"grad_norm": np.nan if is_flagged else ref.grad_norm, "clip_factor": ref.clip_factor}
         results.append(result | {"mask": mask, "count": ref.count, "skipped": ref.skipped + spikes})
     return results
 
 
 def tolerance(row):
-    return "bf16_payload" if "payload_dtype" in row.options else "params"
+    return "bf16_payload" if row.options.get("payload_dtype") == "bfloat16" else "params"
 
 
 def assert_same(found, wanted, kind):
@@ -262,9 +249,6 @@ def check_kernels(backend, options, traced, lowered):
     found = kernels_in(lowered)
     if falls_back(backend, options) or "xla" in backend:
         assert not found
-    elif "cpu" in backend:
-        assert set(found) == {"c"} and found["c"] >= {"masked_take", "masked_put", "masked_select"}
-        assert ("masked_replace" in found["c"]) == bool(options.get("density_warmup_steps"))
     elif backend == "gpu fallback":
         assert not found and "pallas_kernels_note" in str(traced.jaxpr)
     else:
@@ -284,8 +268,6 @@ def test_backend_equals_reference_or_refuses(name, backend, form, monkeypatch):
         with pytest.raises(error[0], match=error[1]):
             run(row, backend, form)
         return
-    if "cpu" in backend and not masked.LIBRARY.is_available():
-        pytest.skip("there is no C compiler")
     if backend == "gpu fallback":
         monkeypatch.setattr(backend_gpu, "on_gpu", lambda: True)
         monkeypatch.setenv("SCAPE_NATIVE", "0")
@@ -303,7 +285,7 @@ def run(row, backend, form):
     traced = jax.jit(step(None)).trace(params, state, *steps[0])
     lowered = traced.lower()
     check_kernels(backend, options, traced, lowered)
-    if WIRE_OPTIONS & set(row.options):
+    if WIRE_OPTIONS & set(row.options) or compensates(options):
         sent = scape_jax.collective_operand_bytes(step(tx.final_level), params, state, *steps[0])
         for kind in ("all_reduce", "reduce_scatter", "all_gather"):
             assert sent[kind] == getattr(wire(row, options), f"{kind}_operand"), kind
@@ -319,11 +301,13 @@ def run(row, backend, form):
 def test_every_option_of_a_row_matters(name):
     row = ALL_ROWS[name]
     wanted = by_the_reference(row, row.options)
-    needed = {"sharded": True} if "working_dtype" in row.options else {}
-    for option in set(row.options) - {"axis_name"}:  # which one worker does not need
+    for option in set(row.options) - {
+        "axis_name",
+        "rule",
+    }:  # one worker needs no axis, and some options a rule
         without = {k: v for k, v in row.options.items() if k != option}
         if option in WIRE_OPTIONS:
-            assert wire(row, needed | without) != wire(row, needed | row.options), option
+            assert wire(row, without) != wire(row, row.options), option
             continue
         with pytest.raises(AssertionError):
             assert_same(by_the_reference(row, without), wanted, tolerance(row))
@@ -346,16 +330,16 @@ def test_every_option_has_a_row():
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_no_option_hides_in_a_row_that_a_backend_does_not_run(backend):
-    """Each is in one of `ROWS` that runs here, unless it is itself the reason for a refusal or a fallback."""
+    """Each of the published rule is in one of `ROWS` that runs here, unless it is itself the reason for a refusal or a fallback."""
 
     def runs(options):
-        return not refusal(backend, options) and not falls_back(backend, options)
+        return not refusal(backend, PAPER | options) and not falls_back(backend, PAPER | options)
 
-    running = [row.options for row in ROWS.values() if runs(row.options)]
-    for row in ALL_ROWS.values():
+    running = [row.options for row in ROWS.values() if not compensates(row.options) and runs(row.options)]
+    for row in (row for row in ALL_ROWS.values() if not compensates(row.options)):
         for name, value in row.options.items():
             is_choice = isinstance(value, str)
-            if runs({name: value}) and (name, value) not in SECOND_SPELLINGS:
+            if runs({name: value}):
                 assert any(name in x and (x[name] == value or not is_choice) for x in running), (
                     f"{name}={value!r}"
                 )

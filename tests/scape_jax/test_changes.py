@@ -16,18 +16,27 @@ from scape_jax._core.exchange import communicating_states
 from scape_jax._scape import decay_factor
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
 from tests.scape_jax.own_steps import tree_step
-from tests.scape_jax.side_by_side import linear_loss, make_batches, make_params, make_step, on_host
+from tests.scape_jax.side_by_side import (
+    linear_loss,
+    make_batches,
+    make_params,
+    make_step,
+    mask_in_use,
+    on_host,
+)
 
 SHAPES = {"kernel": (37, 19), "bias": (7,)}
-SCAPE = functools.partial(scape_jax.scape, 0.01, density=0.25, block_size=64, axis_name="data")
+SCAPE = functools.partial(
+    scape_jax.scape, 0.01, density=0.25, block_size=64, density_warmup_steps=0, axis_name="data"
+)
+PAPER = functools.partial(SCAPE, rule="paper")
 METHODS = {
     "scape": SCAPE,
-    "scape xla": functools.partial(SCAPE, implementation="xla", codec="index"),
-    "scape pallas": functools.partial(SCAPE, implementation="pallas"),
-    "compensated": functools.partial(SCAPE, rule="compensated", density_warmup_steps=0),
     "sharded": functools.partial(SCAPE, sharded=True),
-    "replay": functools.partial(SCAPE, rule="replay"),
-    "replay_adam": functools.partial(SCAPE, rule="replay_adam"),
+    "paper": PAPER,
+    "paper by indices": functools.partial(PAPER, codec="index"),
+    "paper pallas": functools.partial(PAPER, implementation="pallas"),
+    "paper sharded": functools.partial(PAPER, sharded=True),
     "onebit": functools.partial(scape_jax.onebit, 0.01, density=0.5, block_size=128, axis_name="data"),
     **{
         name: functools.partial(getattr(scape_jax, name), 0.01, density=0.25, block_size=64, axis_name="data")
@@ -45,14 +54,12 @@ CHANGES = {
     "bits": 4,
     "block_size": 32,
     "codec": "bitmap",
-    "mask_every": 4,
     "density_warmup_steps": 9,
     "dense": lambda path: True,
     "weight_decay": 0.5,
     "b1": 0.5,
     "skip_spike": 100.0,
     "payload_dtype": jnp.bfloat16,
-    "staleness_power": 1.0,
 }
 
 
@@ -96,19 +103,19 @@ def test_after_any_change_of_a_setting_the_workers_stay_equal_or_it_is_refused(n
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("density", [0.05, 0.9])
-@pytest.mark.parametrize("name", ["scape xla", "scape", "compensated"])
+@pytest.mark.parametrize("density", [0.05, 0.5])
+@pytest.mark.parametrize("name", ["scape", "paper", "paper by indices"])
 def test_no_gradient_is_lost_or_sent_twice_when_the_density_changes(name, density):
     """With b1 = 0, what a step sends and what it keeps add up to its gradient and the residual."""
-    method = functools.partial(METHODS[name], b1=0.0, clip_norm=None)
+    method = functools.partial(METHODS[name], b1=0.0, clip_norm=None, payload_dtype="float32")
     params, old = on_host(train(method(), make_params(shapes=SHAPES)))
     new = on_host(train(method(density=density), params, old, steps=1)[1])
-    was_sent = np.unpackbits(old.mask["kernel"].view(np.uint8), bitorder="little")[: 37 * 19].reshape(37, 19)
+    was_sent, is_sent = (mask_in_use(x, params)["kernel"] for x in (old, new))
     unsent = np.where(was_sent, 0.0, old.h["kernel"].mean(0)) + make_batches(2, 1, shapes=SHAPES)[0][
         "kernel"
     ].mean(0)
     np.testing.assert_allclose(new.h["kernel"].mean(0), unsent, atol=1e-5)
-    assert np.bitwise_count(new.mask["kernel"]).sum() == 10 * round(64 * density) + round(63 * density)
+    assert is_sent.mean() == pytest.approx(density, abs=0.004)
 
 
 def restore(store, saved, like, folder):
@@ -132,7 +139,10 @@ def test_a_dense_run_goes_on_as_a_sparse_one_and_back(before, after, store, tmp_
 
 
 @pytest.mark.parametrize(
-    "name", marked_long(["scape", "scape xla", "scape pallas"], "scape xla", "scape pallas")
+    "name",
+    marked_long(
+        ["scape", "paper", "paper by indices", "paper pallas"], "paper", "paper by indices", "paper pallas"
+    ),
 )
 @_dispatch.interpret_mode()
 def test_a_state_of_workers_with_two_devices_goes_on_with_one(name):
@@ -149,15 +159,15 @@ def test_a_state_of_workers_with_two_devices_goes_on_with_one(name):
 @long
 def test_moments_that_differ_only_by_rounding_are_kept():
     """Workers on unlike hardware must not restart their momentum in every step."""
-    params, state = on_host(train(SCAPE(), make_params(shapes=SHAPES)))
+    params, state = on_host(train(PAPER(), make_params(shapes=SHAPES)))
     rounded = state._replace(h={k: np.stack([x[0], np.nextafter(x[1], 9)]) for k, x in state.h.items()})
-    assert_close(*(on_host(train(SCAPE(), params, x, steps=1)[0]) for x in (rounded, state)), "params")
+    assert_close(*(on_host(train(PAPER(), params, x, steps=1)[0]) for x in (rounded, state)), "params")
 
 
 PRE_NORM = {"PreNorm_0/Dense_0/kernel": (32, 32), "PreNorm_0/LayerNorm_0/scale": (4, 32)}
 
 
-@pytest.mark.parametrize("name", ["scape", "topk", "demo", "sparseloco"])
+@pytest.mark.parametrize("name", ["scape", "sharded", "paper", "topk", "demo", "sparseloco"])
 def test_kernels_below_a_module_that_is_named_like_a_norm_are_compressed(name):
     params = make_params(shapes=PRE_NORM)
     renamed = {path.replace("PreNorm", "Block"): x for path, x in params.items()}
@@ -178,7 +188,7 @@ def test_a_stored_state_in_which_they_were_dense_and_not_whitened_goes_on(store,
     assert all(0.01 < np.abs(np.float32(params[path]) - x).max() < 0.2 for path, x in old.items())
 
 
-@pytest.mark.parametrize("name", ["onebit", "replay_adam", "sharded"])
+@pytest.mark.parametrize("name", ["onebit", "paper sharded"])
 def test_methods_whose_stored_shapes_depend_on_it_send_them_densely_and_say_so(name):
     params = make_params(shapes=PRE_NORM)
     with pytest.warns(UserWarning, match="1 matrices like norm scales, such as 'PreNorm_0/Dense_0/kernel'"):
@@ -190,9 +200,15 @@ def test_a_module_of_nnx_keeps_the_arrays_that_its_stored_state_has():
     model = nnx.Dict(PreNorm=nnx.Linear(16, 16, rngs=nnx.Rngs(0)))
     with pytest.warns(UserWarning, match="PreNorm/kernel"):
         optimizer = nnx.Optimizer(
-            model, optax.chain(scape_jax.whiten(), SCAPE(axis_name=None)), wrt=nnx.Param
+            model, optax.chain(scape_jax.whiten(), PAPER(axis_name=None)), wrt=nnx.Param
         )
     assert not jax.tree.leaves((optimizer.opt_state[0].factor, optimizer.opt_state[1].mask))
+
+
+def test_kernels_of_nnx_below_a_module_that_is_named_like_a_norm_are_compressed():
+    model = nnx.Dict(PreNorm=nnx.Linear(16, 16, rngs=nnx.Rngs(0)))
+    optimizer = nnx.Optimizer(model, SCAPE(axis_name=None), wrt=nnx.Param)
+    assert [x.shape for x in jax.tree.leaves(optimizer.opt_state.age)] == [(16, 16)]
 
 
 def test_an_optimizer_of_nnx_whose_state_would_grow_gets_advice():

@@ -35,7 +35,7 @@ def plain(num_steps: int = 2) -> tuple[Any, Any, list[Any]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [{"staleness_power": 1.0}, {"rule": "compensated"}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"rule": "paper"}], ids=str)
 def test_injected_hyperparameters_change_nothing(options):
     """Traced b1, b2, eps, clip_norm and weight decay do what the numbers do."""
     inject = optax.inject_hyperparams(scape_jax.scape, static_args=scape_jax.STATIC_ARGS)
@@ -44,7 +44,6 @@ def test_injected_hyperparameters_change_nothing(options):
         density=0.25,
         block_size=64,
         density_warmup_steps=0,
-        mask_every=1,
         weight_decay=0.1,
         **options,
     )
@@ -60,8 +59,6 @@ STATIC_NUMBERS = {
     scape_jax.scape: {
         "density": 0.25,
         "block_size": 64,
-        "mask_every": 2,
-        "staleness_power": 1.0,
         "density_warmup_steps": 3,
     },
     scape_jax.topk: {"density": 0.25, "block_size": 64},
@@ -133,7 +130,7 @@ def test_none_and_empty_leaves_change_no_other():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    "tx", [SCAPE(selection="leaf"), scape_jax.topk(0.1), scape_jax.adams(0.1)], ids=["scape", "topk", "adams"]
+    "tx", [SCAPE(), scape_jax.topk(0.1), scape_jax.adams(0.1)], ids=["scape", "topk", "adams"]
 )
 def test_an_empty_leaf_has_an_empty_update(tx):
     params = {"e": jnp.zeros((0, 10))}

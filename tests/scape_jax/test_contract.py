@@ -33,7 +33,7 @@ QUICK = (
     "scale_by_adams",
     "scale_by_scape",
     "scape",
-    "scape replay",
+    "scape paper",
 )
 every_optimizer = pytest.mark.parametrize("name", marked_long(TABLE, *TABLE.keys() - QUICK))
 

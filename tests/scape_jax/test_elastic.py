@@ -20,7 +20,8 @@ SHAPES = {"a": (12, 64), "short": (37, 19), "bias": (70,)}  # each sparse leaf c
 
 @functools.cache
 def scape(codec="bitmap", **options):
-    return one_program(scape_jax.scape(1e-2, 0.1, axis_name="data", block_size=BLOCK, codec=codec, **options))
+    options = {"rule": "paper", "block_size": BLOCK} | options
+    return one_program(scape_jax.scape(1e-2, 0.1, axis_name="data", codec=codec, **options))
 
 
 # Each step is traced once.
@@ -85,8 +86,8 @@ def test_resizing_loses_no_residual(before, after, codec):
     assert np.isfinite(losses).all()
 
 
-# Its workers clip their own gradients, so only without clipping is a step independent of how the batch is divided.
-ROTATING = {"rule": "compensated", "density_warmup_steps": 0, "clip_norm": None}
+# Workers clip and quantize their own gradients, so only without that is a step independent of how the batch is divided.
+ROTATING = {"rule": "compensated", "density_warmup_steps": 0, "clip_norm": None, "payload_dtype": "float32"}
 
 
 @pytest.mark.sampled
@@ -95,10 +96,8 @@ ROTATING = {"rule": "compensated", "density_warmup_steps": 0, "clip_norm": None}
     [
         (3, 2, ROTATING),
         (2, 4, ROTATING | {"sharded": True}),
-        (4, 3, ROTATING | {"mask_every": 3}),
         (4, 2, {}),
         (4, 2, {"sharded": True, "weight_decay": 0.1}),
-        (4, 2, {"rule": "replay_adam", "weight_decay": 0.1}),
     ],
     ids=str,
 )
@@ -135,15 +134,10 @@ def test_nested_states_of_other_methods_are_resized():
 def test_invalid_worker_counts_are_refused():
     with pytest.raises(ValueError, match="num_workers must be"):
         scape_jax.resize_workers((), 0)
-    with pytest.raises(ValueError, match="selection must be"):
-        scape_jax.resize_workers((), 2, selection="row")
-    tx = scape(selection="leaf")
-    _, state = trained(tx, 2, steps=1)
+    state = make_step(scape(block_size="leaf"), 2).init({"w": np.zeros((64, 64), np.float32)})
     with pytest.raises(ValueError, match="block_size='leaf' cannot be resized from 2 to 4"):
         scape_jax.resize_workers(state, 4, block_size="leaf")
-    assert_bit_equal(
-        jax.device_get(scape_jax.resize_workers(state, 2, block_size=BLOCK, selection="leaf")), state
-    )
+    assert_bit_equal(jax.device_get(scape_jax.resize_workers(state, 2, block_size="leaf")), state)
 
 
 @pytest.mark.parametrize("after", [1, 2, 3, 4, 7])

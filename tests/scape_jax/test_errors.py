@@ -43,22 +43,18 @@ BAD_SCAPE = [
     ({"eps": float("nan")}, "eps must be a finite number >= 0, got nan. Typical: 1e-8."),
     ({"clip_norm": 0}, "clip_norm must be a finite number > 0, got 0. Use None for no clipping."),
     ({"skip_spike": -1.0}, "skip_spike must be a finite number > 0, got -1.0. Use None to skip no spikes."),
-    ({"staleness_power": 4.5}, "staleness_power must be in [0, 4], got 4.5. 0 disables it."),
     ({"block_size": 33}, "block_size must be a multiple of 32, got 33. Typical: 4096."),
     ({"block_size": 0}, "block_size must be a whole number >= 32, got 0. Typical: 4096."),
     ({"block_size": 64.0}, "block_size must be a whole number >= 32, got 64.0."),
-    ({"mask_every": 0}, "mask_every must be a whole number >= 1, got 0. Use 1 for a new mask in every step."),
     ({"density_warmup_steps": -1}, "density_warmup_steps must be a whole number >= 0, got -1. 0 disables"),
     ({"density_warmup_steps": 1 << 24}, "density_warmup_steps must be below 2**24, got 16777216. Use fewer."),
-    ({"selection": "row"}, "selection must be one of ('block', 'leaf'), got 'row'. Use 'block' if in doubt."),
     ({"codec": "zip"}, "codec must be one of ('auto', 'bitmap', 'index'), got 'zip'."),
     ({"clip_order": "after"}, "clip_order must be one of ('before', 'paper'), got 'after'."),
     ({"bias_correction": True}, "bias_correction must be one of ('both', 'none', 'momentum'), got True."),
     (
         {"rule": "again"},
-        "rule must be one of ('paper', 'compensated', 'replay', 'replay_adam'), got 'again'.",
+        "rule must be one of ('compensated', 'paper'), got 'again'.",
     ),
-    ({"finite_check": "some"}, "finite_check must be one of ('all', 'kept'), got 'some'."),
     ({"skip_nonfinite": "all"}, "skip_nonfinite must be one of (True, False, 'kept'), got 'all'."),
     (
         {"implementation": "cuda"},
@@ -66,21 +62,22 @@ BAD_SCAPE = [
     ),
     (
         {"payload_dtype": "float16"},
-        "payload_dtype must be jnp.float32 or jnp.bfloat16, got dtype('float16').",
+        "payload_dtype must be jnp.int8, jnp.float32 or jnp.bfloat16, got dtype('float16').",
     ),
-    ({"payload_dtype": "fp32"}, "payload_dtype must be jnp.float32 or jnp.bfloat16, got 'fp32'."),
+    ({"payload_dtype": "fp32"}, "payload_dtype must be jnp.int8, jnp.float32 or jnp.bfloat16, got 'fp32'."),
     ({"sharded": "int8"}, "sharded must be jnp.float32 or jnp.bfloat16, got dtype('int8')."),
-    ({"working_dtype": "float32"}, "working_dtype float32 has no effect without sharded=True. Leave it out."),
     (
-        {"rule": "replay", "staleness_power": 1.0},
-        "staleness_power and clip_order='paper' are for rule='paper'",
+        {"payload_dtype": "int8", "rule": "paper"},
+        "payload_dtype must be jnp.float32 or jnp.bfloat16, got dtype('int8').",
     ),
-    ({"rule": "replay_adam", "bias_correction": "none"}, "bias_correction 'none' does not work"),
+    ({"clip_order": "paper"}, "clip_order='paper' is for the published rule. Add rule='paper'"),
+    ({"rule": "paper", "score": abs}, "score is for the compensated rule."),
+    ({"density": 1e-6}, "density must be at least 2**-16, got 1e-06."),
 ]
 NO_KERNEL = [
     ({"block_size": 96}, "there is no kernel for block_size=96, no power of two up to 8192. Use None."),
-    ({"rule": "replay"}, "there are no kernels for rule='replay' yet. Use None."),
-    ({"sharded": True}, "there are no kernels for sharded=True yet. Use None."),
+    ({"rule": "compensated"}, "the compensated rule is plain JAX on all devices."),
+    ({"sharded": True}, "there is no kernel for sharded=True. Use None."),
 ]
 
 
@@ -94,7 +91,7 @@ def test_bad_setting_of_scape_is_refused(options, message):
 @pytest.mark.parametrize(("options", "message"), NO_KERNEL, ids=str)
 def test_named_kernel_that_does_not_exist_is_refused(options, message):
     with raises(NotImplementedError, "implementation='triton'", message):
-        scape_jax.scape(1e-3, implementation="triton", **options)
+        scape_jax.scape(1e-3, implementation="triton", **{"rule": "paper"} | options)
 
 
 BAD_OTHERS = {

@@ -18,11 +18,8 @@ MAKE: dict[str, Any] = {
     "adams": lambda **k: scape_jax.adams(1e-2, **k),
     "adamw": lambda **k: scape_jax.adamw(1e-2, **k),
     "topk": lambda **k: scape_jax.topk(1e-2, 0.25, block_size=64, **k),
-    "scape": lambda **k: scape_jax.scape(1e-2, 0.25, block_size=64, **k),
-    "replay": lambda **k: scape_jax.scape(1e-2, 0.25, block_size=64, rule="replay_adam", **k),
-    "compensated": lambda **k: scape_jax.scape(
-        1e-2, 0.25, block_size=64, rule="compensated", density_warmup_steps=0, **k
-    ),
+    "paper": lambda **k: scape_jax.scape(1e-2, 0.25, block_size=64, rule="paper", **k),
+    "scape": lambda **k: scape_jax.scape(1e-2, 0.25, block_size=64, density_warmup_steps=0, **k),
     "onebit": lambda **k: scape_jax.onebit(1e-2, block_size=64, **k),
     "distributed_lion": lambda **k: scape_jax.distributed_lion(1e-2, **k),
     "demo": lambda **k: scape_jax.demo(1e-2, 0.25, block_size=64, **k),

@@ -14,8 +14,8 @@ from tests.helpers import long, marked_long
 
 METHODS = {
     "compress": lambda: optax.chain(scape_jax.compress("data"), optax.sgd(0.1)),
-    "scape": lambda: scape_jax.scape(0.01, 0.1, axis_name="data"),
-    "sharded": lambda: scape_jax.scape(0.01, 0.1, axis_name="data", sharded=True),
+    "scape": lambda: scape_jax.scape(0.01, 0.1, density_warmup_steps=2, axis_name="data"),
+    "sharded": lambda: scape_jax.scape(0.01, 0.1, density_warmup_steps=2, axis_name="data", sharded=True),
     "onebit": lambda: scape_jax.onebit(0.01, axis_name="data"),
     "bfloat16": lambda: scape_jax.adamw(0.01, axis_name="data", payload_dtype=jnp.bfloat16),
 }

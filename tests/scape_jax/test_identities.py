@@ -29,7 +29,9 @@ FEW = {"bias": (3,), "w": (2, 33)}
 
 def scape(density: float = 0.1, **options: Any) -> optax.GradientTransformationExtraArgs:
     return scape_jax.scape(
-        ETA, density, **{"axis_name": "data", "block_size": BLOCK, "clip_norm": None} | options
+        ETA,
+        density,
+        **{"axis_name": "data", "block_size": BLOCK, "clip_norm": None, "density_warmup_steps": 0} | options,
     )
 
 
@@ -66,7 +68,9 @@ def test_adams_matches_hand_calculation(bias_correction: str, b2: float, values:
 @pytest.mark.parametrize(("clip_order", "value"), [("before", 0.447), ("paper", 4.472)])
 def test_clipping_after_m_makes_the_step_larger(clip_order: str, value: float) -> None:
     """Clip factor 0.1: u is .447 where the clipped gradient enters both m and v, 4.47 by the listing."""
-    tx = scape_jax.scale_by_scape(0.1, bias_correction="none", clip_norm=1.0, clip_order=clip_order)
+    tx = scape_jax.scale_by_scape(
+        0.1, rule="paper", bias_correction="none", clip_norm=1.0, clip_order=clip_order
+    )
     updates, state = tx.update({"w": jnp.full((1,), 10.0)}, tx.init({"w": jnp.zeros(1)}))
     assert round(float(updates["w"][0]), 3) == value
     assert_close(state.stats.clip_factor, jnp.float32(0.1))
@@ -74,18 +78,18 @@ def test_clipping_after_m_makes_the_step_larger(clip_order: str, value: float) -
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("num_workers", "selection", "codec"),
-    [(8, "block", "index"), (1, "block", "bitmap"), (2, "leaf", "bitmap"), (5, "leaf", "index")],
+    ("num_workers", "block_size", "codec"),
+    [(8, BLOCK, "index"), (1, BLOCK, "bitmap"), (2, "leaf", "bitmap"), (5, "leaf", "index")],
 )
-def test_union_is_exact_and_ties_go_to_the_lower_index(num_workers: int, selection: str, codec: str) -> None:
+def test_union_is_exact_and_ties_go_to_the_lower_index(num_workers: int, block_size: Any, codec: str) -> None:
     """With equal scores the masks can be written down: first the lowest k of each row, then the next k.
 
     In steps 1 and 2 all entries are alike; in step 3 those that waited hold .1 + .19, the rest .9 * .19 + .1.
     """
-    size = 3 * 77
-    params, ones = {"w": np.zeros((3, 77), np.float32)}, {"w": np.ones((num_workers, 3, 77), np.float32)}
-    row = 64 if selection == "block" else {2: 128, 5: 64}[num_workers]
-    tx = one_program(scape(0.1, selection=selection, codec=codec))
+    size = 54 * 77
+    params, ones = {"w": np.zeros((54, 77), np.float32)}, {"w": np.ones((num_workers, 54, 77), np.float32)}
+    row = BLOCK if block_size == BLOCK else {2: 2080, 5: 832}[num_workers]
+    tx = one_program(scape(0.1, rule="paper", block_size=block_size, codec=codec))
     records = run(make_step(tx, num_workers), params, [ones] * 4)
     masks = [mask_in_use(state, params)["w"].reshape(-1) for state in scape_states(records)]
     want = np.zeros((2, size), bool)
@@ -97,7 +101,7 @@ def test_union_is_exact_and_ties_go_to_the_lower_index(num_workers: int, selecti
     for mask, rows in ((masks[1], want[0]), (masks[2], want[0]), (masks[3], want[1])):
         np.testing.assert_array_equal(mask, rows)
     for state in scape_states(records):
-        assert not numpy_unpack(state.mask["w"], 256)[size:].any(), "pad bits must be zero"
+        assert not numpy_unpack(state.mask["w"], 4160)[size:].any(), "pad bits must be zero"
 
 
 def test_density_1_is_dense_adams() -> None:
@@ -138,7 +142,7 @@ def test_one_worker_with_density_1_is_adams_bit_for_bit(clip_norm: float | None,
 
 @pytest.mark.long
 def test_one_worker_sends_nothing_at_any_density() -> None:
-    step = make_step(scape(0.1, density_warmup_steps=5, mask_every=2, codec="index"), 1)
+    step = make_step(scape(0.1, density_warmup_steps=5), 1)
     step.init(make_params())
     assert step.collective_bytes()["num_all_reduce"] == step.collective_bytes()["num_all_gather"] == 0
 

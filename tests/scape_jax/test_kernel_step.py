@@ -42,7 +42,7 @@ def on_gpu(monkeypatch):
 
 
 def steps(num_workers, count=3, shapes=LEAVES, **settings):
-    step = make_step(one_program(scape_jax.scape(1e-2, **(SETTINGS | settings))), num_workers)
+    step = make_step(one_program(scape_jax.scape(1e-2, rule="paper", **(SETTINGS | settings))), num_workers)
     return run(step, make_params(shapes=shapes), make_batches(8, count, shapes=shapes))
 
 
@@ -68,7 +68,7 @@ def test_bfloat16_parameters_and_gradients_equal_xla(on_gpu):
     params = jax.tree.map(lambda x: x.astype(jnp.bfloat16), make_params(shapes=LEAVES))
 
     def some(**settings):
-        tx = one_program(scape_jax.scape(1e-1, **(SETTINGS | settings)))
+        tx = one_program(scape_jax.scape(1e-1, rule="paper", **(SETTINGS | settings)))
         return run(make_step(tx, 2), params, make_batches(4, 3, shapes=LEAVES))
 
     for (got, state, _), (want, want_state, _) in zip(some(), some(implementation="xla"), strict=True):
@@ -116,7 +116,9 @@ def test_updates_under_check_vma_equal_xla(on_gpu, name, workers):
 
 @functools.cache
 def kept_check_step(implementation):
-    tx = one_program(scape_jax.scape(1e-2, skip_nonfinite="kept", implementation=implementation, **SETTINGS))
+    tx = one_program(
+        scape_jax.scape(1e-2, rule="paper", skip_nonfinite="kept", implementation=implementation, **SETTINGS)
+    )
     return make_step(tx, 2)
 
 
@@ -157,7 +159,9 @@ def test_only_what_is_sent_is_checked(on_gpu, value, implementation):
 
 def traced_kernels(**settings):
     """Whether a traced step holds kernels."""
-    tx = scape_jax.scape(1e-2, density=0.1, block_size=settings.pop("block_size", BLOCK), **settings)
+    tx = scape_jax.scape(
+        1e-2, rule="paper", density=0.1, block_size=settings.pop("block_size", BLOCK), **settings
+    )
     params = {"w": jnp.zeros((8, 64))}
     update = functools.partial(tx.update, level=tx.final_level)
     return "pallas_call" in str(jax.make_jaxpr(update)(params, jax.eval_shape(tx.init, params), params))
@@ -170,11 +174,11 @@ def test_kernels_are_traced_only_for_gpus(on_gpu, monkeypatch, caplog):
     assert traced_kernels()
     assert not traced_kernels(implementation="xla")
     with caplog.at_level(logging.WARNING, logger="scape_jax"):
-        assert not traced_kernels(selection="leaf")
-        assert not traced_kernels(selection="leaf")
+        assert not traced_kernels(block_size="leaf")
+        assert not traced_kernels(block_size="leaf")
         assert not traced_kernels(block_size=96)
     assert [record.message for record in caplog.records] == [
-        "scape: plain JAX instead of kernels: selection='leaf', whose rows may have any length.",
+        "scape: plain JAX instead of kernels: block_size='leaf', whose rows may have any length.",
         "scape: plain JAX instead of kernels: block_size=96, no power of two up to 8192.",
     ]
     monkeypatch.undo()

@@ -7,14 +7,13 @@ import numpy as np
 import pytest
 
 import scape_jax
-from pallas_kernels import masked, one_bit
+from pallas_kernels import one_bit
 from tests.helpers import make_mesh
 from tests.scape_jax.side_by_side import linear_loss
 
 # 1 M parameters in whole blocks of 4096 for 8 workers, so that the formulas hold to the byte.
 PARAMS = {"embedding": np.zeros((256, 1024), np.float32), "kernel": np.zeros((768, 1024), np.float32)}
 P = 1024 * 1024
-AGES = {"staleness_power": 1.0}  # which cost a byte a parameter
 SCALARS = 4 + 4 * 4  # count; loss, gradient norm, clip factor, skipped
 
 
@@ -33,13 +32,13 @@ def state_bytes_per_device(tx: Any, num_workers: int) -> list[int]:
     [
         (1, {"density": 0.01}),
         (8, {}),
-        (8, dict(density_warmup_steps=100, mask_every=4, codec="index")),
-        (8, AGES),
+        (8, dict(rule="paper", density_warmup_steps=100, codec="index")),
     ],
 )
-def test_scape_needs_4_bytes_a_parameter_and_its_masks(workers: int, options: dict) -> None:
-    """One bit for the mask in use. Of the next mask a worker keeps only the rows that it selected."""
-    expected = (4 + (options == AGES)) * P + P // 8 + P // 8 // workers + SCALARS
+def test_scape_needs_5_bytes_a_parameter_or_4_as_published(workers: int, options: dict) -> None:
+    """Besides, one bit for the mask in use, and the rows of the next mask that a worker selected."""
+    ages_and_rotation = 0 if "rule" in options else P + 4
+    expected = 4 * P + ages_and_rotation + P // 8 + P // 8 // workers + SCALARS
     assert (
         state_bytes_per_device(scape_jax.scape(1e-3, axis_name="data", **options), workers)
         == [expected] * workers
@@ -71,7 +70,7 @@ def test_dense_leaves_have_no_mask() -> None:
     """A leaf that the user names, and one below a block, cost 4 bytes a parameter and no bit more."""
     params = {"named": np.zeros((64, 4096), np.float32), "tiny": np.zeros((4, 4), np.float32)}
     state = scape_jax.scape(1e-3, 0.1, dense=lambda path: path == "named").init(params)
-    assert sum(x.nbytes for x in jax.tree.leaves(state)) == 4 * (64 * 4096 + 16) + SCALARS
+    assert sum(x.nbytes for x in jax.tree.leaves(state)) == 4 * (64 * 4096 + 16) + SCALARS + 4
 
 
 @pytest.mark.long
@@ -80,7 +79,7 @@ def test_leaves_are_searched_together() -> None:
 
     def loops(count: int) -> int:
         params = {f"{i}": jax.ShapeDtypeStruct((64, 128), np.float32) for i in range(count)}
-        tx = scape_jax.scape(1e-3, 0.1, implementation="xla")
+        tx = scape_jax.scape(1e-3, 0.1, rule="paper")
         state = jax.eval_shape(tx.init, params)
         return str(jax.make_jaxpr(tx.update)(params, state, params)).count(" while[")
 
@@ -89,8 +88,6 @@ def test_leaves_are_searched_together() -> None:
 
 def test_the_densities_of_the_warm_up_share_their_update() -> None:
     """An update for each of them took most of the time that SCAPE needed to start."""
-    if not masked.LIBRARY.is_available():
-        pytest.skip("there is no C compiler")
 
     def roots(warm_up: int) -> int:
         params = {"w": jax.ShapeDtypeStruct((64, 128), np.float32)}

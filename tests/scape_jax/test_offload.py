@@ -11,7 +11,9 @@ from tests.scape_jax.side_by_side import BLOCK, linear_loss, make_batches, make_
 
 def run(offload, **options):
     """Parameters and state on the host after three steps, and the kinds of memory of the state after each."""
-    tx = scape_jax.scape(1e-2, 0.1, weight_decay=0.1, block_size=BLOCK, axis_name="data", **options)
+    tx = scape_jax.scape(
+        1e-2, 0.1, weight_decay=0.1, density_warmup_steps=2, block_size=BLOCK, axis_name="data", **options
+    )
     step = scape_jax.make_train_step(linear_loss, tx, make_mesh(2), offload=offload)
     params = make_params()
     state, kinds = step.init(params), []

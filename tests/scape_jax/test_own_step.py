@@ -127,9 +127,8 @@ def test_linen_that_closes_over_its_statistics_matches_make_train_step(kind):
 DATA = {"axis_name": "data"}
 OPTIMIZERS = {
     "onebit": lambda: scape_jax.onebit(1e-3, 0.25, linger=3, weight_decay=0.1, **DATA),
-    "scape with a warm-up": lambda: scape(density_warmup_steps=3, staleness_power=1.0, weight_decay=0.1),
-    "compensated": lambda: scape(rule="compensated", density_warmup_steps=2),
-    "replay": lambda: scape(rule="replay_adam"),
+    "scape with a warm-up": lambda: scape(density_warmup_steps=3, weight_decay=0.1),
+    "paper": lambda: scape(rule="paper", density_warmup_steps=2),
     "adamw": lambda: scape_jax.adamw(optax.linear_schedule(1e-3, 0, 9), **DATA),
     "topk": lambda: scape_jax.topk(1e-3, **DATA),
     "demo": lambda: scape_jax.demo(1e-3, **DATA),

@@ -13,13 +13,13 @@ from tests.helpers import assert_close
 from tests.scape_jax.side_by_side import make_batches, make_params, make_step, mask_in_use, run, state_of
 
 W, STEPS = 4, 10
-SHAPES = {"w": (24, 64)}
+SHAPES = {"w": (72, 64)}
 
 
 @pytest.mark.long
 def test_plain_scape_matches_fast_scape():
     options = {"density": 0.1, "learning_rate": 0.01, "weight_decay": 0.1, "clip_norm": 1.0}
-    tx = scape_jax.scape(**options, selection="leaf", block_size=64, axis_name="data")
+    tx = scape_jax.scape(**options, rule="paper", block_size="leaf", axis_name="data")
     params, batches = make_params(shapes=SHAPES), make_batches(W, STEPS, shapes=SHAPES)
     theta, e = jnp.asarray(params["w"]), jnp.zeros((W, *SHAPES["w"]))
     m, mask = jnp.zeros(theta.shape), jnp.ones(theta.shape, bool)
@@ -32,7 +32,7 @@ def test_plain_scape_matches_fast_scape():
         assert_close(found["w"], theta, "params")
         assert_close(state.h["w"], jnp.where(masks[-1][None], m[None], e), "params")
         assert metrics["clip_factor"] < 1
-    assert [int(x.sum()) for x in masks] == [24 * 64] + [W * 38] * (STEPS - 1)  # 38 of 384 in each part
+    assert [int(x.sum()) for x in masks] == [72 * 64] + [W * 115] * (STEPS - 1)  # 115 of 1,152 in each part
     assert not any(np.array_equal(a, b) for a, b in itertools.pairwise(masks))
 
 

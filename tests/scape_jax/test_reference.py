@@ -1,7 +1,7 @@
 """JAX on 1, 2 and 8 devices equals the NumPy float64 reference over 20 steps: parameters, masks, buffers.
 
 The reference shares no code with it: separate m and e, boolean masks, the paper's payload mt^n and its mean.
-Here SCAPE runs through `make_train_step`, mostly with all of XLA's optimizations; test_backends.py has its options.
+Here SCAPE's published rule runs through `make_train_step`, mostly with all of XLA's optimizations; test_backends.py has its options.
 """
 
 import contextlib
@@ -38,6 +38,7 @@ from tests.scape_jax.side_by_side import (
 )
 
 STEPS = 20
+LARGE = {"bias": (70,), "w": (65, 67)}  # block_size="leaf" sends smaller leaves densely
 FEW = {"bias": (70,), "temperature": (), "w": (37, 19)}
 
 
@@ -46,6 +47,8 @@ def pair(num_workers: int, **options: Any) -> tuple[dict, reference.Settings]:
     options = {"density": 0.1, "learning_rate": schedule, "block_size": BLOCK, "clip_norm": None} | options
     names = {f.name for f in dataclasses.fields(reference.Settings)}
     ours = {k: v for k, v in options.items() if k in names}
+    if options["block_size"] == "leaf":
+        ours |= {"block_size": 4096, "selection": "leaf"}
     if "payload_dtype" in options:
         options["payload_dtype"] = jnp.dtype(options["payload_dtype"])
     return options | {"axis_name": "data"}, reference.Settings(num_workers=num_workers, **ours)
@@ -66,7 +69,7 @@ def compare_scape(
     "programs" is "apply" with make_train_step's change to a program without a choice of density.
     """
     keywords, settings = pair(num_workers, density=density, **options)
-    tx = scape_jax.scape(**keywords)
+    tx = scape_jax.scape(**keywords, rule="paper")
     tx = {"apply": one_program, "update": optax.chain, "programs": lambda tx: tx}[form](tx)
     step = make_step(tx, num_workers, accumulate)
     params = make_params(shapes=shapes)
@@ -74,7 +77,12 @@ def compare_scape(
     records = run(step, params, batches)
     states = [state_of(state, scape_jax.ScaleByScapeState) for _, state, _ in records]
     used = [mask_in_use(state, params) for state in states]
-    layout = {"density": density, "selection": settings.selection, "dense": settings.dense}
+    layout = {
+        "density": density,
+        "selection": settings.selection,
+        "block_size": settings.block_size,
+        "dense": settings.dense,
+    }
     used.append(next_mask(states[-1], params, num_workers, **layout))
 
     ref = reference.Scape(params, settings)
@@ -96,41 +104,40 @@ def compare_scape(
 
 
 def compare_buffers(state: Any, ref: reference.Scape, used: dict) -> None:
-    """h holds m on the mask and the worker's residual off it; age counts the steps that an entry waited."""
+    """h holds m on the mask and the worker's residual off it."""
     for path, mask in used.items():
         for n, e in enumerate(ref.e):
             want = np.where(mask, ref.m[path], e[path])
             assert_close(state.h[path][n], want, "params", dtype=jnp.float32)
-        if state.age is not None and state.age[path] is not None:
-            np.testing.assert_array_equal(state.age[path], ref.waited[path])
 
 
 SCAPE_CASES = {
-    "W1 block": dict(
-        num_workers=1, codec="index", staleness_power=1.0, weight_decay=0.01, form="update", accumulate=3
-    ),
+    "W1 block": dict(num_workers=1, codec="index", weight_decay=0.01, form="update", accumulate=3),
     "whole rows, density .02": dict(
         num_workers=8, shapes=WHOLE_ROWS, density=0.02, clip_norm=1.0, form="programs"
     ),
     "W8 block bitmap": dict(num_workers=8, codec="bitmap", weight_decay=0.1, form="update"),
     "W2 leaf index": dict(
-        num_workers=2, selection="leaf", codec="index", clip_norm=1.0, clip_order="paper", form="update"
+        num_workers=2,
+        block_size="leaf",
+        shapes=LARGE,
+        codec="index",
+        clip_norm=1.0,
+        clip_order="paper",
+        form="update",
     ),
-    "W1 leaf": dict(num_workers=1, selection="leaf", codec="bitmap", clip_norm=1.0),
+    "W1 leaf": dict(num_workers=1, block_size="leaf", shapes=LARGE, codec="bitmap", clip_norm=1.0),
     "all at once": dict(
         num_workers=8,
-        selection="leaf",
+        block_size="leaf",
+        shapes=LARGE,
         codec="index",
         density_warmup_steps=10,
-        mask_every=3,
-        staleness_power=1.0,
         clip_norm=1.0,
         weight_decay=0.1,
         bias_correction="momentum",
     ),
-    "warm-up, mask_every 3": dict(
-        num_workers=2, mask_every=3, density_warmup_steps=11, weight_decay=0.1, density=0.2, form="programs"
-    ),
+    "warm-up": dict(num_workers=2, density_warmup_steps=11, weight_decay=0.1, density=0.2, form="programs"),
 }
 # The others are compiled as users do, with each number of workers, codec, selection and form among them.
 QUICK = ("W1 block", "whole rows, density .02")
@@ -145,31 +152,7 @@ def test_scape_equals_reference(name: str) -> None:
     factors = [float(m["clip_factor"]) for m in metrics]
     active = case.get("clip_norm") is not None
     assert all(f < 0.9 for f in factors) if active else all(f == 1.0 for f in factors)
-    if "staleness_power" in case:
-        assert max(w.max() for w in ref.waited.values()) > 5
     assert not all(ref.dense.values())
-
-
-@compiled_quickly()
-def test_the_count_of_waiting_steps_saturates() -> None:
-    """It is one byte: an entry passed over 300 times is treated like one passed over 255 times, not 44."""
-    keywords, settings = pair(1, staleness_power=1.0)
-    params = {"w": np.ones((1, 64), np.float32)}
-    lively = np.zeros((1, 1, 64), np.float32)
-    lively[..., :6] = 1.0  # exactly the six entries that a row of 64 keeps
-    sudden = lively.copy()
-    sudden[..., 40] = 100.0
-    batches = [{"w": lively}] * 300 + [{"w": sudden}] * 2
-    records = run(make_step(one_program(scape_jax.scape(**keywords)), 1), params, batches)
-    ref = reference.Scape(params, settings)
-    for batch in batches:
-        ref.step(worker_gradients(batch, 1))
-    ages = [state_of(state, scape_jax.ScaleByScapeState).age["w"] for _, state, _ in records]
-    assert ages[299].max() == ages[300].max() == 255
-    assert ages[301][0, 40] == 0
-    moved = records[301][0]["w"][0, 40] - records[300][0]["w"][0, 40]
-    assert_close(records[301][0], ref.params, dtype=jnp.float32, terms=300)
-    assert abs(moved) > 10 * schedule(301)  # because tau = 256 divides what enters v
 
 
 def compare_baseline(

@@ -89,17 +89,14 @@ def run_whole(
     return measured, on_host(whole(parts))
 
 
+# In int8, a difference of rounding between the two sides could grow to a whole level.
+SCAPE = functools.partial(scape_jax.scape, 1e-2, 0.1, block_size=64, payload_dtype="float32", **SETTINGS)
 OPTIMIZERS = {
     "adamw": functools.partial(scape_jax.adamw, 1e-2, **SETTINGS),
-    "scape": functools.partial(scape_jax.scape, 1e-2, 0.1, block_size=64, **SETTINGS),
-    "index, ages": functools.partial(
-        scape_jax.scape, 1e-2, 0.1, block_size=64, codec="index", staleness_power=1.0, mask_every=2, eps=1e-3
-    ),
-    "replay": functools.partial(scape_jax.scape, 1e-2, 0.1, block_size=64, rule="replay_adam", **SETTINGS),
-    "compensated": functools.partial(
-        scape_jax.scape, 1e-2, 0.1, block_size=64, rule="compensated", density_warmup_steps=0, **SETTINGS
-    ),
-    "sharded": functools.partial(scape_jax.scape, 1e-2, 0.1, block_size=64, sharded=jnp.float32, **SETTINGS),
+    "scape": functools.partial(SCAPE, density_warmup_steps=2),
+    "sharded": functools.partial(SCAPE, density_warmup_steps=2, sharded=jnp.float32),
+    "paper": functools.partial(SCAPE, rule="paper", codec="index"),
+    "paper sharded": functools.partial(SCAPE, rule="paper", sharded=jnp.float32),
 }
 
 
@@ -110,9 +107,8 @@ OPTIMIZERS = {
         ("adamw", (4, 2, 1)),
         ("scape", (2, 2, 2)),
         ("sharded", (4, 2, 1)),
-        ("replay", (2, 2, 2)),
-        ("compensated", (2, 2, 2)),
-        ("index, ages", (2, 2, 2)),
+        ("paper", (2, 2, 2)),
+        ("paper sharded", (4, 2, 1)),
     ],
 )
 def test_sharded_workers_match_replicated_ones(name, shape):

@@ -18,7 +18,7 @@ SHAPES = {"w": (40, 32), "kept": (8, 16), "bias": (5,)}
 # One setting of each rule.
 LATE = [
     "scape warm-up decay",
-    "scape replay",
+    "scape paper index decay",
     "compress",
     "whitened onebit",
     "onebit warm-up decay",
@@ -45,7 +45,7 @@ def test_another_large_leaf_adds_no_codec_to_the_program_of_compress():
 @long
 @pytest.mark.parametrize("implementation", [None, "xla"])
 def test_the_compiled_program_of_scape_is_linear_in_the_leaves(implementation):
-    tx = scape_jax.scape(1e-3, axis_name="data", implementation=implementation)
+    tx = scape_jax.scape(1e-3, rule="paper", axis_name="data", implementation=implementation)
     few, more = (lowered(tx, n, (64, 128)).compile().as_text().count("\n") for n in (20, 40))
     assert more < 2.1 * few
 
@@ -67,7 +67,7 @@ def test_groups_that_share_their_code_keep_their_results(devices, monkeypatch):
 
 
 @long
-@pytest.mark.parametrize("name", ["scape", "scape replay", "scape leaf index stale", "onebit"])
+@pytest.mark.parametrize("name", ["scape", "scape paper", "onebit"])
 def test_hidden_offsets_keep_the_results(name, monkeypatch):
     results = []
     for least in (0, 100):

@@ -27,8 +27,11 @@ def run(**options):
 
 
 @pytest.mark.long
-def test_same_weights_and_telemetry_as_the_replicated_form():
-    for (params, metrics), (others, theirs) in zip(run(sharded=jnp.float32), run(), strict=True):
+@pytest.mark.parametrize("options", [{"density_warmup_steps": 3}, {"rule": "paper"}], ids=str)
+def test_same_weights_and_telemetry_as_the_replicated_form(options):
+    for (params, metrics), (others, theirs) in zip(
+        run(sharded=jnp.float32, **options), run(**options), strict=True
+    ):
         assert_close(params, others, terms=100)
         assert metrics == pytest.approx(theirs, rel=1e-4, abs=1e-6)
 
@@ -49,7 +52,7 @@ def test_bfloat16_copies_lose_no_decay():
 def test_worker_holds_the_expected_bytes():
     """4 bytes a parameter for the residual, 8 / W for masters and moments, the masks; 2 for the working copy."""
     size, num_workers = 2**20, 8
-    tx = scape_jax.scape(1e-3, 0.1, axis_name="data", sharded=True)
+    tx = scape_jax.scape(1e-3, 0.1, rule="paper", axis_name="data", sharded=True)
     step, params = make_step(tx, num_workers), {"w": np.zeros((1024, 1024), np.float32)}
     held = lambda tree: sum(x.addressable_shards[0].data.nbytes for x in jax.tree.leaves(tree))  # noqa: E731
     assert held(step.place(params)) == 2 * size
@@ -63,27 +66,28 @@ def test_worker_holds_the_expected_bytes():
     [
         (1, {}),
         (2, {}),
-        (8, dict(payload_dtype=jnp.bfloat16, codec="index", density_warmup_steps=8, mask_every=2)),
+        (8, dict(payload_dtype=jnp.bfloat16, codec="index", density_warmup_steps=8)),
     ],
 )
 def test_closed_form_of_the_bytes_equals_the_jaxpr(num_workers, options):
-    tx = scape_jax.scape(1e-3, 0.1, block_size=BLOCK, axis_name="data", sharded=True, **options)
+    tx = scape_jax.scape(1e-3, 0.1, rule="paper", block_size=BLOCK, axis_name="data", sharded=True, **options)
     step = make_step(tx, num_workers)
     step.init(make_params())
-    every = options.get("mask_every", 1)
     for level, number in ((0, 1), (tx.final_level, None)):
         found, closed = step.collective_bytes(level), step.wire_bytes(number)
         assert found["reduce_scatter"] == closed.reduce_scatter_operand
         assert found["all_reduce"] == closed.all_reduce_operand
-        if number is None or every == 1:  # the jaxpr's conditional between refreshes counts as gathering
-            assert found["all_gather"] == closed.all_gather_operand
+        assert found["all_gather"] == closed.all_gather_operand
         assert found["num_reduce_scatter"] == (num_workers > 1)
 
 
 def test_fewer_bytes_than_the_replicated_form():
     """Values come back in bfloat16."""
     params = {"w": jax.ShapeDtypeStruct((4096, 4096), jnp.float32)}
-    sent = [scape_jax.wire_bytes(params, num_workers=64, density=0.1, sharded=s) for s in (False, True)]
+    sent = [
+        scape_jax.wire_bytes(params, num_workers=64, density=0.1, rule="paper", sharded=s)
+        for s in (False, True)
+    ]
     assert sent[1].values_bytes == pytest.approx(0.75 * sent[0].values_bytes, rel=1e-3)
     assert sent[1].mask_bytes == sent[0].mask_bytes
 

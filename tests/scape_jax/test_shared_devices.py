@@ -21,16 +21,13 @@ SHAPES = {"bias": (70,), "w": (37, 64)}
 SCAPE = functools.partial(scape_jax.scape, 0.01, 0.1, block_size=64)
 METHODS = {
     "adamw": functools.partial(scape_jax.adamw, 0.01),
-    "scape": functools.partial(SCAPE, staleness_power=1.0),
+    "scape": functools.partial(SCAPE, density_warmup_steps=2),
     "onebit": functools.partial(scape_jax.onebit, 0.01, 0.5, block_size=1024),
     "adams in bfloat16": functools.partial(scape_jax.adams, 0.01, payload_dtype=jnp.bfloat16),
-    "scape by indices": functools.partial(SCAPE, codec="index", mask_every=2, density_warmup_steps=2),
-    "scape sharded": functools.partial(SCAPE, sharded=jnp.float32),
-    "scape replayed": functools.partial(SCAPE, rule="replay_adam"),
-    "scape compensated": functools.partial(SCAPE, rule="compensated", density_warmup_steps=0),
-    "scape compensated, sharded": functools.partial(
-        SCAPE, rule="compensated", density_warmup_steps=2, sharded=jnp.float32
-    ),
+    "scape sharded": functools.partial(SCAPE, density_warmup_steps=2, sharded=jnp.float32),
+    "paper": functools.partial(SCAPE, rule="paper"),
+    "paper by indices": functools.partial(SCAPE, rule="paper", codec="index", density_warmup_steps=2),
+    "paper sharded": functools.partial(SCAPE, rule="paper", sharded=jnp.float32),
     "topk": functools.partial(scape_jax.topk, 0.01, 0.1, block_size=64),
     "distributed_lion": functools.partial(scape_jax.distributed_lion, 0.01),
     "demo": functools.partial(scape_jax.demo, 0.01, 0.1, block_size=64),

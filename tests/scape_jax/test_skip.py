@@ -30,22 +30,23 @@ def falling(count: Any) -> Any:
 
 
 METHODS = {
-    "scape": lambda **k: scape_jax.scape(falling, 0.1, block_size=64, weight_decay=0.1, **k),
-    "scape, all options": lambda **k: one_program(
+    "scape": lambda **k: scape_jax.scape(
+        falling, 0.1, block_size=64, density_warmup_steps=3, weight_decay=0.1, **k
+    ),
+    "scape, as published": lambda **k: one_program(
         scape_jax.scape(
             falling,
             0.1,
             block_size=64,
             codec="index",
             density_warmup_steps=3,
-            mask_every=2,
-            staleness_power=1.0,
+            rule="paper",
             payload_dtype=jnp.bfloat16,
             **k,
         )
     ),
     "scape in a chain": lambda **k: optax.chain(
-        scape_jax.scape(falling, 0.1, block_size=64, weight_decay=0.1, **k)
+        scape_jax.scape(falling, 0.1, block_size=64, density_warmup_steps=3, weight_decay=0.1, **k)
     ),
     "adams": lambda **k: scape_jax.adams(falling, weight_decay=0.1, **k),
     "adamw": lambda **k: scape_jax.adamw(falling, weight_decay=0.1, **k),

@@ -26,10 +26,10 @@ OPTIMIZERS = {
     "adamw": lambda: scape_jax.adamw(RATE, clip_norm=None),
     "topk adamw": lambda: scape_jax.topk(RATE, 0.25, block_size=32, clip_norm=None),
     "topk adams": lambda: scape_jax.topk(RATE, 0.25, block_size=32, clip_norm=None, optimizer="adams"),
-    "scape clipped": lambda: scape_jax.scape(RATE, 0.25, block_size=32, clip_norm=10.0),
-    "scape leaf stale": lambda: scape_jax.scape(
-        RATE, 0.25, block_size=32, clip_norm=None, selection="leaf", staleness_power=1.0, mask_every=2
+    "scape clipped": lambda: scape_jax.scape(
+        RATE, 0.25, block_size=32, clip_norm=10.0, density_warmup_steps=0
     ),
+    "scape as published": lambda: scape_jax.scape(RATE, 0.25, block_size=32, clip_norm=None, rule="paper"),
 }
 
 

@@ -94,10 +94,9 @@ def test_density_falls_in_levels_to_its_final_value():
     assert densities[WARMUP:] == pytest.approx([final] * (STEPS - WARMUP))
 
 
-@pytest.mark.parametrize("mask_every", [1, 2, 3])
 @pytest.mark.parametrize("warmup", [0, 1, 2, 6, 7])
-def test_each_program_has_the_densities_of_its_own_steps_and_no_others(warmup, mask_every):
-    levels = DensityLevels.of(0.25, warmup, mask_every)
+def test_each_program_has_the_densities_of_its_own_steps_and_no_others(warmup):
+    levels = DensityLevels.of(0.25, warmup)
     indices = [levels.index_after(count) for count in range(20)]
     assert (
         set(indices[: levels.final_count]) <= set(levels.reachable_levels(WARM_UP)) == set(range(levels.last))

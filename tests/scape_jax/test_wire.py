@@ -19,7 +19,7 @@ from scape_jax._scape.options import ScapeOptions
 from tests.helpers import make_mesh
 from tests.scape_jax.side_by_side import SHAPES, specs_of
 
-ALL_SHAPES = SHAPES | {"b": (5, 64)}
+ALL_SHAPES = SHAPES | {"b": (5, 64), "large": (65, 64)}
 PARAMS = {path: jax.ShapeDtypeStruct(shape, jnp.float32) for path, shape in ALL_SHAPES.items()}
 
 
@@ -35,23 +35,23 @@ def mapped(tx: Any, num_workers: int, params: dict, **extra: Any) -> tuple[Any, 
 
 
 def scape(**options: Any) -> Any:
-    return scape_jax.scape(1e-3, **{"axis_name": "data", "block_size": 64, "density": 0.1} | options)
+    return scape_jax.scape(
+        1e-3, **{"axis_name": "data", "block_size": 64, "density": 0.1, "rule": "paper"} | options
+    )
 
 
 COMBINATIONS = [
     dict(),
     dict(codec="bitmap", payload_dtype=jnp.bfloat16),
-    dict(codec="index", selection="leaf"),
-    dict(codec="bitmap", selection="leaf", density=0.02),
+    dict(codec="index", block_size="leaf"),
+    dict(codec="bitmap", block_size="leaf", density=0.02),
     dict(codec="index", payload_dtype=jnp.bfloat16, density=0.02, block_size=32),
     dict(codec="auto", density=0.5, dense=lambda path: path == "a"),
-    dict(codec="auto", selection="leaf", density=0.01),
+    dict(codec="auto", block_size="leaf", density=0.01),
     dict(codec="bitmap", density_warmup_steps=7),
     dict(codec="index", density_warmup_steps=7, payload_dtype=jnp.bfloat16),
-    dict(codec="index", density_warmup_steps=9, mask_every=3, selection="leaf"),
-    dict(codec="bitmap", mask_every=3, staleness_power=1.0),
+    dict(codec="index", density_warmup_steps=9, block_size="leaf"),
     dict(density=1.0),
-    dict(rule="compensated", codec="index", density_warmup_steps=7, payload_dtype=jnp.bfloat16),
 ]
 
 
@@ -64,13 +64,12 @@ def test_closed_form_equals_the_jaxpr_at_every_level(num_workers: int, options: 
     """
     tx = scape(**options)
     update, arguments = mapped(tx, num_workers, PARAMS)
-    warmup, every = options.get("density_warmup_steps", 0), options.get("mask_every", 1)
-    densities = ScapeOptions(**{"density": 0.1} | options).densities
+    warmup = options.get("density_warmup_steps", 0)
+    densities = ScapeOptions(rule="paper", **options).densities
     last, seen = tx.final_level, set()
-    for t in range(1, warmup + 2 * every + 2):
+    for t in range(1, warmup + 3):
         level = densities.index_after(t - 1)
-        # The jaxpr's conditional between refreshes counts as gathering: look at steps that gather.
-        if level in seen or not (t - 2) % every == 0:
+        if level in seen:
             continue
         seen.add(level)
         found = scape_jax.collective_operand_bytes(update, *arguments, level=level)
@@ -84,14 +83,8 @@ def test_closed_form_equals_the_jaxpr_at_every_level(num_workers: int, options: 
         assert found["num_all_gather"] == (0 if last == 0 else 2 if both else 1)
     assert len(seen) >= min(last + 1, 3 if warmup else 1) and last in seen
     assert tx.wire(PARAMS, num_workers=num_workers, step=None) == tx.wire(
-        PARAMS, num_workers=num_workers, step=2 + every * (warmup + 1)
+        PARAMS, num_workers=num_workers, step=warmup + 2
     )
-
-
-def test_steps_between_refreshes_gather_nothing() -> None:
-    tx = scape(mask_every=3, codec="bitmap")
-    gathered = [tx.wire(PARAMS, num_workers=2, step=t).all_gather_operand for t in range(1, 9)]
-    assert [n > 0 for n in gathered] == [False, True, False, False, True, False, False, True]
 
 
 @pytest.mark.parametrize("num_workers", [8, pytest.param(2, marks=pytest.mark.long)])
@@ -117,7 +110,7 @@ def test_baselines_closed_form_equals_the_jaxpr(num_workers: int, method: str, o
     assert found["all_reduce"] == closed.all_reduce_operand
     assert found["all_gather"] == closed.all_gather_operand
     assert found["reduce_scatter"] == closed.reduce_scatter_operand
-    dense = {"topk": len(PARAMS) - 3, "demo": 1, "sparseloco": 1, "onebit": 0, "distributed_lion": 1}
+    dense = {"topk": len(PARAMS) - 4, "demo": 1, "sparseloco": 1, "onebit": 0, "distributed_lion": 1}
     assert found["num_all_reduce"] == dense.get(method, len(PARAMS)) + 1
     assert found["num_all_gather"] == (1 if closed.all_gather_operand else 0)
 

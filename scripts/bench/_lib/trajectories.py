@@ -87,6 +87,7 @@ _PAYLOADS[PLAIN_INT4] = gasloc_jax.make_payload("int4", random_signs=False)
 METHODS: dict[str, Callable[..., list[list[float]]]] = {
     **{name: functools.partial(_in_steps, name=name) for name in OPTIMIZERS},
     "onebit": functools.partial(_in_steps, name="onebit", density=0.5),
+    "scape": functools.partial(_in_steps, rule="paper"),
     "compensated": functools.partial(_in_steps, rule="compensated"),
     "whiten": functools.partial(_in_steps, name="adamw", whiten=True),
     "compress": functools.partial(_in_steps, name="adamw", bits=2),
@@ -110,7 +111,6 @@ METHODS: dict[str, Callable[..., list[list[float]]]] = {
 # Options on which figures rest. Their steps follow those of the method's own trajectory.
 VARIANTS: dict[str, list[dict[str, Any]]] = {
     "compress": [{"bits": 1}],
-    "scape": [{"staleness_power": 1.0}],
     "onebit": [{"density": 1.0, "linger": 3}],
     "gasloc": [
         {"delay": 1},

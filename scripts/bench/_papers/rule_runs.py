@@ -17,6 +17,8 @@ _STEPS = 8000
 _LLAMA = f"--config llama500m {shrink_flags(0.3, 16)}"
 _RATES = {"rate": tuple(on_grid(0.001 * 2 ** (i / 2)) for i in range(-4, 11))}
 _DENSE = "--optimizer.name adams"
+DENSITIES = {"0.1": 0.1, "1/128": 1 / 128}  # of our rule, by their labels
+_SPARSE = DENSITIES["1/128"]
 # Name -> configuration, flags, b1, and the rate at which tuning starts. The configuration of `onebit` also gives the
 # embedding a higher rate. DiLoCo has the outer step that the trainer picks, and the b2 and decay of docs/gossip.md.
 _RIVALS = {
@@ -43,15 +45,13 @@ class _Setting(NamedTuple):
     flags: str
     workers: int
     first_rate: float  # at which tuning starts
-    scape_flags: str = ""
 
 
 _SETTINGS = {
-    "a GPT with a tied head": _Setting(_GPT, 8, 0.00141),
-    "twice the batch": _Setting(_TWICE_THE_BATCH, 8, 0.002),
     "twice the batch, 32 workers": _Setting(_TWICE_THE_BATCH, 32, 0.002),
-    "the same without clipping": _Setting(_TWICE_THE_BATCH, 32, 0.002, "--optimizer.clip_norm 0"),
+    "twice the batch": _Setting(_TWICE_THE_BATCH, 8, 0.002),
     "1 M parameters": _Setting(f"--config llama500m {shrink_flags(1.0, 16)}", 8, 0.0005),
+    "a GPT with a tied head": _Setting(_GPT, 8, 0.00141),
 }
 
 
@@ -101,9 +101,9 @@ def methods(study: Study[RuleRun]) -> Iterator[Row]:
         return dict(zip(("method", "learning rate", "bytes", "validation loss"), cells, strict=True))
 
     yield row("dense AdamS", dense, study.cell(dense))
-    for density in (0.1, 0.01):
+    for label, density in DENSITIES.items():
         run = dense.but(_scape(density))
-        yield row(f"SCAPE, compensated, d = {density}", run, study.cell(run, dense))
+        yield row(f"SCAPE, compensated, d = {label}", run, study.cell(run, dense))
     for name, (config, flags, b1, rate) in _RIVALS.items():
         start = RuleRun(dense.but(flags).flags.replace("llama500m", config), rate, b1)
         run = study.tune(start, _RATES)
@@ -111,33 +111,33 @@ def methods(study: Study[RuleRun]) -> Iterator[Row]:
 
 
 def options(study: Study[RuleRun]) -> Iterator[Row]:
-    """Yields the gap at density 0.01 with one option changed."""
+    """Yields the gap at density 1/128 with one option changed."""
     dense = _dense(study)
     warmups = {
         f"density warm-up of {x:,} steps": f"--optimizer.density_warmup_fraction {x / _STEPS:g}"
-        for x in (100, 200, 400, 1600)
+        for x in (400, 1600)
     }
-    others = {"bfloat16 values": "--optimizer.payload_dtype bfloat16", "sharded": "--optimizer.sharded True"}
-    for name, flags in ({"defaults": ""} | warmups | others).items():
-        run = dense.but(_scape(0.01, flags))
+    others = {"sharded": "--optimizer.sharded True", "float32 values": "--optimizer.payload_dtype float32"}
+    for name, flags in ({"defaults": ""} | others | warmups).items():
+        run = dense.but(_scape(_SPARSE, flags))
         yield {"option": name, "bytes": _bytes(study, run, dense), "gap": _gap(study, run, dense)}
 
 
 def settings(study: Study[RuleRun]) -> Iterator[Row]:
-    """Yields the gap at density 0.01 with another model, more workers, or unlike workers."""
+    """Yields the gap at density 1/128 with another model, more workers, or unlike workers."""
 
     def row(name: str, run: RuleRun, dense: RuleRun) -> Row:
         return {"setting": name, "learning rate": f"{dense.rate:g}", "gap": _gap(study, run, dense)}
 
-    for name, (flags, workers, rate, scape_flags) in _SETTINGS.items():
+    for name, (flags, workers, rate) in _SETTINGS.items():
         dense = _dense(
             study, setting=f"{flags} --mesh.data 1", rate=rate
         )  # one worker gets the same loss sooner
         on_workers = _dense_run(_STEPS, f"{flags} --mesh.data {workers}", dense.rate)
-        yield row(name, on_workers.but(_scape(0.01, scape_flags)), dense)
+        yield row(name, on_workers.but(_scape(_SPARSE)), dense)
     # The workers' mean gradient is still that of the whole text, so the best rate stays.
     dense = _dense_run(_STEPS, f"{_LLAMA} --bench.text_parts 8", _dense(study).rate)
-    yield row("a kind of text for each worker", dense.but(_scape(0.01)), dense)
+    yield row("a kind of text for each worker", dense.but(_scape(_SPARSE)), dense)
 
 
 def _dense_for(study: Study[RuleRun], steps: int) -> RuleRun:
@@ -151,21 +151,12 @@ def rules(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gaps of both rules by the length of the run, with the first seed."""
     for steps in (1000, 3000, _STEPS):
         dense, row = _dense_for(study, steps), {"steps": f"{steps:,}"}
-        for name, rule in (("compensated", "compensated"), ("published", "paper")):
-            for density in (0.1, 0.01):
-                run = dense.but(_scape(density, rule=rule))
-                row[f"{name}, d = {density}"] = f"{_gap(study, run, dense)} ({_bytes(study, run, dense)})"
+        methods = {f"compensated, d = {label}": _scape(x) for label, x in DENSITIES.items()}
+        methods |= {f"published, d = {x}": _scape(x, rule="paper") for x in (0.1, 0.01)}
+        for name, flags in methods.items():
+            run = dense.but(flags)
+            row[name] = f"{_gap(study, run, dense)} ({_bytes(study, run, dense)})"
         yield row
 
 
-def lengths(study: Study[RuleRun]) -> Iterator[Row]:
-    """Yields the gaps of shorter runs. With whitening, the dense run is whitened and tuned too."""
-    for steps in (1000, 3000):
-        plain = _dense_for(study, steps)
-        whitened = study.tune(replace(plain, flags=f"{plain.flags} --optimizer.whiten True"), _RATES)
-        for name, dense in (("no", plain), ("yes", whitened)):
-            row = {"steps": f"{steps:,}", "whitened": name, "dense AdamS": f"{study.loss(dense):.3f}"}
-            yield row | {f"d = {x}": _gap(study, dense.but(_scape(x)), dense) for x in (0.1, 0.01)}
-
-
-TABLES: dict[str, Table] = {table.__name__: table for table in (methods, options, settings, lengths, rules)}
+TABLES: dict[str, Table] = {table.__name__: table for table in (methods, options, settings, rules)}

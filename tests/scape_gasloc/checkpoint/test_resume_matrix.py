@@ -22,30 +22,22 @@ ROUNDS = {
     "outer.name": "gasloc", "outer.local_steps": 2, "outer.measure": False, "mesh.worker": 4, "mesh.data": 1,
     "optimizer.name": "adams", "schedule.learning_rate": 1e-2,
 }  # fmt: skip
-COMPENSATED = {"optimizer.rule": "compensated", "optimizer.density_warmup_fraction": 0.2}
+PAPER = {**SCAPE, "optimizer.rule": "paper"}
 INT8 = {"outer.payload_dtype": "int8", "outer.fragments": 2, "outer.delay": 1}
 ISLANDS = {**ROUNDS, **SCAPE, "optimizer.name": "scape", "mesh.worker": 2}
 
 # Settings, n, and the buffers without which the run goes on differently.
 CASES = {
-    "bitmap": (
-        {**SCAPE, "optimizer.codec": "bitmap", "optimizer.staleness_power": 1.0},
-        2,
-        ["unsent", "next_mask", "age"],
-    ),
-    "bfloat16": ({**SCAPE, "optimizer.payload_dtype": "bfloat16"}, 2, ["unsent"]),
+    "scape": ({**SCAPE, "optimizer.offload": "on"}, 5, ["unsent", "mask", "age", "rotation"]),
     "density warm-up": ({**SCAPE, "optimizer.density_warmup_fraction": 0.7}, 3, ["unsent", "count"]),
     "micro-batches": ({**SCAPE, "data.accumulate": 2}, 2, ["h"]),
-    "old mask": ({**SCAPE, "optimizer.mask_every": 2}, 3, ["unsent", "mask"]),
-    "sharded": (
-        {**SCAPE, "optimizer.sharded": True, "optimizer.offload": "on"},
+    "sharded": ({**SCAPE, "optimizer.sharded": True}, 5, ["master", "scale", "age", "rotation"]),
+    "paper": ({**PAPER, "optimizer.payload_dtype": "bfloat16"}, 2, ["unsent", "next_mask"]),
+    "paper, sharded": (
+        {**PAPER, "optimizer.sharded": True, "optimizer.offload": "on"},
         2,
         ["unsent", "moment", "master", "scale"],
     ),
-    "replay": ({**SCAPE, "optimizer.rule": "replay_adam"}, 2, ["unsent", "moment", "second", "age"]),
-    "compensated": ({**SCAPE, **COMPENSATED, "optimizer.offload": "on"}, 5, ["unsent", "age", "rotation"]),
-    "compensated, sharded": ({**SCAPE, **COMPENSATED, "optimizer.sharded": True}, 5, ["age", "rotation"]),
-    "compensated islands": ({**ISLANDS, **COMPENSATED}, 6, ["h", "age"]),
     "top-k": ({**SCAPE, "optimizer.name": "topk_adamw"}, 2, ["residual"]),
     "onebit": (
         {

@@ -21,7 +21,7 @@ data.global_batch 2048, data.length 32, data.accumulate 2, data.accumulate 1, me
 mesh.worker 1, mesh.worker 32 data.global_batch 1024, mesh.fsdp 2, optimizer.name adamw, optimizer.name adams,
 optimizer.name muon, optimizer.name onebit, optimizer.name scape, optimizer.density 0.25, optimizer.whiten False,
 optimizer.whiten True, optimizer.bits 2, optimizer.name adamw optimizer.bits 2, optimizer.overlap True, optimizer.b1 0.8,
-optimizer.sharded True, optimizer.rule replay, optimizer.no_decay norm, optimizer.linger 2,
+optimizer.sharded True, optimizer.rule paper, optimizer.no_decay norm, optimizer.linger 2,
 schedule.learning_rate 0.002, schedule.learning_rate 1e-6, schedule.end_learning_rate 1e-5, schedule.warmup_fraction 0.1,
 outer.name none, outer.name none mesh.worker 1, outer.name gasloc mesh.worker 4 mesh.data 1, outer.name diloco,
 outer.name dadam, outer.name local_sgd, outer.name noloco, swarm.join 127.0.0.1:7447 mesh.worker 1, link.bandwidth 1gbit

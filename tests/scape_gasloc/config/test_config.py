@@ -222,7 +222,7 @@ def test_unknown_preset_names_the_nearest_if_one_is_near():
 WRONG = {
     "run.steps": 0, "run.seed": -1, "data.global_batch": 9, "data.length": 129, "optimizer.density": 2,
     "optimizer.b1": 1, "optimizer.b2": -0.1, "optimizer.eps": 0, "optimizer.weight_decay": -1,
-    "optimizer.block_size": 3, "optimizer.mask_every": 0, "optimizer.density_warmup_fraction": 2,
+    "optimizer.block_size": 3, "optimizer.density_warmup_fraction": 2,
     "schedule.learning_rate": -1, "schedule.warmup_fraction": 2, "eval.every": -1, "checkpoint.every": -1,
     "checkpoint.keep": 0, "log.every": 0,
 }  # fmt: skip

@@ -16,7 +16,7 @@ from tests.scape_gasloc.runs_for_tests import losses_of
 
 SCAPE = {
     "run.steps": 100_000, "optimizer.name": "scape", "optimizer.b1": 0.9, "optimizer.clip_norm": 1.0,
-    "optimizer.rule": "paper", "optimizer.staleness_power": 0.0, "optimizer.density_warmup_fraction": 0.1,
+    "optimizer.rule": "paper", "optimizer.density_warmup_fraction": 0.1,
 }  # fmt: skip
 SLIMPAJAMA = SCAPE | {
     "data.global_batch": 1024, "data.length": 4096, "schedule.learning_rate": 3e-4, "schedule.end_learning_rate": 3e-5,

@@ -53,7 +53,7 @@ def test_report_is_self_contained_and_complete(tmp_path, figures):
     ):
         assert title in text, title
     assert "residual" in text and "2.1300" in text and "8.0" in text
-    assert "&quot;staleness_power&quot;" in text
+    assert "&quot;density_warmup_fraction&quot;" in text
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Packs everything that `compress` sends into one reduce-scatter and one all-gather."""
+"""Packs everything that `compress` or SCAPE sends in an exchange into one reduce-scatter and one all-gather."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -37,8 +37,8 @@ def all_reduce(
 ) -> tuple[Payload, Any]:
     """Reduces a payload over the workers, with a result that is bitwise identical on all.
 
-    `reduce` gets what all workers sent for this worker's shard of `quantized`. It returns the reduced shard, and a second
-    result that is passed on to the caller.
+    `reduce` gets what all workers sent for this worker's shard of `quantized`. It returns the uint8 arrays to all-gather,
+    which come back with a leading axis of workers, and a second result that is passed on to the caller.
     """
     workers = collectives.axis_size(axis_name)
     floats = shard_rows(_concatenate_flat(local.exact, jnp.float32), workers)
@@ -47,12 +47,12 @@ def all_reduce(
     flags = shard_rows(jnp.packbits(_concatenate_flat(local.flags, bool)), workers)
 
     words, flags = scatter_to_owners(_pack_message(message, workers), flags, axis_name, overlap.halfway)
-    floats, received = _unpack_message(words, message)
+    floats, received = _unpack_message(words, jax.tree.map(lambda x: x[0], message))
     reduced, aux = reduce(received)
     shard = _float32_to_bytes(_bytes_to_float32(floats).mean(0)), reduced
 
     words, flags = gather_from_owners(_pack_message(shard, 1)[0], flags, axis_name, overlap.end)
-    floats, quantized = _unpack_message(words, message)
+    floats, quantized = _unpack_message(words, shard)
     floats, controls = jnp.split(_bytes_to_float32(floats), [floats.shape[1] - local.control.size], axis=1)
     flags = _split_like(jnp.unpackbits(flags.reshape(-1)).astype(bool), local.flags)
     return Payload(quantized, _split_like(floats.reshape(-1), local.exact), flags, controls[0]), aux
@@ -89,7 +89,9 @@ def _pack_message(tree: PyTree, shards: int) -> jax.Array:
 
 
 def _unpack_message(words: jax.Array, like: PyTree) -> PyTree:
-    """Splits the workers' packed messages (W, n) into a pytree with the shapes of `like`."""
+    """Splits the workers' packed messages (W, n) into a pytree like one of them, with a leading axis W."""
     leaves, treedef = jax.tree.flatten(like)
-    pieces = lax.split(words, [x.size // len(words) for x in leaves], axis=1)
-    return treedef.unflatten([piece.reshape(x.shape) for piece, x in zip(pieces, leaves, strict=True)])
+    pieces = lax.split(words, [x.size for x in leaves], axis=1)
+    return treedef.unflatten(
+        [piece.reshape(len(words), *x.shape) for piece, x in zip(pieces, leaves, strict=True)]
+    )

@@ -1,0 +1,109 @@
+"""Averages one value of each window over the workers, and tells all of them which entries come next.
+
+That is one quantized all-reduce. Whole blocks are dealt to their owners across all leaves, and the offsets that a worker has
+selected travel in its all-gather. The first exchange of a step also carries the dense leaves and the control scalars.
+"""
+
+import itertools
+import math
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from _scape_common.typing import Params
+from pallas_kernels.bits.reference import num_words
+from scape_jax._compensated import codec, masters
+from scape_jax._compensated.windows import Windows, count_exchanges, offset_bits, pack_offsets, unpack_offsets
+from scape_jax._core import collectives
+from scape_jax._core.overlap import Overlap
+from scape_jax._core.quantized_all_reduce import Payload, all_reduce, shard_rows
+from scape_jax._core.wire import CONTROL_BYTES, LOCAL_NORM_BYTES, WireBytes, step_bytes, wire_bytes
+from scape_jax._scape.options import ScapeOptions
+
+
+class Uncompressed(NamedTuple):
+    """Holds what is averaged once in a step, in float32."""
+
+    leaves: list[jax.Array]  # the dense leaves' clipped gradients
+    control: jax.Array  # (squared norm, clip factor, non-finite flag, loss)
+
+    def zeros(self) -> "Uncompressed":
+        return jax.tree.map(lambda x: jnp.zeros(x.shape, jnp.float32), self)
+
+
+def exchange(
+    opts: ScapeOptions,
+    windows: list[Windows],
+    values: jax.Array,
+    selected: list[jax.Array],
+    rotation: jax.Array,
+    uncompressed: Uncompressed,
+    is_first: jax.Array,
+) -> tuple[jax.Array, list[jax.Array], Uncompressed]:
+    """Returns the mean of `values`, each leaf's next offsets, and the mean of `uncompressed` if `is_first`, else zeros.
+
+    Args:
+      values: float32, for the slots of all leaves.
+      selected: for each leaf, the offsets that this worker has selected, in shard (its index + rotation) mod W.
+    """
+    axis_name, length = opts.axis_name, opts.window
+    workers = collectives.axis_size(axis_name)
+    dtype = opts.payload_dtype if workers > 1 else jnp.float32  # nothing is sent then
+    blocks = codec.encode(shard_rows(values.reshape(-1, codec.BLOCK), workers), dtype)
+    packed = lax.bitcast_convert_type(pack_offsets(jnp.concatenate(selected), length), jnp.uint8)
+
+    def reduce(received: jax.Array) -> tuple[Any, None]:
+        return (codec.encode(codec.decode(received, dtype).mean(0), dtype), packed), None
+
+    def send(leaves: list[jax.Array], control: jax.Array) -> tuple[Any, Uncompressed]:
+        result, _ = all_reduce(Payload(blocks, leaves, [], control), reduce, axis_name, Overlap())
+        return result.quantized, Uncompressed(result.exact, result.control)
+
+    def send_blocks_alone() -> tuple[Any, Uncompressed]:
+        return send([], jnp.zeros(0))[0], uncompressed.zeros()
+
+    (means, words), averaged = lax.cond(is_first, lambda: send(*uncompressed), send_blocks_alone)
+    words = jnp.roll(lax.bitcast_convert_type(words, jnp.uint32), rotation, axis=0)
+    by_shard = jax.vmap(lambda x: unpack_offsets(x, sum(map(len, selected)), length))(words)
+    by_leaf = jnp.split(by_shard, list(itertools.accumulate(map(len, selected)))[:-1], axis=1)
+    offsets = [resize(x.reshape(-1), leaf.slots) for x, leaf in zip(by_leaf, windows, strict=True)]
+    return codec.decode(means, dtype).reshape(-1)[: values.size], offsets, averaged
+
+
+def resize(x: jax.Array, size: int) -> jax.Array:
+    """Cuts a vector to `size`, or pads it with zeros."""
+    return jnp.pad(x[:size], (0, max(0, size - len(x))))
+
+
+def sent_bytes(opts: ScapeOptions, params: Params, *, num_workers: int, step: int | None = None) -> WireBytes:
+    """Returns the bytes that a worker sends in step number `step`, or after the warm-up if that is None."""
+    layouts, _ = opts.layouts(params, num_workers)
+    sparse = [lay for lay in layouts if lay.sparse]
+    if not sparse:
+        return wire_bytes(
+            params, num_workers=num_workers, method="all_reduce", payload_dtype=opts.dense_dtype
+        )
+    windows = [Windows(lay.size, opts.window, num_workers) for lay in sparse]
+    times = 1 if step is None else int(count_exchanges(opts.window, opts.density_warmup_steps, step - 1))
+    dense_entries = sum(lay.size for lay in layouts if not lay.sparse)
+    # These are the bytes of one message to one other worker.
+    blocks = math.ceil(sum(x.slots for x in windows) / codec.BLOCK / num_workers)
+    values = times * blocks * codec.block_bytes(opts.payload_dtype)
+    offsets = times * 4 * num_words(sum(x.per_shard for x in windows) * offset_bits(opts.window))
+    dense = 4 * math.ceil(dense_entries / num_workers) + CONTROL_BYTES + LOCAL_NORM_BYTES
+    weights = 0
+    if opts.sharded:
+        entries = sum(masters.count_owned_windows(lay, opts.window) for lay in sparse)
+        weights = times * entries * jnp.dtype(opts.copy_dtype).itemsize
+    return step_bytes(
+        params,
+        num_workers,
+        dense_entries + sum(min(x.size, times * x.count) for x in windows),
+        reduce_scatter_operand=num_workers * (values + dense),
+        all_gather_operand=values + dense + offsets + weights,
+        values_bytes=(num_workers - 1) * (2 * values + weights),
+        mask_bytes=(num_workers - 1) * offsets,
+        dense_bytes=(num_workers - 1) * 2 * dense,
+    )

@@ -1,0 +1,273 @@
+"""Takes one step of SCAPE's compensated rule on one worker.
+
+The rule is our change to arXiv 2607.01678, Algorithm 1. With tau the steps since an entry was sent, worker n of W computes
+
+    g^n  <- g^n min(1, c sqrt(W) / |g^n|)                  clipped before it joins the residual, so none is clipped away
+    mt^n  = b1 m_{t-1} + (1-b1) g^n + e^n                  the first moment, as far as this worker knows it
+    ghat  = mean_n (g^n + e^n / (1-b1))                    in int8, at one entry of each window
+    m_t   = b1 m_{t-1} + (1-b1) ghat                       there; elsewhere mt^n becomes the residual e^n
+    v_t   = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2             s = min(tau, sqrt(tau / (1-b1))) makes the step s times as long
+
+and selects the next entries, those with the largest |mt^n|, in a shard of the windows that rotates with every exchange.
+Dense AdamS moves an entry in a straight line for about 1 / (1-b1) steps and diffuses after that, so s is the distance that
+the entry has missed.
+
+During the density warm-up a step repeats its exchange, for entries that it has not sent yet. So one loop serves all
+densities, and XLA updates the state in place. It would copy whatever passes through a conditional.
+
+`plain.compensated_step` is the same in a few lines.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import lax
+
+from _scape_common.typing import Grads, OptState, Scalar
+from scape_jax._compensated import masters
+from scape_jax._compensated.exchange import Uncompressed, exchange, resize
+from scape_jax._compensated.windows import Windows, count_exchanges, pack_offsets, unpack_offsets
+from scape_jax._core import collectives
+from scape_jax._core.adams import adams_rule
+from scape_jax._core.exchange import Control, Gradients, StepStats, all_reduce_mean
+from scape_jax._core.layout import LeafLayout
+from scape_jax._core.leaf_mask import LeafMask, split_rows
+from scape_jax._core.shared_code import share_trace
+from scape_jax._core.state_layout import check_local_state
+from scape_jax._core.varying import mark_replicated, mark_varying
+from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.state import init
+from scape_jax._scape.types import OutputSpec
+
+MAX_AGE = 254  # so that tau, which is one more, fits into a byte
+_SENT = 0  # the tau of an entry that this step has sent
+
+
+class _Leaf(NamedTuple):
+    """Holds a sparse leaf's flat arrays between exchanges. Each changes only at the entries that are sent."""
+
+    h: jax.Array  # m_{t-1} where tau is 1, and else the residual; m_t once sent
+    g: jax.Array  # the local gradient; the update u_t once sent, which saves an array of that size
+    tau: jax.Array  # uint8
+    offsets: jax.Array  # of the entries that the next exchange sends
+
+
+class _Progress(NamedTuple):
+    """Holds the state of the loop over a step's exchanges."""
+
+    done: jax.Array  # int32 (), exchanges so far
+    ok: jax.Array  # bool (), whether the step is taken; the first exchange decides that
+    leaves: list[_Leaf]
+    averaged: Uncompressed
+    weights: list[masters.Weights] | None  # with sharded=True
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Step:
+    """Holds what all exchanges of a step share, and runs them."""
+
+    opts: ScapeOptions
+    state: Any
+    layouts: list[LeafLayout]  # of the sparse leaves
+    clip_factor: jax.Array
+    local: Uncompressed
+
+    @functools.cached_property
+    def num_workers(self) -> int:
+        return collectives.axis_size(self.opts.axis_name)
+
+    @functools.cached_property
+    def windows(self) -> list[Windows]:
+        return [Windows(lay.size, self.opts.window, self.num_workers) for lay in self.layouts]
+
+    def run_exchanges(self, leaves: list[_Leaf], weights: list[masters.Weights] | None) -> _Progress:
+        """Exchanges as often as the density warm-up asks for. A skipped step stops after once, and changes nothing."""
+        total = count_exchanges(self.opts.window, self.opts.density_warmup_steps, self.state.count)
+        start = _Progress(jnp.zeros((), jnp.int32), jnp.ones((), bool), leaves, self.local.zeros(), weights)
+        return lax.while_loop(
+            lambda x: x.ok & (x.done < total), functools.partial(self._advance, total), start
+        )
+
+    def _advance(self, total: jax.Array, now: _Progress) -> _Progress:
+        """Sends one entry of each window, updates it, and agrees on the next."""
+        opts, pairs = self.opts, list(zip(self.windows, now.leaves, strict=True))
+        rotation = (self.state.rotation + now.done + 1) % self.num_workers
+        shard = (collectives.worker_index(opts.axis_name) + rotation) % self.num_workers
+        select, gather, write = map(share_trace, (self._select, self._gather, _write))
+        selected = [select(*pair, self.clip_factor, shard, now.done + 1 < total) for pair in pairs]
+        positions, *gathered = zip(*(gather(*pair) for pair in pairs), strict=True)
+        h, g, tau = map(jnp.concatenate, gathered)
+
+        m_prev = mark_replicated(jnp.where(tau == 1, h, 0.0), opts.axis_name)
+        values = self.clip_factor * g + jnp.where(tau == 1, 0.0, h) / (1 - opts.b1)
+        is_first = now.done == 0
+        ghat, offsets, averaged = exchange(
+            opts, self.windows, values, selected, rotation, self.local, is_first
+        )
+        averaged = jax.tree.map(functools.partial(jnp.where, is_first), averaged, now.averaged)
+        _, ok = self.decide(averaged)
+
+        tau = jnp.maximum(tau, 1).astype(jnp.float32)
+        step_length = jnp.minimum(tau, jnp.sqrt(tau / (1 - opts.b1)))
+        m_and_u = _adams(opts, self.state.count, ghat, m_prev, step_length)
+        m, u = (split_rows(x, [w.slots for w in self.windows]) for x in m_and_u)
+        positions = [jnp.where(ok, at, w.size) for at, w in zip(positions, self.windows, strict=True)]
+        leaves = [write(*x) for x in zip(now.leaves, positions, m, u, offsets, strict=True)]
+        weights = now.weights and masters.update_weights(
+            opts, self.layouts, now.weights, positions, u, self.state.scale
+        )
+        return _Progress(now.done + 1, ok, leaves, averaged, weights)
+
+    def _select(
+        self, windows: Windows, leaf: _Leaf, clip_factor: jax.Array, shard: jax.Array, goes_on: jax.Array
+    ) -> jax.Array:
+        """Returns the next offsets in one shard. If the step `goes_on`, they avoid the entries that it has sent."""
+        h, g, tau = (windows.take_shard(x, shard) for x in (leaf.h, leaf.g, leaf.tau))
+        moment = self.local_moment(h, clip_factor * g, tau)
+        scores = jnp.abs(moment) if self.opts.score is None else self.opts.score(moment, jnp.maximum(tau, 1))
+        first = shard * windows.per_shard
+        pending = lax.dynamic_slice_in_dim(jnp.pad(leaf.offsets, (0, self.num_workers)), first, len(h))
+        columns = jnp.arange(windows.length)[None]
+        is_padding = (first + jnp.arange(len(h))[:, None]) * windows.length + columns >= windows.size
+        is_taken = (tau == _SENT) | (columns == pending[:, None])
+        return windows.argmax(jnp.where(is_padding | (goes_on & is_taken), -jnp.inf, scores))
+
+    def _gather(self, windows: Windows, leaf: _Leaf) -> tuple[jax.Array, ...]:
+        """Returns (positions, h, g, tau) for each slot. One that has nothing to send is beyond the leaf, and has zeros."""
+        at = windows.positions(leaf.offsets)
+        tau = leaf.tau.at[at].get(mode="fill", fill_value=_SENT)
+        at = jnp.where(tau == _SENT, windows.size, at)
+        return at, *(x.at[at].get(mode="fill", fill_value=0) for x in (leaf.h, leaf.g)), tau
+
+    def local_moment(self, h: jax.Array, g: jax.Array, tau: jax.Array) -> jax.Array:
+        """Returns mt^n from the clipped local gradient, and m_t where an entry has been sent."""
+        b1 = self.opts.b1
+        return jnp.where(tau == _SENT, h, jnp.where(tau == 1, b1 * h, h) + (1 - b1) * g)
+
+    def decide(self, averaged: Uncompressed) -> tuple[StepStats, jax.Array]:
+        """Returns the statistics, and whether the step is taken."""
+        control = Control(*averaged.control[2:])
+        return self.opts.decide_from_local_norms(averaged.control[:2], control, self.state.stats)
+
+
+def _write(leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array, offsets: jax.Array) -> _Leaf:
+    h, g, tau = (x.at[at].set(new, mode="drop") for x, new in ((leaf.h, m), (leaf.g, u), (leaf.tau, _SENT)))
+    return _Leaf(h, g, tau, offsets)
+
+
+def take_step(
+    opts: ScapeOptions,
+    emit: OutputSpec,
+    updates: Grads,
+    state: OptState,
+    extra_args: Mapping[str, Any],
+    scale: Scalar = None,
+) -> tuple[Any, Any]:
+    """Returns the outputs that `emit` requests and the new state. The arguments are those of `_scape.step.take_step`."""
+    make_state = functools.partial(init, opts)
+    state = check_local_state(state, make_state, updates, extra_args.get("parts"))
+    # The norm reveals inf and NaN at no cost, unless they must be replaced before it is taken.
+    flag = {"nonfinite": jnp.zeros((), jnp.float32)} if opts.skip_nonfinite else {}
+    gradients = opts.gradients(updates, state, make_state, flag | dict(extra_args), always_check_finite=True)
+    layouts, treedef = opts.layouts(updates)
+
+    if any(layout.sparse for layout in layouts):
+        directions, dense_means, state, ok, copies = _step_sparse_leaves(opts, emit, gradients, state, scale)
+    else:  # dense AdamS, which can clip the mean itself
+        means, control = all_reduce_mean(
+            gradients.float32, gradients.control, opts.axis_name, opts.dense_dtype
+        )
+        means, stats, ok = opts.clip_average(means, control, state.stats, gradients.parts)
+        directions, dense_means, state, copies = {}, dict(enumerate(means)), state._replace(stats=stats), {}
+
+    h = treedef.flatten_up_to(state.h)
+    for i, ghat in dense_means.items():
+        m, directions[i] = _adams(opts, state.count, ghat, mark_replicated(h[i][0], opts.axis_name), 1.0)
+        h[i] = jnp.where(ok, m[None], h[i])
+    outputs = copies | {i: emit.leaf(i, LeafMask(), u, ok) for i, u in directions.items() if i not in copies}
+    if scale is not None:
+        state = state._replace(scale=jnp.where(ok, scale, state.scale))
+    count = jnp.where(ok, optax.safe_increment(state.count), state.count)
+    state = state._replace(count=count, h=treedef.unflatten(h))
+    return treedef.unflatten([outputs[i] for i in range(len(layouts))]), state
+
+
+class _Results(NamedTuple):
+    """Holds the results of a step's exchanges. The dictionaries have the leaves' indices as their keys."""
+
+    directions: dict[int, jax.Array]  # u_t of the sparse leaves
+    dense_means: dict[int, jax.Array]  # the mean gradient of the others
+    state: Any  # with the sparse leaves' new buffers, and the statistics
+    ok: jax.Array
+    copies: dict[int, jax.Array]  # the sparse leaves' new working copy, with sharded=True
+
+
+def _step_sparse_leaves(
+    opts: ScapeOptions, emit: OutputSpec, gradients: Gradients, state: OptState, scale: Scalar
+) -> _Results:
+    """Runs the exchanges, and then adds the gradients that they have not sent to the residuals."""
+    treedef, grads = gradients.treedef, opts.zero_nonfinite(gradients.float32)
+    layouts, _ = opts.layouts(treedef.unflatten(grads))
+    sparse, dense = ([i for i, lay in enumerate(layouts) if lay.sparse == kind] for kind in (True, False))
+    squares, clip_factor, control = opts.local_norm(dataclasses.replace(gradients, float32=grads))
+    local = Uncompressed([clip_factor * grads[i] for i in dense], jnp.stack([squares, clip_factor, *control]))
+    step = _Step(opts, state, [layouts[i] for i in sparse], clip_factor, local)
+
+    def flatten_local(x: jax.Array) -> jax.Array:
+        return mark_varying(x, opts.axis_name).reshape(-1)
+
+    h, ages, masks = map(treedef.flatten_up_to, (state.h, state.age, state.mask))
+    leaves = [
+        _Leaf(flatten_local(h[i]), flatten_local(grads[i]), _tau(ages[i]), _load_offsets(masks[i], windows))
+        for i, windows in zip(sparse, step.windows, strict=True)
+    ]
+    weights, copies = None, {}
+    if opts.sharded:
+        shards = treedef.flatten_up_to(state.master)
+        rates = [jnp.asarray(emit.eta / (scale if x else 1.0), jnp.float32) for x in emit.scaled]
+        weights = [
+            masters.Weights(emit.theta[i].reshape(-1), flatten_local(shards[i]), rates[i]) for i in sparse
+        ]
+
+    end = step.run_exchanges(leaves, weights)
+    (stats, ok), directions = step.decide(end.averaged), {}
+
+    for i, leaf in zip(sparse, end.leaves, strict=True):
+        old_h, g, tau = (x.reshape(layouts[i].shape) for x in (leaf.h, leaf.g, leaf.tau))
+        directions[i] = mark_replicated(jnp.where(tau == _SENT, g, 0.0), opts.axis_name)
+        h[i] = jnp.where(ok, step.local_moment(old_h, clip_factor * g, tau), old_h)[None]
+        ages[i] = jnp.where(ok, jnp.minimum(tau, MAX_AGE), tau - 1)
+        masks[i] = jnp.where(ok, resize(pack_offsets(leaf.offsets, opts.window), masks[i].size), masks[i])
+    if end.weights is not None:
+        for i, new in zip(sparse, end.weights, strict=True):
+            copies[i], shards[i] = new.copy.reshape(layouts[i].shape), new.master[None]
+        state = state._replace(master=treedef.unflatten(shards))
+    state = state._replace(
+        h=treedef.unflatten(h),
+        mask=treedef.unflatten(masks),
+        age=treedef.unflatten(ages),
+        stats=stats,
+        rotation=jnp.where(ok, (state.rotation + end.done) % step.num_workers, state.rotation),
+    )
+    return _Results(directions, dict(zip(dense, end.averaged.leaves, strict=True)), state, ok, copies)
+
+
+def _adams(
+    opts: ScapeOptions, count: jax.Array, ghat: jax.Array, m_prev: jax.Array, step_length: Scalar
+) -> tuple[jax.Array, jax.Array]:
+    """Returns (m_t, u_t) for the step after `count` others."""
+    constants = {"b1": opts.b1, "b2": opts.b2, "eps": opts.eps, "bias_correction": opts.bias_correction}
+    return adams_rule(ghat, m_prev, (count + 1).astype(jnp.float32), g_in_v=ghat / step_length, **constants)
+
+
+def _tau(age: jax.Array) -> jax.Array:
+    return jnp.minimum(age, MAX_AGE).reshape(-1) + 1
+
+
+def _load_offsets(mask: jax.Array, windows: Windows) -> jax.Array:
+    return resize(unpack_offsets(mask, windows.count, windows.length), windows.slots)
