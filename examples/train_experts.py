@@ -105,8 +105,7 @@ schedule = optax.warmup_cosine_decay_schedule(0.0, 0.005, args.steps // 20, args
 tx = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(schedule, b2=0.95))
 grad_fn = jax.value_and_grad(loss_fn, has_aux=True)
 if args.method == "scape":
-    options = {"density": 0.1, "rule": "compensated", "density_warmup_steps": args.steps // 4}
-    tx = optax.chain(scape_jax.scape(schedule, **options, axis_name="data"))
+    tx = optax.chain(scape_jax.scape(schedule, density_warmup_steps=args.steps // 4, axis_name="data"))
     grad_fn = scape_jax.value_and_grad(loss_fn, has_aux=True, axis_name="data")
 
 

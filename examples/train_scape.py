@@ -98,12 +98,8 @@ schedule = optax.warmup_cosine_decay_schedule(0.0, 0.002, args.steps // 20, args
 tx = optax.chain(
     scape_jax.scape(
         schedule,
-        density=0.1,
-        rule="compensated",
-        density_warmup_steps=800,
         weight_decay=0.1,
         weight_decay_mask=lambda params: jax.tree.map(lambda x: x.ndim > 1, params),
-        clip_norm=1.0,
         axis_name="data",
     )
 )

@@ -12,7 +12,7 @@ import numpy as np
 from scape_gasloc._files import ABOUT
 
 RUN_FORMAT = 4
-"""That of a run's config.json and of its checkpoints' metadata. 1 is up to version 0.3, 2 up to 0.5, and 3 is 0.6."""
+"""That of a run's config.json and of its checkpoints' metadata. 1 is up to version 0.3, 2 up to 0.5, and 3 and 4 are 0.6."""
 MANIFEST_FORMAT = 2
 """That of the manifest.json beside token files. 1 is up to version 0.5."""
 SETTINGS_STAMP = {"settings_version": RUN_FORMAT}  # in the section ABOUT

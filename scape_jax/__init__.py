@@ -33,7 +33,7 @@ from scape_jax._optax.preflight import check_equal_on_workers
 from scape_jax._scape.migration import migrate_state
 from scape_jax._scape.optimizer import scale_by_scape, scape
 from scape_jax._scape.options import STATIC_ARGS
-from scape_jax._scape.state import ScaleByScapeState, ShardedScapeState
+from scape_jax._scape.state import CompensatedState, ScaleByScapeState, ShardedScapeState
 from scape_jax._scape.telemetry import telemetry
 from scape_jax._train_step.bytes_sent import collective_operand_bytes
 from scape_jax._train_step.layout import state_specs
@@ -46,6 +46,7 @@ from scape_jax._whiten.transformation import WhitenState, whiten
 __all__ = [
     "STATIC_ARGS",
     "AllReduceState",
+    "CompensatedState",
     "CompressState",
     "DemoState",
     "DistributedLionState",

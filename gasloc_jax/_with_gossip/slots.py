@@ -208,6 +208,7 @@ def _optax_fields(tree: PyTree) -> Iterator[tuple[Any, PyTree]]:
     """Yields ((type, field), value) for the innermost states of optax that hold arrays."""
     for state in find_nodes(tree, is_optax_state):
         for path, field in flatten_one_level(state)[0]:
+            # A state without fields flattens to itself.
             if jax.tree.leaves(find_nodes(field, is_optax_state)) and field is not state:
                 yield from _optax_fields(field)
             else:

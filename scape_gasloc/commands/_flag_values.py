@@ -86,6 +86,7 @@ def _normalize_flag_value(word: str, parts: list[Any]) -> str:
     for value in _candidate_values(word):
         with contextlib.suppress(ValueError):
             parsed, choices = coerce(value, kinds[0], ""), typing.get_args(kinds[0])
+            # index raises ValueError for what is no choice, and finds the choice's own spelling, such as 1 for 1.0.
             return str(choices[choices.index(parsed)] if choices else parsed)
     return "None" if type(None) in parts and word.lower() in _NONE else word
 

@@ -167,6 +167,7 @@ def _suggest_separator(source: Source, place: str) -> str | None:
         return None
     head = read_head(source.folder / place, source.encoding)
     for separator in ("\n\n", "\n"):
-        if separator != source.separator and len(head) < source.limit_bytes * head.count(separator):
+        mean_piece_fits = len(head) < source.limit_bytes * head.count(separator)
+        if separator != source.separator and mean_piece_fits:
             return repr(separator)[1:-1]
     return None

@@ -93,7 +93,7 @@ def basis_of_steps(candidates: Sequence[Candidate]) -> str:
             f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps on four workers, on average over "
             "AdamW and Muon, but no more than AdamW in the one run on two workers. The estimate uses the larger factor "
             "for every sparse method, density and number of workers. The exception is "
-            "--optimizer.rule compensated, whose factor is measured by density and length."
+            "SCAPE's default rule, whose factor is measured by density and length."
         )
     return text
 

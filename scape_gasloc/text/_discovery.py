@@ -51,7 +51,9 @@ def detect_format(path: pathlib.Path, column: str, separator: str, encoding: str
     if columns_to_read(_json_keys(head), column):  # it begins like JSON, and has a key to read
         return "json"
     header = _tables.find_header(head.partition("\n")[0], column)  # a table's first line names the column
-    rows_have_width = _tables.rows_fit(head, header) if header and header.lines and header.names[1:] else []
+    if not header or not header.lines or len(header.names) < 2:  # no line of several column names
+        return by_name
+    rows_have_width = _tables.rows_fit(head, header)
     return "table" if len(rows_have_width) > 1 and all(rows_have_width) else by_name
 
 

@@ -4,7 +4,6 @@ That is one quantized all-reduce. Whole blocks are dealt to their owners across 
 selected travel in its all-gather. The first exchange of a step also carries the dense leaves and the control scalars.
 """
 
-import itertools
 import math
 from typing import Any, NamedTuple
 
@@ -19,6 +18,7 @@ from scape_jax._compensated.windows import Windows, count_exchanges, offset_bits
 from scape_jax._core import collectives
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.quantized_all_reduce import Payload, all_reduce, shard_rows
+from scape_jax._core.shared_code import split
 from scape_jax._core.wire import CONTROL_BYTES, LOCAL_NORM_BYTES, WireBytes, step_bytes, wire_bytes
 from scape_jax._scape.options import ScapeOptions
 
@@ -67,7 +67,7 @@ def exchange(
     (means, words), averaged = lax.cond(is_first, lambda: send(*uncompressed), send_blocks_alone)
     words = jnp.roll(lax.bitcast_convert_type(words, jnp.uint32), rotation, axis=0)
     by_shard = jax.vmap(lambda x: unpack_offsets(x, sum(map(len, selected)), length))(words)
-    by_leaf = jnp.split(by_shard, list(itertools.accumulate(map(len, selected)))[:-1], axis=1)
+    by_leaf = split(by_shard, [len(x) for x in selected], axis=1)
     offsets = [resize(x.reshape(-1), leaf.slots) for x, leaf in zip(by_leaf, windows, strict=True)]
     return codec.decode(means, dtype).reshape(-1)[: values.size], offsets, averaged
 

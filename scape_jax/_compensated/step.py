@@ -40,12 +40,14 @@ from scape_jax._core.leaf_mask import LeafMask, split_rows
 from scape_jax._core.shared_code import share_trace
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import mark_replicated, mark_varying
+from scape_jax._scape.checksum import Checksum, compute_checksum
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.state import init
 from scape_jax._scape.types import OutputSpec
 
 MAX_AGE = 254  # so that tau, which is one more, fits into a byte
 _SENT = 0  # the tau of an entry that this step has sent
+_NOWHERE = 2**31 - 1  # a position beyond every leaf, at which nothing is written
 
 
 class _Leaf(NamedTuple):
@@ -76,6 +78,7 @@ class _Step:
     layouts: list[LeafLayout]  # of the sparse leaves
     clip_factor: jax.Array
     local: Uncompressed
+    checksum: Checksum
 
     @functools.cached_property
     def num_workers(self) -> int:
@@ -84,6 +87,12 @@ class _Step:
     @functools.cached_property
     def windows(self) -> list[Windows]:
         return [Windows(lay.size, self.opts.window, self.num_workers) for lay in self.layouts]
+
+    def start(self, windows: Windows, h: jax.Array, g: jax.Array, age: jax.Array, mask: jax.Array) -> _Leaf:
+        """Returns a leaf before the step's first exchange, from its gradient and its arrays in the state."""
+        h, g = (mark_varying(x, self.opts.axis_name).reshape(-1) for x in (h, g))
+        offsets = resize(unpack_offsets(mask, windows.count, windows.length), windows.slots)
+        return _Leaf(h, g, jnp.minimum(age, MAX_AGE).reshape(-1) + 1, offsets)
 
     def run_exchanges(self, leaves: list[_Leaf], weights: list[masters.Weights] | None) -> _Progress:
         """Exchanges as often as the density warm-up asks for. A skipped step stops after once, and changes nothing."""
@@ -98,28 +107,29 @@ class _Step:
         opts, pairs = self.opts, list(zip(self.windows, now.leaves, strict=True))
         rotation = (self.state.rotation + now.done + 1) % self.num_workers
         shard = (collectives.worker_index(opts.axis_name) + rotation) % self.num_workers
-        select, gather, write = map(share_trace, (self._select, self._gather, _write))
-        selected = [select(*pair, self.clip_factor, shard, now.done + 1 < total) for pair in pairs]
-        positions, *gathered = zip(*(gather(*pair) for pair in pairs), strict=True)
-        h, g, tau = map(jnp.concatenate, gathered)
+        goes_on = now.done + 1 < total
+        select, gather, write = map(share_trace, (self._select, _gather, _write))
+        selected = [select(*pair, self.clip_factor, shard, goes_on) for pair in pairs]
+        at, h, g, tau = map(jnp.concatenate, zip(*(gather(*pair) for pair in pairs), strict=True))
 
         m_prev = mark_replicated(jnp.where(tau == 1, h, 0.0), opts.axis_name)
         values = self.clip_factor * g + jnp.where(tau == 1, 0.0, h) / (1 - opts.b1)
+        is_due = tau != _SENT  # not so for padding, and once a short window has run out of entries
         is_first = now.done == 0
         ghat, offsets, averaged = exchange(
-            opts, self.windows, values, selected, rotation, self.local, is_first
+            opts, self.windows, jnp.where(is_due, values, 0.0), selected, rotation, self.local, is_first
         )
         averaged = jax.tree.map(functools.partial(jnp.where, is_first), averaged, now.averaged)
-        _, ok = self.decide(averaged)
+        _, ok, _ = self.decide(averaged)
 
         tau = jnp.maximum(tau, 1).astype(jnp.float32)
         step_length = jnp.minimum(tau, jnp.sqrt(tau / (1 - opts.b1)))
-        m_and_u = _adams(opts, self.state.count, ghat, m_prev, step_length)
-        m, u = (split_rows(x, [w.slots for w in self.windows]) for x in m_and_u)
-        positions = [jnp.where(ok, at, w.size) for at, w in zip(positions, self.windows, strict=True)]
-        leaves = [write(*x) for x in zip(now.leaves, positions, m, u, offsets, strict=True)]
+        m, u = _adams(opts, self.state.count, ghat, m_prev, step_length)
+        at = jnp.where(ok & is_due, at, _NOWHERE)
+        positions, ms, us = (split_rows(x, [w.slots for w in self.windows]) for x in (at, m, u))
+        leaves = [write(*x) for x in zip(now.leaves, positions, ms, us, offsets, strict=True)]
         weights = now.weights and masters.update_weights(
-            opts, self.layouts, now.weights, positions, u, self.state.scale
+            opts, self.layouts, now.weights, positions, us, self.state.scale
         )
         return _Progress(now.done + 1, ok, leaves, averaged, weights)
 
@@ -128,35 +138,50 @@ class _Step:
     ) -> jax.Array:
         """Returns the next offsets in one shard. If the step `goes_on`, they avoid the entries that it has sent."""
         h, g, tau = (windows.take_shard(x, shard) for x in (leaf.h, leaf.g, leaf.tau))
-        moment = self.local_moment(h, clip_factor * g, tau)
+        moment = self._local_moment(h, clip_factor * g, tau)
         scores = jnp.abs(moment) if self.opts.score is None else self.opts.score(moment, jnp.maximum(tau, 1))
         first = shard * windows.per_shard
-        pending = lax.dynamic_slice_in_dim(jnp.pad(leaf.offsets, (0, self.num_workers)), first, len(h))
+        pending = lax.dynamic_slice_in_dim(
+            jnp.pad(leaf.offsets, (0, self.num_workers)), first, len(h), allow_negative_indices=False
+        )
         columns = jnp.arange(windows.length)[None]
         is_padding = (first + jnp.arange(len(h))[:, None]) * windows.length + columns >= windows.size
         is_taken = (tau == _SENT) | (columns == pending[:, None])
         return windows.argmax(jnp.where(is_padding | (goes_on & is_taken), -jnp.inf, scores))
 
-    def _gather(self, windows: Windows, leaf: _Leaf) -> tuple[jax.Array, ...]:
-        """Returns (positions, h, g, tau) for each slot. One that has nothing to send is beyond the leaf, and has zeros."""
-        at = windows.positions(leaf.offsets)
-        tau = leaf.tau.at[at].get(mode="fill", fill_value=_SENT)
-        at = jnp.where(tau == _SENT, windows.size, at)
-        return at, *(x.at[at].get(mode="fill", fill_value=0) for x in (leaf.h, leaf.g)), tau
+    def finish(
+        self, shape: tuple[int, ...], leaf: _Leaf, mask: jax.Array, clip_factor: jax.Array, ok: jax.Array
+    ) -> tuple[jax.Array, ...]:
+        """Adds the gradients that were not sent to the residual. Returns u_t, and the state's new h, age and mask."""
+        h, g, tau = (x.reshape(shape) for x in (leaf.h, leaf.g, leaf.tau))
+        u = mark_replicated(jnp.where(tau == _SENT, g, 0.0), self.opts.axis_name)
+        h = jnp.where(ok, self._local_moment(h, clip_factor * g, tau), h)
+        age = jnp.where(ok, jnp.minimum(tau, MAX_AGE), tau - 1)
+        packed = resize(pack_offsets(leaf.offsets, self.opts.window), mask.size)
+        return u, h[None], age, jnp.where(ok, packed, mask)
 
-    def local_moment(self, h: jax.Array, g: jax.Array, tau: jax.Array) -> jax.Array:
+    def _local_moment(self, h: jax.Array, g: jax.Array, tau: jax.Array) -> jax.Array:
         """Returns mt^n from the clipped local gradient, and m_t where an entry has been sent."""
         b1 = self.opts.b1
         return jnp.where(tau == _SENT, h, jnp.where(tau == 1, b1 * h, h) + (1 - b1) * g)
 
-    def decide(self, averaged: Uncompressed) -> tuple[StepStats, jax.Array]:
-        """Returns the statistics, and whether the step is taken."""
-        control = Control(*averaged.control[2:])
-        return self.opts.decide_from_local_norms(averaged.control[:2], control, self.state.stats)
+    def decide(self, averaged: Uncompressed) -> tuple[StepStats, jax.Array, jax.Array | None]:
+        """Returns the statistics, whether the step is taken, and whether the workers' dense moments agree."""
+        norm_and_factor, (flag, loss) = averaged.control[:2], averaged.control[2:]
+        control, moments_agree = self.checksum.compare(Control(flag * self.num_workers, loss))
+        return *self.opts.decide_from_local_norms(norm_and_factor, control, self.state.stats), moments_agree
+
+
+def _gather(windows: Windows, leaf: _Leaf) -> tuple[jax.Array, ...]:
+    """Returns (position, h, g, tau) for each slot. Padding has the tau of an entry that was sent."""
+    at = windows.positions(leaf.offsets)
+    h, g, tau = (x.at[at].get(mode="clip", wrap_negative_indices=False) for x in (leaf.h, leaf.g, leaf.tau))
+    return at, h, g, jnp.where(at < windows.size, tau, _SENT)
 
 
 def _write(leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array, offsets: jax.Array) -> _Leaf:
-    h, g, tau = (x.at[at].set(new, mode="drop") for x, new in ((leaf.h, m), (leaf.g, u), (leaf.tau, _SENT)))
+    pairs = (leaf.h, m), (leaf.g, u), (leaf.tau, _SENT)
+    h, g, tau = (x.at[at].set(new, mode="drop", wrap_negative_indices=False) for x, new in pairs)
     return _Leaf(h, g, tau, offsets)
 
 
@@ -175,19 +200,23 @@ def take_step(
     flag = {"nonfinite": jnp.zeros((), jnp.float32)} if opts.skip_nonfinite else {}
     gradients = opts.gradients(updates, state, make_state, flag | dict(extra_args), always_check_finite=True)
     layouts, treedef = opts.layouts(updates)
+    # A sparse leaf's ages tell its moment from its residuals under any settings, but a dense leaf may have been sparse.
+    h = treedef.flatten_up_to(state.h)
+    checksum = compute_checksum(
+        [(x, None) for x, lay in zip(h, layouts, strict=True) if not lay.sparse], 1, opts.axis_name
+    )
 
     if any(layout.sparse for layout in layouts):
-        directions, dense_means, state, ok, copies = _step_sparse_leaves(opts, emit, gradients, state, scale)
-    else:  # dense AdamS, which can clip the mean itself
-        means, control = all_reduce_mean(
-            gradients.float32, gradients.control, opts.axis_name, opts.dense_dtype
-        )
-        means, stats, ok = opts.clip_average(means, control, state.stats, gradients.parts)
-        directions, dense_means, state, copies = {}, dict(enumerate(means)), state._replace(stats=stats), {}
+        results = _step_sparse_leaves(opts, emit, gradients, state, checksum, scale)
+    else:
+        results = _average_densely(opts, gradients, state, checksum)
+    directions, dense_means, state, ok, moments_agree, copies = results
 
     h = treedef.flatten_up_to(state.h)
     for i, ghat in dense_means.items():
-        m, directions[i] = _adams(opts, state.count, ghat, mark_replicated(h[i][0], opts.axis_name), 1.0)
+        m_prev = mark_replicated(h[i][0], opts.axis_name)
+        m_prev = m_prev if moments_agree is None else jnp.where(moments_agree, m_prev, 0.0)
+        m, directions[i] = _adams(opts, state.count, ghat, m_prev, 1.0)
         h[i] = jnp.where(ok, m[None], h[i])
     outputs = copies | {i: emit.leaf(i, LeafMask(), u, ok) for i, u in directions.items() if i not in copies}
     if scale is not None:
@@ -204,45 +233,56 @@ class _Results(NamedTuple):
     dense_means: dict[int, jax.Array]  # the mean gradient of the others
     state: Any  # with the sparse leaves' new buffers, and the statistics
     ok: jax.Array
+    moments_agree: jax.Array | None
     copies: dict[int, jax.Array]  # the sparse leaves' new working copy, with sharded=True
 
 
-def _step_sparse_leaves(
-    opts: ScapeOptions, emit: OutputSpec, gradients: Gradients, state: OptState, scale: Scalar
+def _average_densely(
+    opts: ScapeOptions, gradients: Gradients, state: OptState, checksum: Checksum
 ) -> _Results:
-    """Runs the exchanges, and then adds the gradients that they have not sent to the residuals."""
+    """Exchanges a tree without sparse leaves as dense AdamS does, which can clip the mean itself."""
+    control = checksum.add_to(gradients.control)
+    means, control = all_reduce_mean(gradients.float32, control, opts.axis_name, opts.dense_dtype)
+    control, moments_agree = checksum.compare(control)
+    means, stats, ok = opts.clip_average(means, control, state.stats, gradients.parts)
+    return _Results({}, dict(enumerate(means)), state._replace(stats=stats), ok, moments_agree, {})
+
+
+def _step_sparse_leaves(
+    opts: ScapeOptions,
+    emit: OutputSpec,
+    gradients: Gradients,
+    state: OptState,
+    checksum: Checksum,
+    scale: Scalar,
+) -> _Results:
+    """Runs a step's exchanges, and writes what they leave into the state."""
     treedef, grads = gradients.treedef, opts.zero_nonfinite(gradients.float32)
     layouts, _ = opts.layouts(treedef.unflatten(grads))
     sparse, dense = ([i for i, lay in enumerate(layouts) if lay.sparse == kind] for kind in (True, False))
     squares, clip_factor, control = opts.local_norm(dataclasses.replace(gradients, float32=grads))
-    local = Uncompressed([clip_factor * grads[i] for i in dense], jnp.stack([squares, clip_factor, *control]))
-    step = _Step(opts, state, [layouts[i] for i in sparse], clip_factor, local)
-
-    def flatten_local(x: jax.Array) -> jax.Array:
-        return mark_varying(x, opts.axis_name).reshape(-1)
+    scalars = jnp.stack([squares, clip_factor, *checksum.add_to(control)])
+    local = Uncompressed([clip_factor * grads[i] for i in dense], scalars)
+    step = _Step(opts, state, [layouts[i] for i in sparse], clip_factor, local, checksum)
 
     h, ages, masks = map(treedef.flatten_up_to, (state.h, state.age, state.mask))
-    leaves = [
-        _Leaf(flatten_local(h[i]), flatten_local(grads[i]), _tau(ages[i]), _load_offsets(masks[i], windows))
-        for i, windows in zip(sparse, step.windows, strict=True)
-    ]
+    start = share_trace(step.start)
+    leaves = [start(w, h[i], grads[i], ages[i], masks[i]) for i, w in zip(sparse, step.windows, strict=True)]
     weights, copies = None, {}
     if opts.sharded:
         shards = treedef.flatten_up_to(state.master)
         rates = [jnp.asarray(emit.eta / (scale if x else 1.0), jnp.float32) for x in emit.scaled]
         weights = [
-            masters.Weights(emit.theta[i].reshape(-1), flatten_local(shards[i]), rates[i]) for i in sparse
+            masters.Weights(emit.theta[i].reshape(-1), mark_varying(shards[i], opts.axis_name)[0], rates[i])
+            for i in sparse
         ]
 
     end = step.run_exchanges(leaves, weights)
-    (stats, ok), directions = step.decide(end.averaged), {}
+    (stats, ok, moments_agree), directions = step.decide(end.averaged), {}
 
+    finish = share_trace(step.finish)
     for i, leaf in zip(sparse, end.leaves, strict=True):
-        old_h, g, tau = (x.reshape(layouts[i].shape) for x in (leaf.h, leaf.g, leaf.tau))
-        directions[i] = mark_replicated(jnp.where(tau == _SENT, g, 0.0), opts.axis_name)
-        h[i] = jnp.where(ok, step.local_moment(old_h, clip_factor * g, tau), old_h)[None]
-        ages[i] = jnp.where(ok, jnp.minimum(tau, MAX_AGE), tau - 1)
-        masks[i] = jnp.where(ok, resize(pack_offsets(leaf.offsets, opts.window), masks[i].size), masks[i])
+        directions[i], h[i], ages[i], masks[i] = finish(layouts[i].shape, leaf, masks[i], clip_factor, ok)
     if end.weights is not None:
         for i, new in zip(sparse, end.weights, strict=True):
             copies[i], shards[i] = new.copy.reshape(layouts[i].shape), new.master[None]
@@ -254,7 +294,9 @@ def _step_sparse_leaves(
         stats=stats,
         rotation=jnp.where(ok, (state.rotation + end.done) % step.num_workers, state.rotation),
     )
-    return _Results(directions, dict(zip(dense, end.averaged.leaves, strict=True)), state, ok, copies)
+    return _Results(
+        directions, dict(zip(dense, end.averaged.leaves, strict=True)), state, ok, moments_agree, copies
+    )
 
 
 def _adams(
@@ -263,11 +305,3 @@ def _adams(
     """Returns (m_t, u_t) for the step after `count` others."""
     constants = {"b1": opts.b1, "b2": opts.b2, "eps": opts.eps, "bias_correction": opts.bias_correction}
     return adams_rule(ghat, m_prev, (count + 1).astype(jnp.float32), g_in_v=ghat / step_length, **constants)
-
-
-def _tau(age: jax.Array) -> jax.Array:
-    return jnp.minimum(age, MAX_AGE).reshape(-1) + 1
-
-
-def _load_offsets(mask: jax.Array, windows: Windows) -> jax.Array:
-    return resize(unpack_offsets(mask, windows.count, windows.length), windows.slots)

@@ -46,7 +46,7 @@ class LossCall:
     """Flattens the arguments of one call of a loss function, so that it can be repeated with other arrays.
 
     Attributes:
-      arrays: as they were given.
+      arrays: the call's arrays, grouped by their role. Those of the batch have their rows first.
       batch_places: the positions or names of the arguments that hold the batch.
 
     Raises:
@@ -59,29 +59,35 @@ class LossCall:
                 f"argnums must be the position of one of the {len(args)} positional arguments, got {loss.at}."
             )
         self.loss, model = loss, args[loss.at]
-        if not find_nodes(
-            model, lambda x: is_nnx_object(x) or is_equinox(x)
-        ):  # JAX differentiates numbers too
+        is_module = bool(find_nodes(model, lambda x: is_nnx_object(x) or is_equinox(x)))
+        if not is_module:  # JAX differentiates the numbers of a plain tree too
             model = jax.tree.map(lambda x: jnp.asarray(x) if isinstance(x, float | np.generic) else x, model)
         # The model comes first, so that it has the variables that it shares with another argument.
         others = (*args[: loss.at], None, *args[loss.at + 1 :])
         self._items, self._treedef = jax.tree.flatten((model, others, kwargs), is_leaf=is_nnx_object)
         self._structure, values = split(self._items, _is_array)
+
+        # From here on, each array is represented by its index in `values`, and is assigned a role.
         indices = self._structure.index_trees()
         model_indices, *other_indices = self._treedef.unflatten(indices)
         self._trained = _trainable_indices(model, model_indices, values, loss.wrt)
-        trained = jax.tree.leaves(self._trained)
-        overwritten = _overwritten_indices(self._trained)
-        state = sorted(set(jax.tree.leaves([indices[i] for i in self._structure.objects])) - set(trained))
-        self.has_results = bool(loss.has_aux or self._structure.objects or overwritten)
+        differentiated = jax.tree.leaves(self._trained)
+        fp8_state = _overwritten_indices(self._trained)  # Linen returns its new value as its gradient
+        state = sorted(
+            set(jax.tree.leaves([indices[i] for i in self._structure.objects])) - set(differentiated)
+        )
+        self.has_results = bool(loss.has_aux or self._structure.objects or fp8_state)
         places = dict(enumerate(other_indices[0])) | other_indices[1]
         self._batch_axes = _find_batch_axes(loss, places, values, state)
         self.batch_places = [p for p, x in places.items() if self._batch_axes.keys() & jax.tree.leaves(x)]
         # References are closed over, like those that are no arguments.
-        self._references = {i: x for i, x in enumerate(values) if isinstance(x, jax.Ref) and i not in trained}
-        shared = sorted(set(range(len(values))) - {*trained, *self._references, *self._batch_axes})
-        trained = [i for i in trained if i not in overwritten]
-        self._positions = Arrays(trained, overwritten, shared, list(self._batch_axes))
+        self._references = {
+            i: x for i, x in enumerate(values) if isinstance(x, jax.Ref) and i not in differentiated
+        }
+        shared = sorted(set(range(len(values))) - {*differentiated, *self._references, *self._batch_axes})
+        trained = [i for i in differentiated if i not in fp8_state]
+        self._positions = Arrays(trained, fp8_state, shared, list(self._batch_axes))
+
         for i, axis in self._batch_axes.items():
             values[i] = jnp.moveaxis(values[i], axis, 0) if axis else values[i]
         self.arrays: Arrays = jax.tree.map(values.__getitem__, self._positions)

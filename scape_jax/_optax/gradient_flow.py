@@ -84,13 +84,17 @@ class GradientFlow:
         return np.asarray(atom.val) if isinstance(atom, Literal) else self.constants.get(atom)
 
     def _masks_entries(self, eqn: JaxprEqn, operands: list[Kind]) -> bool:
-        """Returns whether single entries of a gradient may be masked. Only entire rows and columns stay at zero."""
+        """Returns whether `eqn` may set single entries of a gradient to zero.
+
+        A quantized exchange would fill such zeros with noise. It keeps only rows and columns that are zero throughout.
+        """
         is_product = eqn.primitive.name == "mul" or eqn.params.get("name") == "_where"
         if not is_product or Kind.GRADIENT not in operands or Kind.OTHER not in operands:
             return False
         mask = eqn.invars[operands.index(Kind.OTHER)]
         if (value := self._constant(mask)) is None:  # unknown: suspect it if it spans rows and columns
             return sum(n > 1 for n in shape_of(mask)[-2:]) == 2
+        # The pattern of zeros varies along both the rows and the columns.
         return value.ndim > 1 and all(np.diff(value != 0, axis=axis).any() for axis in (-1, -2))
 
     def _classify(self, eqn: JaxprEqn, operands: list[Kind], caller: JaxprEqn) -> Kind:

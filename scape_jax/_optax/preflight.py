@@ -6,11 +6,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from jax.extend.core import Jaxpr, jaxprs_in_params
+from jax.extend.core import Jaxpr
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from _scape_common.adapters.initial_params import check_initial_params, place_param
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.jaxpr_interpreter import all_equations, named_axes
 from _scape_common.mesh.replica import axes_in, is_spec
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.typing import OptState, Params, PyTree, Specs
@@ -139,10 +140,7 @@ def _precedes_exchange(state: OptState, kind: type) -> bool:
 
 def _reduces_over(jaxpr: Jaxpr, axes: set[str]) -> bool:
     """Returns whether a jaxpr contains an all-reduce or an all-gather over one of the axes."""
-    for eqn in jaxpr.eqns:
-        is_collective = eqn.primitive.name.startswith(("psum", "all_gather"))
-        if is_collective and axes & set(axis_tuple(eqn.params.get("axes", eqn.params.get("axis_name")))):
-            return True
-        if any(_reduces_over(inner, axes) for inner in jaxprs_in_params(eqn.params)):
-            return True
-    return False
+    reductions = (
+        eqn for eqn in all_equations(jaxpr) if eqn.primitive.name.startswith(("psum", "all_gather"))
+    )
+    return any(axes.intersection(named_axes(eqn)) for eqn in reductions)

@@ -30,7 +30,6 @@ from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.shared_code import share_trace
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape import backend_xla
-from scape_jax._scape.consistency import add_checksum
 from scape_jax._scape.masks import gather_packed
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import next_masks, owned_rows, with_next_masks
@@ -213,7 +212,7 @@ def _all_reduce_payload(
     The dense leaves are written after the kept entries, since XLA would otherwise copy everything into one buffer.
     """
     num_workers, one_vector = collectives.axis_size(step.opts.axis_name), _payload_holds_control(step.opts)
-    scalars = pack_control(add_checksum(step, control))
+    scalars = pack_control(step.checksum.add_to(control))
     tail_parts = [g.reshape(-1).astype(payload.dtype) for g in dense] + ([scalars] if one_vector else [])
     if tail_parts:
         (tail,) = _as_varying(step, jnp.concatenate(tail_parts))

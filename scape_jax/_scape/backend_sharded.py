@@ -29,7 +29,6 @@ from scape_jax._core.leaf_mask import LeafMask, materialize_indices, split_rows
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.backend_xla import semi_updated_moment, sequence_after
-from scape_jax._scape.consistency import add_checksum
 from scape_jax._scape.decay_factor import follow_copy
 from scape_jax._scape.masks import gather_masks, selected_columns
 from scape_jax._scape.selection import make_selector, owned_rows, owned_shard
@@ -104,7 +103,7 @@ def reduce_to_owners(
     # Clipping needs the norm of all rows, so one all-reduce follows. The dense leaves are sent in it.
     dense = [leaf.g.astype(opts.payload_dtype) for leaf in step.leaves if not leaf.layout.sparse]
     squares = sum_of_squares(ghats, _replica_counts(step, sparse=True))
-    scalars = pack_control((*add_checksum(step, step.control), squares))
+    scalars = pack_control((*step.checksum.add_to(step.control), squares))
     dense, scalars = collectives.all_reduce_sum((dense, scalars), opts.axis_name)
     dense = [x.astype(jnp.float32) / num_workers for x in dense]
     squares = scalars[len(step.control)] + sum_of_squares(dense, _replica_counts(step, sparse=False))

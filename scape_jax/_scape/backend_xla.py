@@ -19,7 +19,6 @@ from scape_jax._core.exchange import Control, all_reduce_mean
 from scape_jax._core.leaf_mask import LeafMask, delay_mask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
-from scape_jax._scape.consistency import add_checksum
 from scape_jax._scape.masks import gather_masks
 from scape_jax._scape.selection import make_selector, owned_shard
 from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
@@ -61,7 +60,7 @@ def all_reduce_payload(
 ) -> tuple[list[jax.Array], jax.Array, Control]:
     """Averages each leaf's payload in one all-reduce, and returns (means, squared norm, control scalars)."""
     ghats, control = all_reduce_mean(
-        list(payload), add_checksum(step, control), step.opts.axis_name, step.opts.payload_dtype, bundle
+        list(payload), step.checksum.add_to(control), step.opts.axis_name, step.opts.payload_dtype, bundle
     )
     return ghats, sum_of_squares(ghats, step.copies), control
 

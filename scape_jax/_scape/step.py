@@ -37,7 +37,8 @@ from scape_jax._core.varying import mark_varying
 from scape_jax._scape.backend_gpu import gpu_backend, use_gpu_kernels
 from scape_jax._scape.backend_sharded import sharded_backend
 from scape_jax._scape.backend_xla import XLA_BACKEND, sequence_after
-from scape_jax._scape.consistency import compare_checksums, with_checksum, with_fitted_masks
+from scape_jax._scape.checksum import compute_checksum
+from scape_jax._scape.consistency import with_fitted_masks
 from scape_jax._scape.masks import current_masks, masks_at_level
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.selection import next_masks, with_next_masks
@@ -73,8 +74,11 @@ def take_step(
     control = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
 
     leaves = _split_by_leaf(opts, state, layouts, grads, treedef)
-    step = Step(opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"))
-    step = with_checksum(with_fitted_masks(step))
+    checksum = compute_checksum([(x.h, x.mask) for x in leaves], opts.density, opts.axis_name)
+    step = Step(
+        opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"), checksum
+    )
+    step = with_fitted_masks(step)
     if not has_kernels:  # which check the gradients while they read them
         step = dataclasses.replace(step, control=step.checked_control())
     written, stats, ok = _run_backend(backend, step, extra_args.get("level"))
@@ -146,7 +150,7 @@ def _exchange_and_update(
 ) -> tuple[list[LeafResult], StepStats, jax.Array]:
     """Runs the exchange, decides on clipping and skipping, and writes the results, for any backend and density."""
     means, squares, control = passes.exchange()
-    control, moments_agree = compare_checksums(step, control)
+    control, moments_agree = step.checksum.compare(control)
     stats, ok = step.opts.decide_step(squares, control, step.stats, step.parts)
     write = sequence_after(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
     # These depend on all leaves, and XLA would compute them again in the kernels of each: a quadratic compile time.

@@ -14,6 +14,7 @@ from scape_jax._core.density import DensityLevels
 from scape_jax._core.exchange import Control, StepStats, make_control
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.leaf_mask import LeafMask
+from scape_jax._scape.checksum import Checksum
 from scape_jax._scape.options import ScapeOptions
 
 
@@ -66,7 +67,7 @@ class Step:
     parts: Parts | None  # the devices of this worker, if it spans several
     # A scalar computed from the micro-batches. Without it XLA may wait for the masks before these begin.
     after: jax.Array | None
-    checksum: jax.Array | None = None  # int32 (), of this worker's moment; see `consistency.py`
+    checksum: Checksum
 
     @functools.cached_property
     def sparse(self) -> list[Leaf]:

@@ -80,18 +80,17 @@ def _scape_gaps() -> Iterator[Row]:
 
 def _overview() -> Iterator[Row]:
     """Yields the README's table, from the rows of the tables that it links to."""
-    scape, sparse = read("scape_paper/tables.json"), "SCAPE, compensated, d = 0.01"
+    scape, sparse = read("scape_paper/tables.json"), "SCAPE, compensated, d = 1/128"
     short = next(row for row in scape["rule_methods"] if row["method"] == sparse)
-    long = next(row for row in scape["long_runs"] if row["run"] == sparse)
     *_, few, many = read("demo/tables.json")["gasloc_lengths"]
     gossip = [f"""{row["GASLoC's gap"]} after {row["steps"]}""" for row in (few, many)]
     two_bits = next(row for row in read("compress/tables.json")["sizes"] if "compress" in row["exchange"])
     methods = {
         "[SCAPE](docs/scape.md)": (
-            "AdamS that all-reduces 1 to 10 % of its entries",
+            "AdamS that all-reduces 1 to 10 % of its entries, in `int8`",
             "the run has thousands of steps",
-            f"{short['bytes']} to {long['bytes']} at density 0.01",
-            f"{short['validation loss']} after 8,000 steps, {long['validation loss']} after 100,000",
+            f"{short['bytes']} at density 1/128",
+            f"{short['validation loss']} after 8,000 steps",
             "5, in place of AdamW's 8",
         ),
         "[GASLoC](docs/gossip.md)": (

@@ -14,6 +14,7 @@ _SHAPE = re.compile(r"\b([a-z]+\d*)\[([\d,]*)\]")
 _LINE = re.compile(r"\s*(ROOT )?%?([\w.\-]+) = (\(.*?\)|\S+) ([\w\-]+)\(([^)]*)\)(.*)")
 _HEAD = re.compile(r"^(?:ENTRY )?%?([\w.\-]+) \(.*\{$")
 _CALLS = re.compile(r"calls=%?([\w.\-]+)")
+_IN_PLACE = {"dynamic-update-slice": 1, "scatter": 2}  # the place of the operand that they write
 _NAMES_ONLY = ("parameter", "constant", "bitcast", "get-tuple-element", "tuple")
 _KERNEL = re.compile(r'op_name="[^"]*?/(\w+)/(?:pallas_call|mpmd_map|triton_kernel_call)"')
 # Of Pallas with either backend, then of jax-triton.
@@ -91,7 +92,7 @@ def _fusion_bytes(name: str, computations: dict[str, list[_Line]]) -> int:
         else [by_name[origin(root.name)]]
     )
     for line in results:
-        written = by_name[origin(line.operands[1])] if line.opcode == "dynamic-update-slice" else line
+        written = by_name[origin(line.operands[_IN_PLACE[line.opcode]])] if line.opcode in _IN_PLACE else line
         total += shape_bytes(written.result)
     return total
 
@@ -100,7 +101,7 @@ def _read(value: _Line, lines: list[_Line], computations: dict[str, list[_Line]]
     """The bytes of a value that the lines of its computation read."""
 
     def part(user: _Line, place: int) -> int:
-        if user.opcode == "bitcast":
+        if user.opcode in ("bitcast", "pad"):
             return _read(user, lines, computations)
         if user.opcode == "fusion":
             inner = computations[_CALLS.search(user.rest)[1]]
@@ -108,7 +109,7 @@ def _read(value: _Line, lines: list[_Line], computations: dict[str, list[_Line]]
             return _read(parameter, inner, computations)
         if user.opcode in ("slice", "dynamic-slice", "gather") and place == 0:
             return shape_bytes(user.result)
-        return 0 if user.opcode == "dynamic-update-slice" and place == 0 else shape_bytes(value.result)
+        return 0 if user.opcode in _IN_PLACE and place == 0 else shape_bytes(value.result)
 
     parts = [part(user, i) for user in lines for i, name in enumerate(user.operands) if name == value.name]
     return min(sum(parts), shape_bytes(value.result))
@@ -128,7 +129,8 @@ def executed_operations(text: str, true_share: float) -> list[tuple[float, Opera
         for op in _operations(name, computations):
             rest = attributes[op.label]
             if op.name == "while":
-                trips = int(re.search(r'"known_trip_count":\{"n":"(\d+)"', rest)[1])
+                known = re.search(r'"known_trip_count":\{"n":"(\d+)"', rest)
+                trips = int(known[1]) if known else 1
                 yield from walk(re.search(r"body=%?([\w.\-]+)", rest)[1], times * trips)
             elif op.name == "conditional":
                 listed = re.search(r"branch_computations=\{%?(\S+), %?(\S+)\}", rest)

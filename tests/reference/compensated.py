@@ -1,4 +1,4 @@
-"""Implements SCAPE's compensated rule for W workers in NumPy float64, one window after the other, as a reference for tests."""
+"""Implements SCAPE's compensated rule for W workers in NumPy float64 as a reference for tests."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -27,8 +27,8 @@ def quantize_int8(x: np.ndarray) -> np.ndarray:
 class Compensated(_Method):
     """Keeps apart what the library adds up in one buffer.
 
-    r is the sum of a worker's gradients that it has not sent, m the moment of the entries that the last step sent, and c what
-    the moment left behind in the others. Algorithm 1's residual is e^n = (1-b1) r^n + c. All are flat.
+    r is the sum of a worker's gradients that it has not sent, m the moment of the entries that the last step sent, and c
+    what the moment left behind in the others. Algorithm 1's residual is e^n = (1-b1) r^n + c. All are flat.
     """
 
     def __init__(

@@ -330,7 +330,7 @@ def test_every_option_has_a_row():
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_no_option_hides_in_a_row_that_a_backend_does_not_run(backend):
-    """Each of the published rule is in one of `ROWS` that runs here, unless it is itself the reason for a refusal or a fallback."""
+    """Each of the published rule is in a row that runs here, unless it is the reason for a refusal or a fallback."""
 
     def runs(options):
         return not refusal(backend, PAPER | options) and not falls_back(backend, PAPER | options)

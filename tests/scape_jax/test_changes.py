@@ -14,6 +14,7 @@ import scape_jax
 from pallas_kernels import _dispatch
 from scape_jax._core.exchange import communicating_states
 from scape_jax._scape import decay_factor
+from scape_jax._scape.migration import ShardedCompensatedState
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
 from tests.scape_jax.own_steps import tree_step
 from tests.scape_jax.side_by_side import (
@@ -352,3 +353,25 @@ def test_a_second_optimizer_gets_advice(name, second):
         tx = optax.named_chain(("first", optax.chain(METHODS[name]())), ("second", second))
         make_step(tx, 2).abstract_state(make_params(shapes=EMBEDDED))
     trace_own_step(optax.chain(METHODS[name](), optax.clip(1.0), optax.ema(0.5)))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(("store", "specs"), [("orbax", jax.P(None, "model")), ("flax", None)])
+def test_a_stored_state_with_sharded_moments_and_ages_is_migrated(store, specs, tmp_path):
+    """Those are flat shards of each device's part of a parameter, here with one row for each worker."""
+    mesh = jax.sharding.Mesh(np.reshape(jax.devices()[:4], (2, 2)), ("data", "model"))
+    params, devices = {"kernel": np.zeros((16, 8 * (1 + bool(specs))), np.float32)}, 1 + bool(specs)
+    step = scape_jax.make_train_step(linear_loss, SCAPE(sharded=True), mesh, param_specs=specs)
+    new, entries = step.init(params), np.arange(params["kernel"].size).reshape(16, -1)
+    shards = np.concatenate([x.reshape(2, 64) for x in np.split(entries, devices, axis=1)], axis=1)
+    old = ShardedCompensatedState(
+        **on_host(new._asdict()) | {"count": np.int32(7), "age": {"kernel": np.uint8(shards)}},
+        next_mask={"kernel": np.zeros((2, 2 * devices), np.uint32)},
+        moment={"kernel": np.float32(shards)},
+        second=None,
+    )
+    load = functools.partial(restore, store, on_host(old), folder=tmp_path)
+    found = scape_jax.migrate_state(new, load, "compensated")
+    assert found.count == 7 and jax.tree.structure(found) == jax.tree.structure(new)
+    np.testing.assert_array_equal(found.age["kernel"], entries)
+    np.testing.assert_array_equal(found.h["kernel"], [entries, entries])

@@ -359,7 +359,7 @@ def test_parameters_of_another_model_are_refused():
 
 def test_states_that_cannot_be_resized_are_refused():
     _, state = own_step()
-    with raises(ValueError, "ScaleByScapeState comes from inside a round", "Round.resize"):
+    with raises(ValueError, "CompensatedState comes from inside a round", "Round.resize"):
         scape_jax.resize_workers(reshaped(state, lambda s: (2, *s)), 2)
     with raises(ValueError, "the field 'h/", "has no axis of workers"):
         scape_jax.resize_workers(one_workers(state), 2)

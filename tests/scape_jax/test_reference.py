@@ -1,7 +1,8 @@
 """JAX on 1, 2 and 8 devices equals the NumPy float64 reference over 20 steps: parameters, masks, buffers.
 
 The reference shares no code with it: separate m and e, boolean masks, the paper's payload mt^n and its mean.
-Here SCAPE's published rule runs through `make_train_step`, mostly with all of XLA's optimizations; test_backends.py has its options.
+Here SCAPE's published rule runs through `make_train_step`, mostly with all of XLA's optimizations.
+test_backends.py has its options.
 """
 
 import contextlib

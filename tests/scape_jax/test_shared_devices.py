@@ -21,10 +21,12 @@ SHAPES = {"bias": (70,), "w": (37, 64)}
 SCAPE = functools.partial(scape_jax.scape, 0.01, 0.1, block_size=64)
 METHODS = {
     "adamw": functools.partial(scape_jax.adamw, 0.01),
-    "scape": functools.partial(SCAPE, density_warmup_steps=2),
+    "scape": functools.partial(SCAPE, density_warmup_steps=2, payload_dtype="float32"),
     "onebit": functools.partial(scape_jax.onebit, 0.01, 0.5, block_size=1024),
     "adams in bfloat16": functools.partial(scape_jax.adams, 0.01, payload_dtype=jnp.bfloat16),
-    "scape sharded": functools.partial(SCAPE, density_warmup_steps=2, sharded=jnp.float32),
+    "scape sharded": functools.partial(
+        SCAPE, density_warmup_steps=2, payload_dtype="float32", sharded=jnp.float32
+    ),
     "paper": functools.partial(SCAPE, rule="paper"),
     "paper by indices": functools.partial(SCAPE, rule="paper", codec="index", density_warmup_steps=2),
     "paper sharded": functools.partial(SCAPE, rule="paper", sharded=jnp.float32),

@@ -10,6 +10,7 @@ import pytest
 
 import scape_jax
 from scape_jax._core.exchange import communicating_states
+from scape_jax._scape.state import SCAPE_STATES
 from tests.helpers import assert_bit_equal, assert_close, marked_long
 from tests.scape_jax.side_by_side import (
     make_batches,
@@ -83,7 +84,7 @@ def but_stats(opt_state: Any) -> Any:
 
 def unsent_entry(opt_state: Any, params: dict) -> tuple:
     """An entry of w outside the mask in use (entry 0 for methods without one)."""
-    if not isinstance(state := communicating_states(opt_state)[0], scape_jax.ScaleByScapeState):
+    if not isinstance(state := communicating_states(opt_state)[0], SCAPE_STATES):
         return (0, 0)
     mask = mask_in_use(state, params)["w"]
     free = np.argwhere(~mask)
@@ -193,9 +194,9 @@ def test_without_skipping_a_nan_goes_through(name: str) -> None:
     updates, state = update(
         {"bias": grads[1]["bias"], "w": np.full((3, 33), np.nan, np.float32)}, state, params
     )
-    # Top-k selects no NaN. What the methods behind it send tells of all entries.
+    # Top-k selects no NaN, and SCAPE's default rule takes zeros. What the other methods send tells of all entries.
     of_all = ("adams", "adamw", "demo", "sparseloco", "onebit", "distributed_lion")
-    kept = {"topk": 0, **dict.fromkeys(of_all, 99)}.get(name)
+    kept = {"topk": 0, "scape": 0, "scape in a chain": 0, **dict.fromkeys(of_all, 99)}.get(name)
     if kept is None:
         mask = mask_in_use(state_of(state, scape_jax.ScaleByScapeState), params)["w"]
         kept = mask.sum()
@@ -211,5 +212,5 @@ def test_large_finite_gradients_are_no_reason_to_skip() -> None:
     params = make_params(shapes=SHAPES)
     grads = {path: np.full(shape, 1e17, np.float32) for path, shape in SHAPES.items()}
     updates, state = jax.jit(tx.update)(grads, tx.init(params), params)
-    assert int(state_of(state, scape_jax.ScaleByScapeState).stats.skipped) == 0
+    assert int(state.stats.skipped) == 0
     assert_close(updates["bias"], np.full(5, -0.02, np.float32), terms=4)

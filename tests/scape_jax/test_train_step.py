@@ -60,7 +60,7 @@ def warm_run() -> Run:
         traced_at.append(now[0])
         return loss_fn(params, batch)
 
-    tx = SCAPE(density_warmup_steps=WARMUP, axis_name="data", weight_decay=0.01)
+    tx = SCAPE(rule="paper", density_warmup_steps=WARMUP, axis_name="data", weight_decay=0.01)
     step = scape_jax.make_train_step(traced_loss, tx, make_mesh(WORKERS), telemetry=True)
     # A parameter from a Python number is weakly typed: it must not cost a second trace.
     params = step.place({**make_params(), "temp": jnp.asarray(1.0)})

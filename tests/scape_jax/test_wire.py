@@ -231,7 +231,7 @@ BIG = {"w": jax.ShapeDtypeStruct((4096 * 64, 4096), jnp.float32)}
 @pytest.mark.parametrize(("codec", "ratio"), [("index", 80), ("bitmap", 39), ("auto", 80)])
 def test_times_fewer_bytes_than_dense_at_density_01(codec: str, ratio: int, num_workers: int) -> None:
     """2dP 4 (W-1)/W values and 2dP or P/8 bytes of mask, against 2P 4 (W-1)/W."""
-    sent = scape_jax.wire_bytes(BIG, num_workers=num_workers, density=0.01, codec=codec)
+    sent = scape_jax.wire_bytes(BIG, num_workers=num_workers, density=0.01, rule="paper", codec=codec)
     assert round(sent.ratio) == ratio
     if codec == "bitmap":
         assert round(100 * sent.mask_bytes / sent.total_bytes) == 61
@@ -251,7 +251,7 @@ def test_auto_takes_the_cheaper_codec(density: float, codec: str) -> None:
 def test_ring_formulas_by_hand() -> None:
     """W = 4, one leaf of 64 rows of 4096 at d = 1/32: 128 kept a row, no dense leaf, two control numbers."""
     params = {"w": jax.ShapeDtypeStruct((64, 4096), jnp.float32)}
-    sent = scape_jax.wire_bytes(params, num_workers=4, density=1 / 32)
+    sent = scape_jax.wire_bytes(params, num_workers=4, rule="paper", density=1 / 32)
     assert sent.all_reduce_operand == 64 * 128 * 4 + 8
     assert sent.values_bytes == 2 * 3 * (64 * 128 * 4) // 4
     assert sent.dense_bytes == 2 * 3 * 8 // 4
@@ -261,9 +261,22 @@ def test_ring_formulas_by_hand() -> None:
     assert sent.total_bytes == sent.values_bytes + sent.mask_bytes + sent.dense_bytes
     assert sent.density == 1 / 32
     assert sent.ratio == sent.dense_total_bytes / sent.total_bytes
-    narrow = scape_jax.wire_bytes(params, num_workers=4, density=1 / 32, payload_dtype=jnp.bfloat16)
+    narrow = scape_jax.wire_bytes(
+        params, num_workers=4, rule="paper", density=1 / 32, payload_dtype=jnp.bfloat16
+    )
     assert (2 * narrow.values_bytes, narrow.mask_bytes) == (sent.values_bytes, sent.mask_bytes)
-    assert scape_jax.wire_bytes(params, num_workers=4, step=1).all_reduce_operand == 64 * 4096 * 4 + 8
+    assert (
+        scape_jax.wire_bytes(params, num_workers=4, rule="paper", step=1).all_reduce_operand
+        == 64 * 4096 * 4 + 8
+    )
+
+
+def test_the_default_rule_by_hand() -> None:
+    """The same leaf has 8192 windows. Each of 4 owners gets 128 blocks of 17 bytes, and selects 2048 offsets of 5 bits."""
+    params = {"w": jax.ShapeDtypeStruct((64, 4096), jnp.float32)}
+    late, first = (scape_jax.wire_bytes(params, num_workers=4, density=1 / 32, step=t) for t in (None, 1))
+    assert (late.values_bytes, late.mask_bytes, late.dense_bytes) == (6 * 128 * 17, 3 * 2048 * 5 // 8, 6 * 16)
+    assert (first.values_bytes, first.dense_bytes, first.density) == (32 * late.values_bytes, 6 * 16, 1)
 
 
 def test_one_worker_sends_nothing() -> None:

@@ -30,9 +30,6 @@ def scape(read: Read) -> Iterator[Row]:
         claim = f"At density {density}, the loss equals dense AdamS's."
         yield _claim(claim, published[density], long[f"{run}, d = {density}"], size, verdict, command)
 
-    ours = ", ".join(long[f"SCAPE, compensated, d = {x}"] for x in published)
-    yield _claim("Both hold with our rule.", "not in the paper", ours, size, "yes", "1c")
-
     def speedup(mbit: int) -> str:
         cells = _by_method(read("comm/comm.json")["cells"], bandwidth=1e6 * mbit)
         return (

@@ -12,6 +12,7 @@ import json
 import tarfile
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from scape_gasloc.checkpoint import Checkpoints, runs
@@ -69,6 +70,8 @@ LATER = {
     "57085153": ("compensated", "compensated-sharded", "replay", "slow-masks"),
 }
 STORED = [(commit, name) for commit in LATER for name in LATER[commit]]
+OF_REMOVED_LAYOUTS = ("compensated-sharded", "replay", "aged-scape")
+OF_REPLACED_RULES = (*OF_REMOVED_LAYOUTS, "compensated", "slow-masks")
 # Together they have every format: of onebit, a swarm, whitening, chats, Muon, compress, overlap, four-bit gossip and
 # the compensated rule.
 OF_EACH_FORMAT = (
@@ -93,14 +96,36 @@ def test_a_run_of_each_format_opens_whole(commit, name, tmp_path, monkeypatch):
     settings = {
         f"{section}.{key}": x for section in stored.keys() - {"about"} for key, x in stored[section].items()
     }
-    del settings["optimizer.revision"]  # all have today's
-    assert {key: loaded[key] for key in settings} == settings | {"run.folder": str(folder)}
+    for removed in ("revision", "mask_every", "staleness_power"):
+        del settings[f"optimizer.{removed}"]
+    same_meaning = {"run.folder": str(folder), "optimizer.payload_dtype": "auto"}
+    if config.optimizer.name != "scape":
+        same_meaning["optimizer.rule"] = "compensated"
+    assert {key: loaded[key] for key in settings} == settings | same_meaning
     with Checkpoints(folder) as checkpoints:
         state = restore(build(config), checkpoints)
-    assert (state.step, state.loader.get_state()["step"], state.told) == (6, 6, "")
+    assert (state.step, state.loader.get_state()["step"], bool(state.told)) == (6, 6, name == "compensated")
     state.loader.close()
     arrays = by_path({"params": state.params, "opt_state": state.opt_state})
     assert_bit_equal(arrays, stored_arrays(folder, 6))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(("commit", "name"), [x for x in STORED if x[1] in OF_REMOVED_LAYOUTS])
+def test_a_run_of_a_removed_layout_keeps_its_moments_residuals_and_ages(commit, name, tmp_path, monkeypatch):
+    monkeypatch.chdir(unpacked(f"released-{commit}", tmp_path))
+    with Checkpoints(folder := Path("runs", name)) as checkpoints:
+        state = restore(build(runs.load_config(folder)), checkpoints)
+    state.loader.close()
+    assert state.step == 6 and "SCAPE goes on with today's compensated rule" in state.told
+    stored = stored_arrays(folder, 6)
+    for path, x in by_path({"params": state.params, "opt_state": state.opt_state}).items():
+        wanted = stored.get(path, 0)  # Only the rotation may be new.
+        if "/h/" in path and (moment := stored.get(path.replace("/h/", "/moment/"))) is not None:
+            wanted = wanted + moment.reshape(-1)[: x[0].size].reshape(x[:1].shape)
+        elif "/age/" in path:
+            wanted = wanted.reshape(-1)[: x.size].reshape(x.shape)
+        np.testing.assert_array_equal(x, 0 if path.endswith("rotation") else wanted, path)
 
 
 def test_a_run_on_separate_disks_continues_from_one_of_them(tmp_path, monkeypatch):
@@ -125,6 +150,9 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
     changed_rule = 0.02 if commit == "ea194f9" and name.startswith("compress") else None
     if name == "decayed-sharded":  # its bfloat16 copy is rounded once more when the decay moves into it
         changed_rule = 1e-3
+    if name in OF_REPLACED_RULES:
+        changed_rule = 0.1
+        assert "SCAPE goes on with" in ended.stdout + ended.stderr
     assert {key: summary[key] for key in expected} == pytest.approx(expected, rel=2e-5, abs=changed_rule)
 
 
@@ -134,8 +162,8 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
     [
         ("95c9835", [], 0.977935, None),
         ("ea194f9", [], 0.623337, 0.02),
-        ("57085153", ["default"], 0.8300, 1e-4),
-        ("57085153", ["compensated"], 0.2568, 1e-4),
+        ("57085153", ["default", "paper"], 0.8300, 1e-4),
+        ("57085153", ["compensated"], 0.2568, 0.05),
     ],
 )
 def test_a_users_own_step_continues_from_its_stored_state(commit, arguments, loss, tolerance, tmp_path):

@@ -6,9 +6,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import scape_jax
 from scape_gasloc import config as settings
+from scape_gasloc import models
 from scape_gasloc.commands.pretrain import parse
-from scape_gasloc.config.presets import PRESETS
+from scape_gasloc.config.presets import PRESETS, preset
 from scape_gasloc.train.schedules import make_schedule
 from scape_jax._scape.options import COMPENSATED_WARMUP_STEPS
 from tests.helpers import long
@@ -115,3 +117,9 @@ def test_every_configuration_takes_the_compensated_rule_with_a_short_warm_up(nam
     config, _ = parse(["--config", name, "--optimizer.rule", "compensated"])
     assert (config.optimizer.name, config.optimizer.density) == ("scape", 0.1)
     assert config._density_warmup_steps == min(COMPENSATED_WARMUP_STEPS, config.run.steps // 2)
+
+
+@pytest.mark.parametrize("workers", [8, 32, 128])
+def test_a_late_step_of_llama500m_sends_under_a_250th_of_the_dense_bytes(workers):
+    params = models.abstract_params(preset("llama500m").model.build())
+    assert scape_jax.wire_bytes(params, num_workers=workers, density=1 / 128).ratio > 250
