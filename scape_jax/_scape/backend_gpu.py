@@ -20,7 +20,7 @@ from _scape_common.arrays.finite import nonfinite_flag
 from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import partitioning_obstacle
 from pallas_kernels._dispatch import on_gpu
-from pallas_kernels.apply_pass import MAX_AGE, Scalars, apply_pass, coefficients
+from pallas_kernels.apply_pass import Scalars, apply_pass, coefficients
 from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from scape_jax._core import collectives
@@ -33,7 +33,6 @@ from scape_jax._scape import backend_xla
 from scape_jax._scape.consistency import add_checksum
 from scape_jax._scape.masks import gather_packed
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.rule import step_length
 from scape_jax._scape.selection import next_masks, owned_rows, with_next_masks
 from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step, StepControl
 
@@ -109,7 +108,6 @@ def select(step: Step, keeps: list[jax.Array], worker: jax.Array) -> list[jax.Ar
             num_rows=lay.owned_rows,
             block=lay.row,
             finite=opts.drops_nonfinite,
-            g_scale=_as_varying(step, step.local_clip)[0],
             implementation=opts.implementation,
         )
         rows.append(words[None])
@@ -193,7 +191,6 @@ def _build_payload(
             words,
             b1=opts.b1,
             squares=checks_finite,
-            g_scale=_as_varying(step, step.local_clip)[0],
             dtype=opts.payload_dtype,
             into=payload,
             first=np.array(start, np.int32),
@@ -258,8 +255,8 @@ def _update_sparse_leaf(
     scalars = scalars._replace(decay=lam if emit.update else emit.eta * lam)
     # An update without decay needs no parameters.
     theta = None if emit.update and emit.lam is None else emit.theta[i]
-    theta, h, g, mask, words, sums, age = _as_varying(
-        step, theta, leaf.h, leaf.g, verdict.if_agreed(leaf.mask), kept.words, sums, leaf.age
+    theta, h, g, mask, words, sums = _as_varying(
+        step, theta, leaf.h, leaf.g, verdict.if_agreed(leaf.mask), kept.words, sums
     )
     new = kernel(
         theta,
@@ -270,9 +267,6 @@ def _update_sparse_leaf(
         sums,
         scalars=jax.tree.map(lambda x: _as_varying(step, jnp.asarray(x, jnp.float32))[0], scalars),
         first=np.array(start, np.int32),
-        age=age,
-        step_lengths=None if age is None else step_length(opts, np.arange(1, MAX_AGE + 2, dtype=np.float32)),
-        g_scale=_as_varying(step, step.local_clip)[0],
         bias_correction=opts.bias_correction,
         clip_all=opts.clip_order == "before",
         finite=opts.drops_nonfinite,
@@ -282,8 +276,7 @@ def _update_sparse_leaf(
         **_kernel_row_options(step, leaf, index),
     )
     replicated = functools.partial(mark_replicated, axis_name=opts.axis_name)
-    age = None if new.age is None else replicated(new.age)
-    buffers = {"h": new.h, "mask": replicated(new.last), "age": age}
+    buffers = {"h": new.h, "mask": replicated(new.last)}
     if fuse_select:
         # Here `selected` held each row's k, and the kernel's `last` is the newly selected mask instead of the current one.
         padded = jnp.pad(new.last, (0, leaf.next_mask.size - new.last.size))
