@@ -108,8 +108,7 @@ def moment_pass(h: jax.Array, g: jax.Array, *others: jax.Array, rows: Rows, **op
     first = _OFFSET * len(buffers)  # a new buffer is undefined outside the leaf's entries
     size = rows.kept + 2 * first
     arrays = [draw.values(rows.size), draw.values(rows.size, g.dtype), draw.mask(rows), draw.mask(rows)]
-    scalars = np.array([0.25, 0.5][: others[2].size], np.float32)
-    arrays += [scalars, *(draw.values(size, x.dtype) for x in buffers)]
+    arrays += [np.array([0.25], np.float32), *(draw.values(size, x.dtype) for x in buffers)]
     too_few = {3: arrays[3] & draw.integers(rows.words, 0, 1 << 32, np.uint32)}
     return Sample(arrays, options | {"rows": rows, "size": size, "first": first}, variants=[too_few])
 
@@ -130,16 +129,14 @@ def select_moment(h: jax.Array, g: jax.Array, *_: jax.Array, rows: Rows, **optio
 def apply_pass(*given: jax.Array, rows: Rows, **options: Any) -> Sample:
     """Samples `apply_pass`. Its variants are a skipped step, and gradients with many ties."""
     draw, rows = _Draw(), _few_rows(rows)
-    _, theta, h, g, _, _, total, *others = given
+    _, theta, h, g, _, _, total, *after = given
     # As in `pack_scalars`. All differ, and the learning rate is so large that the update shows in the parameters.
     scalars = [1, 0.5, 0.9, 300, 0.01, 0.75, 0.25, 0.8, 0.2, 2, 0.6, 1.5]
-    scalars += [rows.k, rows.k - 1] * options["settings"].select + [0.5] * options["settings"].scaled
+    scalars += [rows.k, rows.k - 1] * options["settings"].select
     arrays = [np.array(scalars, np.float32)]
     arrays += [draw.values(rows.size if x.size else 0, x.dtype) for x in (theta, h, g)]
     arrays += [draw.mask(rows), draw.mask(rows), draw.values(_OFFSET + rows.kept, total.dtype)]
-    if len(others) > options["after"]:
-        arrays += [draw.integers(rows.size, 0, 256, np.uint8), np.linspace(1, 4, 256, dtype=np.float32)]
-    arrays += [draw.mask(rows) for _ in range(options["after"])]
+    arrays += [draw.mask(rows) for _ in after]
     skipped = {0: np.array([0, *scalars[1:]], np.float32)}
     awkward = {2: 0 * arrays[2], 3: _with_nonfinite(draw.awkward(arrays[3]), options["settings"].finite)}
     return Sample(arrays, options | {"rows": rows, "first": _OFFSET}, variants=[skipped, awkward])

@@ -1,4 +1,4 @@
-"""Updates one leaf's moment, residual, parameters, mask and ages in a single pass after SCAPE's exchange.
+"""Updates one leaf's moment, residual, parameters and mask in a single pass after SCAPE's exchange.
 
 Source: arXiv 2607.01678, Algorithm 1, from ghat on. h holds m_{t-1} on the last step's mask and the residual e off it.
 """
@@ -8,31 +8,22 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.typing import ArrayLike, DTypeLike
+from jax.typing import DTypeLike
 
 from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, fits_at, no_kernel
 from pallas_kernels.apply_pass import pallas, reference
-from pallas_kernels.apply_pass.reference import MAX_AGE, Scalars
-from pallas_kernels.apply_pass.rule import (
-    BIAS_CORRECTIONS,
-    Coefficients,
-    adams,
-    coefficients,
-    direction,
-    usable_eps,
-)
+from pallas_kernels.apply_pass.reference import Scalars
+from pallas_kernels.apply_pass.rule import BIAS_CORRECTIONS, Coefficients, adams, coefficients, usable_eps
 
 __all__ = [
     "BIAS_CORRECTIONS",
-    "MAX_AGE",
     "Applied",
     "Coefficients",
     "Scalars",
     "adams",
     "apply_pass",
     "coefficients",
-    "direction",
     "usable_eps",
 ]
 
@@ -40,12 +31,11 @@ DTYPES = ("float32", "bfloat16")
 
 
 class Applied(NamedTuple):
-    """Holds a leaf's new parameters or update, h, packed mask (the next one with `next_k`) and ages, if any."""
+    """Holds a leaf's new parameters or update, h, and packed mask (the next one with `next_k`)."""
 
     out: jax.Array
     h: jax.Array
     last: jax.Array
-    age: jax.Array | None
 
 
 def apply_pass(
@@ -61,10 +51,6 @@ def apply_pass(
     k_last: int | None = None,
     block: int = BLOCK,
     first: int | jax.Array = 0,
-    age: jax.Array | None = None,
-    staleness_power: float = 0.0,
-    step_lengths: ArrayLike | None = None,
-    g_scale: jax.Array | float | None = None,
     bias_correction: str = "both",
     clip_all: bool = True,
     finite: bool = False,
@@ -83,7 +69,7 @@ def apply_pass(
 
     on the mask; off it :math:`h \leftarrow b_1 m_{t-1} + (1-b_1) g + e`, and of :math:`\theta` only the decay.
     Moved per entry: 20 bytes in float32 (g, h and theta read, h and theta written), 3 bits of masks, and the kept
-    entries of `total`. The kernel writes in place where theta, h, last and age are donated or not used afterwards.
+    entries of `total`. The kernel writes in place where theta, h and last are donated or not used afterwards.
 
     Args:
       theta: parameters, float32 or bfloat16 of any shape, N entries in R rows of `block`; None for an update without decay.
@@ -97,10 +83,6 @@ def apply_pass(
       k_last: entries kept in the last row, min(k, its length) by default.
       block: B, a power of two.
       first: see `total`.
-      age: uint8, N entries, steps since each was sent; None if they are not counted.
-      staleness_power: p of ghat / tau^p in v, tau = age + 1; needs `age`.
-      step_lengths: float32 (256,), the divisor for each age, in place of tau^p.
-      g_scale: a number or float32 () that multiplies g, as in `moment_pass`.
       bias_correction: "both", "none" or "momentum", see `adams`.
       clip_all: False clips only what enters v, as the paper's listing does.
       finite: off the mask, an entry of g that is not finite, or is beyond 2^40, counts as zero.
@@ -112,7 +94,7 @@ def apply_pass(
       interpret: run the named kernel on any device, slowly; for tests.
 
     Returns:
-      `Applied`: `out` has the shape of theta (or g), h and age keep theirs, `last` is the mask of this step. If scalars.ok
+      `Applied`: `out` has the shape of theta (or g), h keeps its own, `last` is the mask of this step. If scalars.ok
       is 0, everything is as before, bit for bit.
 
     Raises:
@@ -147,15 +129,6 @@ def apply_pass(
         raise ValueError(
             "theta is None, so only an update can be returned. Give update_dtype, or pass the parameters as theta."
         )
-    if age is None and staleness_power:
-        raise ValueError(f"staleness_power = {staleness_power} needs the ages. Pass them as age=.")
-    if step_lengths is not None and (
-        age is None or staleness_power or np.shape(step_lengths) != (MAX_AGE + 1,)
-    ):
-        raise ValueError(
-            f"step_lengths must have the shape ({MAX_AGE + 1},), got {np.shape(step_lengths)}. Pass age= with it, and "
-            "leave staleness_power out."
-        )
     shape = jnp.shape(g if theta is None else theta)
     theta = jnp.zeros((0,), jnp.float32) if theta is None else jnp.asarray(theta)
     if theta.size:
@@ -165,20 +138,14 @@ def apply_pass(
             "next_k must be int32 (2,), the entries to keep in a full row and in the last row, got the shape "
             f"{np.shape(next_k)}."
         )
-    extra_scalars = [*(() if next_k is None else next_k), *(() if g_scale is None else (g_scale,))]
     flat = [x.reshape(-1) for x in (theta, h, g)]
-    arrays = [reference.pack_scalars(scalars, extra_scalars), *flat, last, words, total]
-    if age is not None:
-        check_entries("age", age, rows, ("uint8",))
-        tau = np.arange(1, MAX_AGE + 2, dtype=np.float32)
-        table = tau**staleness_power if step_lengths is None else step_lengths
-        arrays += [age.reshape(-1), jnp.asarray(table, jnp.float32)]
+    arrays = [reference.pack_scalars(scalars, () if next_k is None else next_k), *flat, last, words, total]
     settings = reference.Settings(
-        bias_correction, clip_all, finite, update_dtype is not None, next_k is not None, g_scale is not None
+        bias_correction, clip_all, finite, update_dtype is not None, next_k is not None
     )
     dtype = jnp.dtype(theta.dtype if update_dtype is None else update_dtype)
-    options = dict(rows=rows, first=first, settings=settings, dtype=dtype, after=len(after))
-    out, new_h, new_last, *new_age = _dispatch.run(
+    options = dict(rows=rows, first=first, settings=settings, dtype=dtype)
+    out, new_h, new_last = _dispatch.run(
         "apply_pass",
         *arrays,
         *after,
@@ -190,5 +157,4 @@ def apply_pass(
         or (None if rows.kept else "no entries are kept"),
         interpret=interpret,
     )
-    aged = None if age is None else new_age[0].reshape(age.shape)
-    return Applied(out.reshape(shape), new_h.reshape(h.shape), new_last, aged)
+    return Applied(out.reshape(shape), new_h.reshape(h.shape), new_last)

@@ -7,9 +7,9 @@ from pallas_kernels._arg_specs import LEAVES, Call, Leaf
 from pallas_kernels.apply_pass.reference import NUM_SCALARS
 
 
-def _make_call_spec(leaf: Leaf, age: bool = False, **options: object) -> Call:
+def _make_call_spec(leaf: Leaf, **options: object) -> Call:
     total = jax.ShapeDtypeStruct((leaf.rows.kept,), jnp.float32)
-    arrays: tuple[jax.ShapeDtypeStruct, ...] = (
+    arrays = (
         leaf.entries(),
         jax.ShapeDtypeStruct(leaf.shape, jnp.float32),
         leaf.entries(),
@@ -18,13 +18,10 @@ def _make_call_spec(leaf: Leaf, age: bool = False, **options: object) -> Call:
         total,
         jax.ShapeDtypeStruct((NUM_SCALARS,), jnp.float32),
     )
-    if age:
-        arrays = (*arrays, jax.ShapeDtypeStruct(leaf.shape, jnp.uint8))
     return Call(arrays, leaf.cut("k", "k_last", "block") | options)
 
 
 APPLY_PASS = {name: _make_call_spec(leaf) for name, leaf in LEAVES.items()} | {
-    "ages": _make_call_spec(LEAVES["mlp_10"], age=True, staleness_power=1.0),
     "literal": _make_call_spec(LEAVES["mlp_10"], bias_correction="none", clip_all=False),
     "momentum": _make_call_spec(LEAVES["odd_tail"], bias_correction="momentum"),
     "update": _make_call_spec(LEAVES["mlp_1"], update_dtype=jnp.float32),

@@ -11,7 +11,7 @@ from pallas_kernels import _pallas
 from pallas_kernels._pallas import pl, plt
 from pallas_kernels._rows import Rows
 from pallas_kernels.apply_pass import reference
-from pallas_kernels.apply_pass.reference import NUM_SCALARS, Settings, older, scalars_of
+from pallas_kernels.apply_pass.reference import NUM_SCALARS, Settings, scalars_of
 from pallas_kernels.moment_pass.reference import semi_updated
 from pallas_kernels.select import pallas as select
 
@@ -36,15 +36,14 @@ def update(
     last: jax.Array,
     words: jax.Array,
     total: jax.Array,
-    *aging: jax.Array,
+    *after: jax.Array,
     rows: Rows,
     first: int | jax.Array,
     settings: Settings,
     dtype: jnp.dtype,
-    after: int,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """Updates one leaf from the sum over workers. Written in place: h, the last mask, theta, age.
+    """Updates one leaf from the sum over workers. Written in place: h, the last mask, theta.
 
     Args:
       packed: from `pack_scalars`.
@@ -54,40 +53,33 @@ def update(
       last: uint32 (words,), where h holds m.
       words: uint32 (words,), this step's mask.
       total: float32 or bfloat16 (>= first + rows.kept,), sum over workers of the payload.
-      *aging: uint8 (size,), ages, and float32 (256,), tau^p for each age; or nothing. Then `after` arrays that are not read,
-        but must be computed before the kernel runs.
+      *after: arrays that are not read, but must be computed before the kernel runs.
       rows: how the leaf is cut and what is kept.
       first: place in `total` of the leaf's first entry.
       settings: what else is static.
       dtype: of the update; of theta where that is written.
-      after: see `aging`.
       interpret: as in `_pallas.call`.
 
     Returns:
-      parameters or update, dtype (size,); h; the mask, see `apply_pass`; age, if given.
+      parameters or update, dtype (size,); h; the mask, see `apply_pass`.
     """
-    aging, waits = aging[: len(aging) - after], aging[len(aging) - after :]
-    ages, table = aging[:1], aging[1:]
     # Parameters are either read beside a new update, or overwritten.
     reads_theta = [theta] if settings.update and theta.size else []
-    reads = [packed, g, words, total, jnp.int32(first), *table, *waits, *reads_theta]
-    in_place = [h, last, *ages] if settings.update else [h, last, *ages, theta]
-    age_outputs = [(rows.size, jnp.uint8) for _ in ages]
-    outputs = [(rows.size, jnp.float32), (rows.words, jnp.uint32), *age_outputs, (rows.size, dtype)]
+    reads = [packed, g, words, total, jnp.int32(first), *after, *reads_theta]
+    in_place = [h, last] if settings.update else [h, last, theta]
+    outputs = [(rows.size, jnp.float32), (rows.words, jnp.uint32), (rows.size, dtype)]
     part, num_warps = cut(rows, settings)
     part_words, parts = part // 32, rows.block // part
 
     def kernel(packed_ref, g_ref, words_ref, total_ref, first_ref, *refs):
-        refs = list(refs)
-        table_refs, refs = refs[: len(table)], refs[len(table) + after :]
+        refs = list(refs[len(after) :])
         theta_ref = refs.pop(0) if reads_theta else None
-        h_ref, last_ref, *age_ref, out_ref = refs
+        h_ref, last_ref, out_ref = refs
         if not settings.update:
             theta_ref = out_ref
         row = lax.div(pl.program_id(0), jnp.int32(parts))
         start = (pl.program_id(0) - row * parts) * part_words
         s = scalars_of([packed_ref[i] for i in range(NUM_SCALARS)])
-        rest = packed_ref[packed.size - 1] * s.rule.rest1 if settings.scaled else s.rule.rest1
         at = _pallas.tile(row, rows, start, part_words)
         inside = at < rows.size
 
@@ -102,16 +94,9 @@ def update(
         place, kept = _pallas.ranks(words, row, rows, before, first_ref[0])
         place = jnp.where(kept, place, 0)  # a constant, which saves a register
         summed = plt.load(total_ref.at[place], mask=kept, other=jnp.zeros((), total_ref.dtype))
-        tau_power = None
-        for ref, power_ref in zip(age_ref, table_refs, strict=True):
-            age = load(ref).astype(jnp.int32)
-            tau_power = plt.load(power_ref.at[age])
-            plt.store(ref.at[at], older(age, kept, s.ok).astype(jnp.uint8), mask=inside)
         had_m = _pallas.unpack_bits(last)
-        m, u = reference.new_moment_and_update(
-            old_h, had_m, summed.astype(jnp.float32), tau_power, s, settings
-        )
-        residual = semi_updated(old_h, g, had_m, s.rule.b1, rest, settings.finite)
+        m, u = reference.new_moment_and_update(old_h, had_m, summed.astype(jnp.float32), s, settings)
+        residual = semi_updated(old_h, g, had_m, s.rule.b1, s.rule.rest1, settings.finite)
         new_h = jnp.where(s.ok, jnp.where(kept, m, residual), old_h)
         plt.store(
             out_ref.at[at], reference.new_parameters(x, u, kept, s, settings, out_ref.dtype), mask=inside
@@ -126,7 +111,7 @@ def update(
             plt.debug_barrier()
         plt.store(last_ref.at[word], jnp.where(s.ok, words, last), mask=word < rows.words)
 
-    new_h, new_last, *new_age_and_out = _pallas.call(
+    new_h, new_last, out = _pallas.call(
         kernel,
         "apply_pass",
         rows.count * parts,
@@ -136,5 +121,4 @@ def update(
         num_warps=num_warps,
         interpret=interpret,
     )
-    *new_age, out = new_age_and_out
-    return out, new_h, new_last, *new_age
+    return out, new_h, new_last

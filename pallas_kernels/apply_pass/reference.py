@@ -14,7 +14,6 @@ from pallas_kernels.compact import reference as compact
 from pallas_kernels.moment_pass.reference import semi_updated
 from pallas_kernels.select.reference import select_words
 
-MAX_AGE = 255
 NUM_SCALARS = 12
 
 
@@ -48,7 +47,6 @@ class Settings:
       finite: off the mask, a gradient that is not finite, or is beyond 2^40, counts as zero.
       update: write -eta (u + lam theta), zero if the step is skipped, instead of the parameters.
       select: write the mask of the next step instead of this one's.
-      scaled: the last of the packed scalars multiplies this worker's gradient.
     """
 
     bias_correction: str = "both"
@@ -56,27 +54,19 @@ class Settings:
     finite: bool = False
     update: bool = False
     select: bool = False
-    scaled: bool = False
 
 
 def new_moment_and_update(
-    h: jax.Array,
-    had_m: jax.Array,
-    total: jax.Array,
-    tau_power: jax.Array | None,
-    s: Scalars,
-    settings: Settings,
+    h: jax.Array, had_m: jax.Array, total: jax.Array, s: Scalars, settings: Settings
 ) -> tuple[jax.Array, jax.Array]:
     """Returns AdamS's (m_t, u_t), which count only where this step's mask keeps an entry. The kernel calls it too.
 
-    `h` holds m_{t-1} where `had_m`, and `total` is the payload's sum over the workers. The gradient that enters v is
-    divided by `tau_power`, if there is one.
+    `h` holds m_{t-1} where `had_m`, and `total` is the payload's sum over the workers.
     """
     mean = total * s.scale
     clipped = s.clip * mean
     in_m = clipped if settings.clip_all else mean
-    in_v = clipped if tau_power is None else clipped / tau_power
-    return adams(in_m, jnp.where(had_m, h, 0.0), in_v, s.rule, settings.bias_correction)
+    return adams(in_m, jnp.where(had_m, h, 0.0), clipped, s.rule, settings.bias_correction)
 
 
 def new_parameters(
@@ -95,11 +85,6 @@ def new_parameters(
     decayed = x - s.decay * x
     new = jnp.where(kept, decayed + -s.eta * u, decayed).astype(dtype)
     return jnp.where(s.ok, new, theta)
-
-
-def older(age: jax.Array, kept: jax.Array, ok: jax.Array) -> jax.Array:
-    """Returns the number of steps since each entry was sent, after this step."""
-    return jnp.where(ok, jnp.where(kept, 0, jnp.minimum(age + 1, MAX_AGE)), age)
 
 
 def scalars_of(packed: Iterable[jax.Array]) -> Scalars:
@@ -121,30 +106,26 @@ def update(
     last: jax.Array,
     words: jax.Array,
     total: jax.Array,
-    *aging: jax.Array,
+    *after: jax.Array,
     rows: Rows,
     first: int | jax.Array,
     settings: Settings,
     dtype: jnp.dtype,
-    after: int,
 ) -> tuple[jax.Array, ...]:
-    """Updates one leaf like `pallas.update`, and returns (parameters or update, h, mask[, age]).
+    """Updates one leaf like `pallas.update`, and returns (parameters or update, h, mask).
 
     `last` and `words` are the packed masks of the last step and of this one, and `total[first:]` has the kept entries' sums.
-    `aging` is empty or (ages, step length by age), followed by `after` arrays that only order the kernels.
+    The arrays in `after` only order the kernels.
     """
     s = scalars_of(packed[:NUM_SCALARS])
-    g_weight = packed[-1] * s.rule.rest1 if settings.scaled else s.rule.rest1
-    aging = aging[: len(aging) - after]
     mask = unpack(words, rows.size)
     kept = compact.scatter(jnp.zeros((rows.size,), bool), jnp.ones((rows.kept,), bool), words, rows=rows)
     kept_sums = jax.lax.dynamic_slice_in_dim(total, first, rows.kept).astype(jnp.float32)
     dense_sums = compact.scatter(jnp.zeros((rows.size,), jnp.float32), kept_sums, words, rows=rows)
     holds_m = unpack(last, rows.size)
-    age, tau_power = (aging[0].astype(jnp.int32), aging[1][aging[0]]) if aging else (None, None)
     x = theta if theta.size or not settings.update else None
-    m, u = new_moment_and_update(h, holds_m, dense_sums, tau_power, s, settings)
-    residual = semi_updated(h, g.astype(jnp.float32), holds_m, s.rule.b1, g_weight, settings.finite)
+    m, u = new_moment_and_update(h, holds_m, dense_sums, s, settings)
+    residual = semi_updated(h, g.astype(jnp.float32), holds_m, s.rule.b1, s.rule.rest1, settings.finite)
     new_h = jnp.where(s.ok, jnp.where(kept, m, residual), h)
     out = new_parameters(x, u, kept, s, settings, dtype)
     if settings.select:  # the two scalars after the usual ones are k of a full row and of the last
@@ -152,5 +133,4 @@ def update(
         new_last = jnp.where(s.ok, select_words(residual, k, rows=rows), pack(mask))
     else:
         new_last = pack(jnp.where(s.ok, mask, holds_m))
-    new_age = [] if age is None else [older(age, kept, s.ok).astype(jnp.uint8)]
-    return out, new_h, new_last, *new_age
+    return out, new_h, new_last

@@ -48,13 +48,6 @@ def adams(
     (m_{t-1} and m_t, both by 1 - b1^t).
     """
     m = c.b1 * m_prev + c.rest1 * g
-    return m, direction(m, m_prev, g_in_v, c, bias_correction)
-
-
-def direction(
-    m: jax.Array, m_prev: jax.Array, g_in_v: jax.Array, c: Coefficients, bias_correction: str
-) -> jax.Array:
-    """Computes the update u_t from m_t, m_{t-1} and the gradient that enters v."""
     m_hat, m_prev_hat = m, m_prev
     if bias_correction != "none":
         m_hat = m / c.m_part
@@ -63,4 +56,4 @@ def direction(
     v = c.b2 * jnp.square(m_prev_hat) + c.rest2 * jnp.square(g_in_v)
     if bias_correction == "both":
         v = v * c.v_scale
-    return m_hat / (jnp.sqrt(v) + c.eps)
+    return m, m_hat / (jnp.sqrt(v) + c.eps)

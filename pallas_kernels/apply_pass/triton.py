@@ -15,7 +15,7 @@ from pallas_kernels import _triton
 from pallas_kernels._rows import Rows
 from pallas_kernels._triton_rows import keeps, load_words, popcount, ranks, tile, unpack_bits
 from pallas_kernels.apply_pass.pallas import cut
-from pallas_kernels.apply_pass.reference import MAX_AGE, NUM_SCALARS, Settings
+from pallas_kernels.apply_pass.reference import NUM_SCALARS, Settings
 from pallas_kernels.moment_pass.triton import semi_updated
 from pallas_kernels.select.triton import largest
 
@@ -46,8 +46,6 @@ def apply_pass(
     total_ptr,
     first_ptr,
     theta_ptr,
-    table_ptr,
-    age_ptr,
     h_ptr,
     last_ptr,
     out_ptr,
@@ -57,15 +55,12 @@ def apply_pass(
     update: tl.constexpr,
     select: tl.constexpr,
     has_theta: tl.constexpr,
-    has_age: tl.constexpr,
-    max_age: tl.constexpr,
     size: tl.constexpr,
     count: tl.constexpr,
     k: tl.constexpr,
     k_last: tl.constexpr,
     block: tl.constexpr,
     part: tl.constexpr,
-    scaled: tl.constexpr = False,
 ):
     # A program updates `part` entries of one row. `packed_ptr` holds ok, scale, clip, eta and decay, then from index 5 on
     # the `Coefficients`; see `reference.pack_scalars`.
@@ -95,18 +90,9 @@ def apply_pass(
     ok = tl.load(packed_ptr) > 0
     ghat = total * tl.load(packed_ptr + 1)
     clipped = tl.load(packed_ptr + 2) * ghat
-    in_v = clipped
-    if has_age:
-        age = tl.load(age_ptr + at, mask=inside, other=0).to(tl.int32)
-        in_v = clipped / tl.load(table_ptr + age)
-        older = tl.where(kept, 0, tl.minimum(age + 1, max_age))
-        tl.store(age_ptr + at, tl.where(ok, older, age).to(tl.uint8), mask=inside)
     m_prev = tl.where(had_m, h, 0.0)
-    m, u = adams(clipped if clip_all else ghat, m_prev, in_v, packed_ptr + 5, bias_correction)
-    g_weight = tl.load(packed_ptr + 6)  # 1 - b1
-    if scaled:
-        g_weight *= tl.load(packed_ptr + num_scalars + (2 if select else 0))
-    off_mask = semi_updated(h, g, had_m, tl.load(packed_ptr + 5), g_weight, finite)
+    m, u = adams(clipped if clip_all else ghat, m_prev, clipped, packed_ptr + 5, bias_correction)
+    off_mask = semi_updated(h, g, had_m, tl.load(packed_ptr + 5), tl.load(packed_ptr + 6), finite)
     new_h = tl.where(ok, tl.where(kept, m, off_mask), h)
 
     eta, decay = tl.load(packed_ptr + 3), tl.load(packed_ptr + 4)
@@ -140,16 +126,14 @@ def update(
     last: jax.Array,
     words: jax.Array,
     total: jax.Array,
-    *aging: jax.Array,
+    *after: jax.Array,
     rows: Rows,
     first: int | jax.Array,
     settings: Settings,
     dtype: jnp.dtype,
-    after: int,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
     """Updates one leaf like `pallas.update`, by the Triton kernel."""
-    ages, waits = aging[: len(aging) - after], aging[len(aging) - after :]
     part, num_warps = cut(rows, settings)
     constants: dict[str, Any] = {
         "bias_correction": settings.bias_correction,
@@ -158,36 +142,25 @@ def update(
         "update": settings.update,
         "select": settings.select,
         "has_theta": bool(theta.size),
-        "has_age": bool(ages),
-        "max_age": MAX_AGE,
         "size": rows.size,
         "count": rows.count,
         "k": rows.k,
         "k_last": rows.keeps_last,
         "block": rows.block,
         "part": part,
-        "scaled": settings.scaled,
     }
-    state = [*ages[:1], h, last]
-    *new_age, new_h, new_last, out = _triton.call(
+    state = [h, last]
+    new_h, new_last, out = _triton.call(
         apply_pass,
         "apply_pass",
         rows.count * (rows.block // part),
-        [
-            packed,
-            g,
-            words,
-            total,
-            jnp.int32(first),
-            theta if settings.update and theta.size else None,
-            *(ages[1:] or (None, None)),  # without ages, neither table_ptr nor age_ptr is used
-        ],
+        [packed, g, words, total, jnp.int32(first), theta if settings.update and theta.size else None],
         [*((x.size, x.dtype) for x in state), (rows.size, dtype)],
         constants=constants,
         into=dict(enumerate(state if settings.update else [*state, theta])),
-        after=waits,
+        after=after,
         num_warps=num_warps,
         registers=255 if settings.select else 96,
         interpret=interpret,
     )
-    return out, new_h, new_last, *new_age
+    return out, new_h, new_last

@@ -42,7 +42,6 @@ def moment_pass(
     dtype: DTypeLike | None = jnp.float32,
     into: jax.Array | int | None = None,
     first: int | jax.Array = 0,
-    g_scale: jax.Array | float | None = None,
     implementation: str | None = None,
     interpret: bool = False,
 ) -> tuple[jax.Array, jax.Array | None]:
@@ -67,7 +66,6 @@ def moment_pass(
       into: dtype (M,), a buffer for many leaves, into which the payload is written, in place if possible. Or M: a new
         buffer, undefined elsewhere.
       first: place in `into` of the payload's first entry.
-      g_scale: a number or float32 () that multiplies g, such as a clip factor. The squares are of g itself.
       implementation: None, "xla", "pallas" or "triton", see `pallas_kernels`.
       interpret: run the named kernel on any device, slowly; for tests.
 
@@ -90,7 +88,6 @@ def moment_pass(
     h, g, last, words = (jnp.asarray(x) for x in (h, g, last, words))
     rows = Rows(h.size, block, k, k_last)
     rest = jnp.asarray(1 - b1, jnp.float32).reshape(1)
-    rest = rest if g_scale is None else jnp.append(rest, jnp.asarray(g_scale, jnp.float32))
     arrays = (*_check_and_flatten(h, g, last, rows), words, rest)
     check_words(words, rows)
     buffer = rows.kept if into is None else into
@@ -128,7 +125,6 @@ def select_moment(
     num_rows: int,
     block: int = BLOCK,
     finite: bool = False,
-    g_scale: jax.Array | float | None = None,
     implementation: str | None = None,
     interpret: bool = False,
 ) -> jax.Array:
@@ -138,7 +134,7 @@ def select_moment(
     Read once: h and g of the window. Nothing is communicated; the window holds the rows that this worker owns.
 
     Args:
-      h, g, last, b1, block, g_scale, implementation, interpret: as for `moment_pass`.
+      h, g, last, b1, block, implementation, interpret: as for `moment_pass`.
       k: int32 (num_rows,), entries kept in each row of the window, 0 <= k <= block.
       first_row: int32 () >= 0, may be traced: where the window starts. Rows behind the last one are empty.
       num_rows: rows of the window.
@@ -166,8 +162,7 @@ def select_moment(
         raise ValueError(
             f"k must be int32 ({num_rows},), one for each row of the window, got {k.dtype} {k.shape}."
         )
-    rest = 1 - b1 if g_scale is None else g_scale * (1 - b1)
-    rates = jnp.stack([jnp.asarray(b1, jnp.float32), jnp.asarray(rest, jnp.float32)])
+    rates = jnp.stack([jnp.asarray(b1, jnp.float32), jnp.asarray(1 - b1, jnp.float32)])
     options = dict(rows=rows, num_rows=num_rows, finite=finite)
     return _dispatch.run(
         "select_moment",

@@ -40,7 +40,7 @@ def payload(
       g: float32 or bfloat16 (size,).
       last: uint32 (words,), where h holds m.
       words: uint32 (words,), the entries to take.
-      rest: float32 (1,), 1 - b1; or (2,), with a factor for g after that.
+      rest: float32 (1,), 1 - b1.
       *buffer: dtype (size,), at most one: the payload is written into it.
       rows: how the leaf is cut and what is kept.
       size: entries of the buffer that is written, at least first + rows.kept.
@@ -66,7 +66,6 @@ def payload(
             ref[row] = jnp.sum(jnp.sum(g * g, axis=1))
         start = first_ref[0]
         place, kept = _pallas.ranks(words, row, rows, first=start)
-        g = g if rest.size == 1 else rest_ref[1] * g
         taken = (g + e / rest_ref[0]).astype(payload_ref.dtype)
         plt.store(payload_ref.at[place], taken, mask=kept)
         _pallas.fill_rest(payload_ref, words, row, rows, 0, start)

@@ -46,7 +46,7 @@ def payload(
 ) -> tuple[jax.Array, ...]:
     """Gathers the payload, and optionally each row's sum of squares, like `pallas.payload`."""
     g32 = g.astype(jnp.float32)
-    taken = (g32 if rest.size == 1 else rest[1] * g32) + jnp.where(unpack(last, rows.size), 0.0, h) / rest[0]
+    taken = g32 + jnp.where(unpack(last, rows.size), 0.0, h) / rest[0]
     kept = compact.compact(taken, words, rows=rows).astype(dtype)
     target = buffer[0] if buffer else jnp.zeros((size,), dtype)
     out = kept if size == rows.kept else lax.dynamic_update_slice(target, kept, (first,))

@@ -45,7 +45,6 @@ def moment_pass(
     k_last: tl.constexpr,
     block: tl.constexpr,
     slots: tl.constexpr,
-    scaled: tl.constexpr = False,
 ):
     # One program gathers g + e / (1-b1) on the mask of one row. `pallas.payload` describes the buffers.
     row = tl.program_id(0)
@@ -58,8 +57,6 @@ def moment_pass(
     if squares:
         tl.store(squares_ptr + row, tl.sum(g * g))
     rank, keep = ranks(words), keeps(row, count, k, k_last)
-    if scaled:
-        g *= tl.load(rest_ptr + 1)
     taken = g + e / tl.load(rest_ptr)
     start = payload_ptr + tl.load(first_ptr) + row * k
     tl.store(start + rank, taken.to(payload_ptr.dtype.element_ty), mask=bits & (rank < keep))
@@ -92,7 +89,6 @@ def payload(
         "k_last": rows.keeps_last,
         "block": rows.block,
         "slots": triton.next_power_of_2(rows.k),
-        "scaled": rest.size > 1,
     }
     return tuple(
         _triton.call(

@@ -58,19 +58,11 @@ class Op:
 
 
 def apply_with(
-    theta: Any,
-    h: Any,
-    g: Any,
-    last: Any,
-    words: Any,
-    total: Any,
-    numbers: Any,
-    age: Any = None,
-    **options: Any,
+    theta: Any, h: Any, g: Any, last: Any, words: Any, total: Any, numbers: Any, **options: Any
 ) -> tuple[Any, ...]:
     ok, scale, clip, eta, decay, *rule = numbers
     scalars = Scalars(ok, scale, clip, eta, decay, Coefficients(*rule))
-    return apply_pass(theta, h, g, last, words, total, scalars=scalars, age=age, **options)
+    return apply_pass(theta, h, g, last, words, total, scalars=scalars, **options)
 
 
 # The specs have the b1 of training, which is no power of two.
@@ -88,7 +80,7 @@ def _first(call: Call) -> dict[int, int]:
 
 def _follows_apply(call: Call) -> dict[int, int]:
     theta = {} if "update_dtype" in call.static else {0: 0}
-    return theta | {1: 1, 3: 2} | ({7: 3} if len(call.arrays) > 7 else {})
+    return theta | {1: 1, 3: 2}
 
 
 def rows_of(call: Call, size: int) -> Rows:
@@ -147,12 +139,11 @@ def _of_moment(call: Call, key: jax.Array) -> tuple[Any, ...]:
 
 
 def _of_apply(call: Call, key: jax.Array) -> tuple[Any, ...]:
-    theta, h, g, _, _, total, _, *age = call.arrays
+    theta, h, g, _, _, total, _ = call.arrays
     keys, rows = _keys(key), rows_of(call, h.size)
-    ages = [jax.random.randint(next(keys), a.shape, 0, 256, jnp.int32).astype(jnp.uint8) for a in age]
     buffers = [values(next(keys), a) for a in (theta, h, g)]
     masks = [mask_of(next(keys), rows) for _ in range(2)]
-    return *buffers, *masks, values(next(keys), total), jnp.asarray(NUMBERS, jnp.float32), *ages
+    return *buffers, *masks, values(next(keys), total), jnp.asarray(NUMBERS, jnp.float32)
 
 
 def _size(*arrays: Any) -> int:
@@ -209,11 +200,11 @@ def _moved_select_moment(call: Call) -> float:
 
 
 def _moved_apply(call: Call) -> float:
-    """Counts reads of g, h, theta, ages, two masks and payload, and writes of h, theta (or the update), ages and a mask."""
-    theta, h, g, last, words, total, _, *age = call.arrays
+    """Counts reads of g, h, theta, two masks and payload, and writes of h, theta (or the update) and a mask."""
+    theta, h, g, last, words, total, _ = call.arrays
     out = call.static.get("update_dtype")
     written = _size(theta) if out is None else theta.size * jnp.dtype(out).itemsize
-    return _size(theta, h, g, last, words, total, *age) + written + _size(h, last, *age)
+    return _size(theta, h, g, last, words, total) + written + _size(h, last)
 
 
 def _compress_pass(

@@ -25,10 +25,7 @@ BLOCKS = [1 << n for n in range(MIN_BLOCK.bit_length() - 1, MAX_KERNEL_BLOCK.bit
 def calls(block: int) -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
     """Function, call, and the arguments that it replaces. Triton's layouts follow dtypes and whether a size is even."""
     even, odd = Leaf((1024, 1536), 0.1, block=block), Leaf((1001, 37), 0.1, "bfloat16", block)
-    for call in (
-        apply_specs._make_call_spec(even),
-        apply_specs._make_call_spec(odd, age=True, staleness_power=1.0),
-    ):
+    for call in map(apply_specs._make_call_spec, (even, odd)):
         yield compile_kernels.apply_with, call, compile_kernels.in_place(compile_kernels.apply_with, call)
     if gpu.no_kernel(block, even.size, block) is None:
         for leaf in (Leaf(even.shape, 1.0, block=block), Leaf(odd.shape, 32 / block, "bfloat16", block)):

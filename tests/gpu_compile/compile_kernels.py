@@ -30,7 +30,7 @@ from tests.gpu_compile.hlo import entry_operations
 def apply_with(*arrays: Any, **options: Any) -> Any:
     out: Any = _calls.apply_with(*arrays, **options)
     # JAX gives the memory of a donated argument to the first result that it fits: h's not to an update.
-    return out if "update_dtype" not in options else (out.h, out.last, out.age, out.out)
+    return out if "update_dtype" not in options else (out.h, out.last, out.out)
 
 
 # What is called, the name of its kernel, and with what.
@@ -65,11 +65,11 @@ def shapes(specs: dict[str, Call]) -> dict[str, Call]:
 
 
 def in_place(function: Any, call: Call) -> tuple[int, ...]:
-    """The arguments that a kernel replaces, which are donated: of apply_pass theta, h, the last mask and the ages."""
+    """The arguments that a kernel replaces, which are donated: of apply_pass theta, h and the last mask."""
     if function is not apply_with:
         return ()
     theta = () if "update_dtype" in call.static else (0,)
-    return (*theta, 1, 3, *range(7, len(call.arrays)))
+    return (*theta, 1, 3)
 
 
 def sharded(mesh: Mesh, check_vma: bool, twin: str) -> Any:

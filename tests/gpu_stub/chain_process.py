@@ -9,11 +9,11 @@ import optax
 import scape_jax
 
 implementation = sys.argv[1] if sys.argv[1:] else None
-# With ages, the kernel writes three buffers in place beside a new one.
+# The kernel writes two buffers in place beside a new one.
 scape = scape_jax.scape(
     0.01,
     block_size=256,
-    rule="compensated",
+    rule="paper",
     density_warmup_steps=0,
     clip_norm=0.05,
     axis_name="data",

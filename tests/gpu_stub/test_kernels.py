@@ -37,7 +37,7 @@ def test_the_kernels_of_the_newest_jax(machine):
 
 
 @long
-def test_triton_writes_ages_in_place_beside_a_new_update(machine):
+def test_triton_writes_its_state_in_place_beside_a_new_update(machine):
     if not deviceless.has_own_plugin():
         pytest.skip("the kernels in Triton need the GPU compiler of this very JAX")
     machine.devices = 2

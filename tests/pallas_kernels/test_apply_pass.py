@@ -39,50 +39,44 @@ NUMBERS = {
 SETTINGS = {
     "parameters": {},
     "literal": {"bias_correction": "none", "clip_all": False},
-    "momentum": {"bias_correction": "momentum", "staleness_power": 1.0},
+    "momentum": {"bias_correction": "momentum"},
     "update": {"update_dtype": "float32"},
     "bare update": {"update_dtype": "bfloat16", "theta": None, "bias_correction": "none"},
-    "bfloat16": {"theta": jnp.bfloat16, "g": jnp.bfloat16, "staleness_power": 0.5},
+    "bfloat16": {"theta": jnp.bfloat16, "g": jnp.bfloat16},
 }
 
 
-def arrays_of(rows, seed, theta=jnp.float32, g=jnp.float32, staleness_power=0.0, **_):
-    """theta, h, g, total and ages of one leaf; total starts at 5."""
+def arrays_of(rows, seed, theta=jnp.float32, g=jnp.float32, **_):
+    """theta, h, g and total of one leaf; total starts at 5."""
     rng = np.random.default_rng(seed)
     draw = lambda n, dtype=np.float32: rng.standard_normal(n).astype(np.float32).astype(dtype)  # noqa: E731
-    ages = np.array([0, 1, 7, 254, 255], np.uint8)[rng.integers(0, 5, rows.size)]
     return {
         "theta": None if theta is None else draw(rows.size, theta),
         "h": draw(rows.size),
         "g": draw(rows.size, g),
         "total": draw(5 + rows.kept + 3),
-        "age": ages if staleness_power else None,
     }
 
 
-def call(theta, h, g, last, words, total, age, ok, numbers, *, rows, static, **options):
+def call(theta, h, g, last, words, total, ok, numbers, *, rows, static, **options):
     cut = cut_of(rows)
     rule = op.coefficients(numbers["step"], **{name: numbers[name] for name in ("b1", "b2", "eps")})
     first_four = {name: numbers[name] for name in ("scale", "clip", "eta", "decay")}
     scalars = op.Scalars(ok=ok, rule=rule, **first_four)
     settings = {name: x for name, x in static if name not in ("theta", "g")}
     k = cut.pop("k")
-    return op.apply_pass(
-        theta, h, g, last, words, total, k, scalars, first=5, age=age, **cut, **settings, **options
-    )
+    return op.apply_pass(theta, h, g, last, words, total, k, scalars, first=5, **cut, **settings, **options)
 
 
 def run(form, rows, static, arrays, last, words, ok):
     function = jitted(call, form, rows=rows, static=tuple(static.items()))
     numbers = {name: np.float32(x) for name, x in NUMBERS.items()}
     a = arrays
-    return function(a["theta"], a["h"], a["g"], last, words, a["total"], a["age"], np.float32(ok), numbers)
+    return function(a["theta"], a["h"], a["g"], last, words, a["total"], np.float32(ok), numbers)
 
 
-def numpy_step(
-    arrays, had_m, mask, rows, bias_correction="both", clip_all=True, staleness_power=0.0, **static
-):
-    """(parameters or update, h, age) in float64, from the paper's lines."""
+def numpy_step(arrays, had_m, mask, rows, bias_correction="both", clip_all=True, **static):
+    """(parameters or update, h) in float64, from the paper's lines."""
     a, n = {k: None if x is None else x.astype(np.float64) for k, x in arrays.items()}, NUMBERS
     cut = (rows.block, rows.k, rows.keeps_last)
     there = a["total"][5 : 5 + rows.kept]
@@ -90,19 +84,17 @@ def numpy_step(
     ghat = numpy_scatter(np.zeros(rows.size), there, mask, *cut) * n["scale"]
     m_prev, e = np.where(had_m, a["h"], 0), np.where(had_m, 0, a["h"])
     clipped = n["clip"] * ghat
-    in_v = clipped / (a["age"] + 1) ** staleness_power if staleness_power else clipped
     m = n["b1"] * m_prev + (1 - n["b1"]) * (clipped if clip_all else ghat)
     first, second = 1 - n["b1"] ** n["step"], 1 - n["b2"] ** n["step"]
     m_hat = m if bias_correction == "none" else m / first
     in_root = m_prev / first if bias_correction == "momentum" else m_prev
-    v = n["b2"] * in_root**2 + (1 - n["b2"]) * in_v**2
+    v = n["b2"] * in_root**2 + (1 - n["b2"]) * clipped**2
     u = m_hat / (np.sqrt(v / second if bias_correction == "both" else v) + n["eps"])
     h = np.where(kept, m, n["b1"] * m_prev + (1 - n["b1"]) * a["g"] + e)
-    age = None if a["age"] is None else np.where(kept, 0, np.minimum(a["age"] + 1, 255)).astype(np.uint8)
     theta = 0 if a["theta"] is None else a["theta"]
     if "update_dtype" in static:
-        return -n["eta"] * (np.where(kept, u, 0) + n["decay"] * theta), h, age
-    return theta - n["decay"] * theta - n["eta"] * np.where(kept, u, 0), h, age
+        return -n["eta"] * (np.where(kept, u, 0) + n["decay"] * theta), h
+    return theta - n["decay"] * theta - n["eta"] * np.where(kept, u, 0), h
 
 
 def some_masks(rows, seed=0):
@@ -115,14 +107,12 @@ def check(form, rows, static, had_m, mask, seed=0, words=None):
     arrays = arrays_of(rows, seed, **static)
     words = numpy_pack(mask) if words is None else words
     got = run(form, rows, static, arrays, numpy_pack(had_m), words, 1)
-    out, h, age = numpy_step(arrays, had_m, mask, rows, **static)
+    out, h = numpy_step(arrays, had_m, mask, rows, **static)
     kind = "bf16" if got.out.dtype == jnp.bfloat16 else "f32"
     # Sums of a few float32 terms that may cancel.
     assert_close(got.out, out, kind, terms=16, dtype=got.out.dtype)
     assert_close(got.h, h, terms=16, dtype=jnp.float32)
     assert_bit_equal(np.asarray(got.last), numpy_pack(mask))
-    if age is not None:
-        assert_bit_equal(np.asarray(got.age), age)
 
 
 @pytest.mark.sampled
@@ -175,8 +165,6 @@ def test_a_skipped_step_changes_no_bit(form, name, data):
         assert_bit_equal(np.asarray(got.out), arrays["theta"])
     assert_bit_equal(np.asarray(got.h), arrays["h"])
     assert_bit_equal(np.asarray(got.last), numpy_pack(had_m))
-    if arrays["age"] is not None:
-        assert_bit_equal(np.asarray(got.age), arrays["age"])
 
 
 @pytest.mark.long
@@ -203,7 +191,7 @@ def test_the_kernel_stays_inside_its_buffers(kernel):
     """Behind every buffer stands what must not change, or must have no influence."""
     rows = CUTS[4]
     had_m, mask = some_masks(rows)
-    arrays = arrays_of(rows, 0, staleness_power=1.0)
+    arrays = arrays_of(rows, 0)
     rule = op.coefficients(np.float32(3), b1=0.9, b2=0.95, eps=1e-8)
     packed = op.reference.pack_scalars(op.Scalars(1, 0.25, 0.5, 0.1, 0.01, rule))
     kernel = functools.partial(
@@ -212,19 +200,15 @@ def test_the_kernel_stays_inside_its_buffers(kernel):
         first=5,
         settings=op.reference.Settings(),
         dtype=jnp.dtype(jnp.float32),
-        after=0,
         interpret=True,
     )
-    table = np.arange(1, 257, dtype=np.float32)
     masks = [numpy_pack(m) for m in (had_m, mask)]
     names = ("theta", "h", "g")
-    want = kernel(packed, *(arrays[n] for n in names), *masks, arrays["total"], arrays["age"], table)
+    want = kernel(packed, *(arrays[n] for n in names), *masks, arrays["total"])
     behind = [wide(arrays[n], x) for n, x in zip(names, (7, 8, np.nan), strict=True)]
     ones = 0xFFFFFFFF
-    got = kernel(
-        packed, *behind, *(wide(m, ones) for m in masks), arrays["total"], wide(arrays["age"], 9), table
-    )
-    for one, other, rest in zip(got, want, (7, 8, ones, 9), strict=True):
+    got = kernel(packed, *behind, *(wide(m, ones) for m in masks), arrays["total"])
+    for one, other, rest in zip(got, want, (7, 8, ones), strict=True):
         assert_bit_equal(np.asarray(one), wide(np.asarray(other), rest))
 
 
@@ -241,7 +225,7 @@ def test_empty_input_gives_empty_output():
         op.coefficients(1, b1=0, b2=0, eps=0),
     )
     got = op.apply_pass(leaf, leaf, leaf, mask, mask, np.zeros(0), 3, op.Scalars(1, 1, 1, 1, 0, rule))
-    assert (got.out.shape, got.h.shape, got.last.shape, got.age) == ((0, 10), (0, 10), (0,), None)
+    assert (got.out.shape, got.h.shape, got.last.shape) == ((0, 10), (0, 10), (0,))
 
 
 @pytest.mark.parametrize(
@@ -250,9 +234,6 @@ def test_empty_input_gives_empty_output():
         ({"theta": np.zeros(69, np.float32)}, "theta must be floating-point with 70 entries"),
         ({"theta": None}, "Give update_dtype"),
         ({"total": np.zeros(9, np.float32)}, r"total must have at least first \+ 10 entries"),
-        ({"staleness_power": 1.0}, "needs the ages"),
-        ({"step_lengths": np.ones(256)}, "Pass age= with it"),
-        ({"age": np.zeros(70, np.int32)}, "age must be uint8 with 70 entries"),
         ({"bias_correction": "all"}, "bias_correction must be one of"),
     ],
 )

@@ -24,10 +24,12 @@ from tests.helpers import long, make_mesh
 pytest.importorskip("triton")
 pytestmark = long
 ROOT, OPTIONS = str(Path(pallas_kernels.__file__).parent), dict(implementation="triton", axis_name="data")
-SCAPE = functools.partial(scape_jax.scape, 0.1, weight_decay=0.1, density_warmup_steps=0, **OPTIONS)
+SCAPE = functools.partial(
+    scape_jax.scape, 0.1, rule="paper", weight_decay=0.1, density_warmup_steps=0, **OPTIONS
+)
 METHODS = {
     "compress": (2, lambda: scape_jax.compress(**OPTIONS)),
-    "scape": (2, lambda: SCAPE(rule="compensated", skip_nonfinite=False)),
+    "scape": (2, lambda: SCAPE(skip_nonfinite=False)),
     "scape, one worker": (1, SCAPE),
     "onebit": (2, lambda: scape_jax.onebit(0.1, 0.25, skip_nonfinite=False, **OPTIONS)),
 }
