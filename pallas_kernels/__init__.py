@@ -3,17 +3,16 @@
     folder        serves                      kernels for    does
     moment_pass   SCAPE                       GPU            before the exchange: the payload, and the next mask
     apply_pass    SCAPE                       GPU            after the exchange: moment, residual and parameters
-    select        SCAPE, top-k                GPU            the top k of each row, as a mask
-    compact       SCAPE, top-k                GPU            masks to positions and back
+    select        SCAPE, top-k, SPICE         GPU            the top k of each row, as a mask
+    compact       SCAPE, top-k, SPICE         GPU            masks to positions and back
     bits          SCAPE, top-k                none           packs and unpacks masks
-    masked        SCAPE                       CPU            all of these passes
+    masked        SPICE                       CPU            the top k of each row, as a mask and as positions
     one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
     _compress     compress                    GPU            projects, quantizes, decodes and updates the residual
     dense_pass    AdamW, AdamS                CPU            the update
     _gram         whitening                   CPU            a matrix times its transpose
     _whiten       whitening                   CPU            the whole step of a small matrix
     decoder       the trainer's models        CPU            attention, norms, products and the loss
-    bits          SCAPE, top-k                none           packs and unpacks masks
 
 `touched.py` and `few_bits.py` are plain JAX for messages of few bits: which rows have a gradient, and codes of 1 to 4 bits.
 

@@ -147,8 +147,7 @@ def check_int32_indexable(params: Params, sent_by_one: Callable[[int], int]) -> 
 def _top_k_per_chunk(x: jax.Array, k: int, chunk: int) -> tuple[jax.Array, jax.Array]:
     """Selects the k largest |x| of each chunk, and returns them as a packed mask and as column indices."""
     if masked.LIBRARY.takes(x):
-        words = masked.select_rows(x, k, block=chunk)
-        return words, masked.index_rows(words, x.size, k, block=chunk)
+        return masked.top_k(x, k, block=chunk)
     # The GPU kernels do not run under the vmap of workers that share a device.
     options: dict[str, Any] = {"block": chunk, "implementation": "xla" if is_shared() else None}
     words = select_rows(x, k, **options)

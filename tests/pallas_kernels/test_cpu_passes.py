@@ -1,4 +1,4 @@
-"""The CPU kernels of SCAPE, AdamW and AdamS against their plain forms."""
+"""The CPU kernels of SPICE, AdamW and AdamS against their plain forms."""
 
 import functools
 import shutil
@@ -10,15 +10,10 @@ import pytest
 
 import scape_jax
 from pallas_kernels import dense_pass, masked
-from pallas_kernels._rows import Rows
 from tests.helpers import assert_bit_equal, assert_close
 
 pytestmark = pytest.mark.skipif(not shutil.which("cc"), reason="there is no C compiler")
 WORKERS, OK = 3, np.array([True, False, True])
-# The last one is enough for several threads.
-SIZES = pytest.mark.parametrize(
-    "rows", [Rows(75, 32, 20, 3), Rows(12 * 8192 + 1001, 8192, 820, 100)], ids=["tiny", "long"]
-)
 
 
 @pytest.fixture
@@ -37,62 +32,26 @@ def both_ways(monkeypatch):
     return run
 
 
-def leaves(rows):
-    """h, g and two masks of each worker. Small whole numbers are exact and tie; most rows have the wrong number of bits."""
-    rng = np.random.default_rng(0)
-    h, g = rng.integers(-20, 21, (2, WORKERS, rows.size)).astype(np.float32)
-    bits = rng.random((2, WORKERS, 32 * rows.words)) < rows.k / rows.block
-    # As in a run. Only such rows are packed in vectors.
-    bits[..., : rows.block] = rng.permutation(rows.block) < rows.k
-    return h, g, *np.packbits(bits, axis=-1, bitorder="little").view(np.uint32)
-
-
 @pytest.mark.sampled
-@SIZES
-def test_masked_passes_match_xla(rows, both_ways):
-    def passes(h, g, last, words, ok):
-        m, sent, squares = masked.take(h, g, last, words, rows, b1=0.75, checks=True)
-        columns = masked.index_rows(words, rows.size, rows.k, block=rows.block)
-        return (
-            (m, sent, squares, masked.take_bytes(abs(h), words, rows)),
-            (columns, masked.mask_rows(columns, rows.size, block=rows.block)),
-            masked.put(h, g, last, words, sent, rows, b1=0.75, finite=False, ok=ok),
-            [
-                masked.move(h, words, sent, rows, eta=0.5, lam=0.25, ok=ok, change=change)
-                for change in (False, True)
-            ],
-            [
-                masked.replace(h.astype(kind), words, g[: rows.kept], rows, ok=ok)
-                for kind in ("bfloat16", "float32")
-            ],
-        )
-
-    assert_close(*both_ways(jax.vmap(passes), *leaves(rows), OK), "exact")
+@pytest.mark.parametrize(("block", "k"), [(32, 0), (32, 32), (8192, 820)])
+def test_top_k_with_ties_and_non_finite_values(block, k, both_ways):
+    """The long rows are enough for several threads. One row has fewer numbers than it keeps."""
+    x = np.random.default_rng(0).integers(-20, 21, (WORKERS, 13 * block)).astype(np.float32)
+    x[:, 3::11], x[:, 5::13], x[1, 2:block], x[2] = np.nan, -np.inf, np.nan, np.sin(np.arange(13 * block))
+    assert_bit_equal(*both_ways(jax.vmap(functools.partial(masked.top_k, k=k, block=block)), x))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("rows", "finite"), [(Rows(75, 32), False), (Rows(2 * 8192 + 1001, 8192), True)])
-def test_selection_with_ties_and_a_non_finite_value(rows, finite, both_ways):
-    h, g, last, _ = leaves(rows)
-    g[:, 3::11], g[:, 5::13], h[2] = np.nan, -np.inf, np.sin(np.arange(rows.size))
-    k = np.int32([[0, 1, rows.block], [rows.block // 3, 4, 9], [rows.block // 10, rows.block - 1, 2]])
-    select = functools.partial(masked.select, rows=rows, b1=0.5, finite=finite)
-    assert_bit_equal(*both_ways(jax.vmap(select), h, g, last, k, np.int32([0, 1, 0])))
-
-
-def test_selection_from_any_distribution():
+@pytest.mark.parametrize("k", [1, 5, 51, 400])
+def test_selection_from_any_distribution(k):
     rng, block = np.random.default_rng(0), 512
     x = rng.standard_normal((400, block)) * 10.0 ** (
         rng.uniform(0, 6, (400, 1)) * rng.standard_normal((400, block))
     ).clip(-30, 30)
     x = np.where(rng.random(x.shape) < rng.random((400, 1)) ** 4, 0, x).astype(np.float32)
     x[::5], x[1::5] = np.sort(abs(x[::5])), x[1::5].round()
-    k = rng.integers(1, 2 ** rng.integers(1, 10, 400) + 1).astype(np.int32)
-    words = jax.jit(functools.partial(masked.select_rows, block=block))(x, k)
+    words, _ = jax.jit(functools.partial(masked.top_k, k=k, block=block))(x)
     ranks = np.argsort(np.argsort(-abs(x), kind="stable"))
-    np.testing.assert_array_equal(
-        np.asarray(words).view(np.uint8), np.packbits(ranks < k[:, None], bitorder="little")
-    )
+    np.testing.assert_array_equal(np.asarray(words).view(np.uint8), np.packbits(ranks < k, bitorder="little"))
 
 
 @pytest.mark.parametrize(("moments", "change"), [(1, True), (2, False)])
