@@ -4,7 +4,6 @@ It has vectors of whole tiles and scalars, but no mask on a load or store, and n
 what depends on data or ends inside a tile is scalar code, and each of a program's four warps takes a share of it.
 """
 
-import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -26,18 +25,17 @@ def call(
     programs: int,
     operands: Sequence[jax.Array],
     output: tuple[int, Any],
-    into: jax.Array | None,
     interpret: bool,
 ) -> jax.Array:
     """Runs kernel(program, *operand refs, output ref) on flat buffers, and returns the output. See `_pallas.call`.
 
-    The interpreter raises an error at a race.
+    The interpreter raises an error at a race, and at an access outside a buffer.
     """
     _ptxas.prefer_wheel()
-    arrays = equally_varying([jnp.ravel(x) for x in (*operands, *(() if into is None else (into,)))])
-    run = functools.partial(
-        plgpu.kernel,
+    arrays = equally_varying([jnp.ravel(x) for x in operands])
+    run = plgpu.kernel(
         lambda *refs: kernel(lax.axis_index("program"), *refs),
+        out_type=jax.ShapeDtypeStruct(output[:1], output[1]),
         grid=(programs,),
         grid_names=("program",),
         kernel_name=name,
@@ -45,12 +43,8 @@ def call(
         compiler_params=plgpu.CompilerParams(unsafe_no_auto_barriers=True),
         interpret=plgpu.InterpretGPUParams(detect_races=True) if interpret else None,
     )
-    if into is None:
-        # Its result comes back typed as equal on all devices.
-        return as_varying_as(run(out_type=jax.ShapeDtypeStruct(output[:1], output[1]))(*arrays), arrays[0])
-    target = jax.new_ref(arrays.pop())
-    run()(*arrays, target)
-    return jax.freeze(target)
+    # Its result comes back typed as equal on all devices.
+    return as_varying_as(run(*arrays), arrays[0])
 
 
 def for_each(first: Any, end: Any, body: Callable[[jax.Array], None]) -> None:

@@ -49,7 +49,6 @@ def call(
     outputs: Sequence[tuple[int, jnp.dtype]],
     *,
     into: Mapping[int, jax.Array] | None = None,
-    keep_shapes: bool = False,
     num_warps: int,
     interpret: bool = False,
 ) -> list[jax.Array]:
@@ -63,15 +62,13 @@ def call(
       outputs: (entries, dtype) of each output. Entries that no program writes are undefined.
       into: output number -> an array that it replaces, of at least as many entries. It is written in place if XLA need not
         keep the old one, and entries that no program writes stay. The kernel gets no reference to the old array.
-      keep_shapes: the arrays of `into` and their outputs are not made flat. In a branch of a conditional XLA copies a
-        buffer that reaches a kernel through a reshape.
       num_warps: of each program.
       interpret: run by Pallas' interpreter, on any device.
 
     Returns:
       The outputs, flat; those in `into` as long as the array that they replace.
     """
-    into = {i: x if keep_shapes else jnp.ravel(x) for i, x in (into or {}).items()}
+    into = {i: jnp.ravel(x) for i, x in (into or {}).items()}
     arrays = equally_varying([*map(jnp.ravel, operands), *into.values()])
     shapes = [into[i].shape if i in into else (size,) for i, (size, _) in enumerate(outputs)]
     axis_type = jax.typeof(arrays[0]).manual_axis_type
@@ -95,24 +92,6 @@ def call(
     )(*arrays)
 
 
-def call_single_output(
-    kernel: Callable[..., None],
-    name: str,
-    programs: int,
-    operands: Sequence[jax.Array],
-    output: tuple[int, jnp.dtype],
-    into: jax.Array | None,
-    num_warps: int,
-    interpret: bool,
-) -> jax.Array:
-    """Launches a Pallas kernel with one output, which overwrites `into` if that is given."""
-    replaced = None if into is None else {0: into}
-    (out,) = call(
-        kernel, name, programs, operands, [output], into=replaced, num_warps=num_warps, interpret=interpret
-    )
-    return out
-
-
 def warps(block: int, entries_a_thread: int) -> int:
     """Returns the number of warps for a program that holds `block` entries, `entries_a_thread` in each thread."""
     return max(block // (32 * entries_a_thread), 1)
@@ -128,12 +107,6 @@ def as_varying_as(x: jax.Array, *others: Any) -> jax.Array:
 def equally_varying(arrays: Sequence[jax.Array]) -> list[jax.Array]:
     """Types all arrays as varying as the outputs of a kernel, which depend on all of them."""
     return [as_varying_as(x, *arrays) for x in arrays]
-
-
-def row_positions(row: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
-    """Returns the flat indices (B,) of a row's entries, and which of them are inside the leaf."""
-    at = row * rows.block + lax.iota(jnp.int32, rows.block)
-    return at, at < rows.size
 
 
 def tile(row: jax.Array, rows: Rows, start: jax.Array | int = 0, words: int | None = None) -> jax.Array:

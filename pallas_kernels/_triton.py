@@ -122,7 +122,8 @@ def call(
       into: output number -> an array that it replaces, of at least as many entries. It is written in place if XLA need not
         keep the old one, and entries that no program writes stay. The kernel gets no pointer to the old array. These
         outputs must be the first ones.
-      keep_shapes: as in `_pallas.call`, but the outputs come back flat.
+      keep_shapes: the arrays of `into` reach the kernel without a reshape, for which XLA would copy them in a branch of a
+        conditional.
       after: arrays that must be computed before; the kernel gets no pointer to them.
       num_warps: of each program.
       registers: maximum number per thread. By default ptxas aims at so many programs on a multiprocessor that it spills a

@@ -28,9 +28,7 @@ def _row_word_range(row: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
     return row * rows.row_words, jnp.minimum((row + 1) * rows.row_words, rows.words)
 
 
-def indices(
-    words: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
-) -> jax.Array:
+def indices(words: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
     """Converts a packed mask to column indices, like `pallas.indices`."""
 
     def on_row(row, words_ref, out_ref):
@@ -53,12 +51,10 @@ def indices(
         def _(slot):
             out_ref[slot] = jnp.asarray(NO_COLUMN, out_ref.dtype)
 
-    return _launch_per_row(on_row, "index_rows", rows, [words], (rows.kept, jnp.uint16), into, interpret)
+    return _launch_per_row(on_row, "index_rows", rows, [words], (rows.kept, jnp.uint16), interpret)
 
 
-def mask(
-    columns: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
-) -> jax.Array:
+def mask(columns: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
     """Converts ascending column indices to a packed mask, like `pallas.mask`."""
 
     def on_row(row, columns_ref, words_ref):
@@ -79,4 +75,4 @@ def mask(
 
         lax.fori_loop(*_row_word_range(row, rows), on_word, (jnp.int32(0), position(jnp.int32(0))))
 
-    return _launch_per_row(on_row, "mask_rows", rows, [columns], (rows.words, jnp.uint32), into, interpret)
+    return _launch_per_row(on_row, "mask_rows", rows, [columns], (rows.words, jnp.uint32), interpret)

@@ -16,10 +16,8 @@ from pallas_kernels.compact.reference import NO_COLUMN
 ENTRIES_A_THREAD = 16
 
 
-def indices(
-    words: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
-) -> jax.Array:
-    """Converts a packed mask to uint16 column indices, padded with NO_COLUMN, optionally into `into`."""
+def indices(words: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
+    """Converts a packed mask to uint16 column indices, padded with NO_COLUMN."""
 
     def kernel(words_ref, out_ref):
         row = pl.program_id(0)
@@ -30,12 +28,12 @@ def indices(
         _pallas.fill_rest(out_ref, words, row, rows, NO_COLUMN)
 
     out, warps = (rows.kept, jnp.uint16), _pallas.warps(rows.block, ENTRIES_A_THREAD)
-    return _pallas.call_single_output(kernel, "index_rows", rows.count, [words], out, into, warps, interpret)
+    return _pallas.call(
+        kernel, "index_rows", rows.count, [words], [out], num_warps=warps, interpret=interpret
+    )[0]
 
 
-def mask(
-    columns: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False
-) -> jax.Array:
+def mask(columns: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
     """Converts ascending column indices (R * k,) to a packed mask, ignoring those beyond a row's end.
 
     Each word finds its first column by bisection of the row's list, then takes columns while they belong to it. That
@@ -74,5 +72,7 @@ def mask(
         at = row * rows.row_words + word
         plt.store(words_ref.at[at], packed, mask=at < rows.words)
 
-    out, warps = (rows.words, jnp.uint32), 1
-    return _pallas.call_single_output(kernel, "mask_rows", rows.count, [columns], out, into, warps, interpret)
+    out = rows.words, jnp.uint32
+    return _pallas.call(kernel, "mask_rows", rows.count, [columns], [out], num_warps=1, interpret=interpret)[
+        0
+    ]

@@ -94,7 +94,6 @@ def select(
     rows: Rows,
     num_rows: int,
     finite: bool,
-    into: jax.Array | None = None,
     interpret: bool = False,
 ) -> jax.Array:
     """Returns the packed mask of the k largest |mt| of each row in a window, without materializing mt.
@@ -109,7 +108,6 @@ def select(
       rows: how the leaf is cut.
       num_rows: rows of the window; those behind the last row are empty.
       finite: a gradient that is not finite, or is beyond LARGEST, counts as zero.
-      into: as in `_pallas.call`.
       interpret: as in `_pallas.call`.
 
     Returns:
@@ -130,6 +128,6 @@ def select(
 
     operands, out = [h, g, last, rates, k, first_row], (num_rows * rows.row_words, jnp.uint32)
     warps = _pallas.warps(rows.block, SELECT_ENTRIES_A_THREAD)
-    return _pallas.call_single_output(
-        kernel, "select_moment", num_rows, operands, out, into, warps, interpret
-    )
+    return _pallas.call(
+        kernel, "select_moment", num_rows, operands, [out], num_warps=warps, interpret=interpret
+    )[0]

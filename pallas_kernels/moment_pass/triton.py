@@ -142,7 +142,6 @@ def select(
     rows: Rows,
     num_rows: int,
     finite: bool,
-    into: jax.Array | None = None,
     interpret: bool = False,
 ) -> jax.Array:
     """Selects the next mask like `pallas.select`, by the Triton kernel."""
@@ -153,7 +152,6 @@ def select(
         [h, g, last, rates, k, first_row],
         [(num_rows * rows.row_words, jnp.uint32)],
         constants={"finite": finite, "size": rows.size, "block": rows.block},
-        into=None if into is None else {0: into},
         num_warps=_pallas.warps(rows.block, SELECT_ENTRIES_A_THREAD),
         interpret=interpret,
     )

@@ -141,17 +141,20 @@ def largest(x: jax.Array, candidate: jax.Array, k: jax.Array) -> jax.Array:
     return lax.cond(reached == k, lambda: key >= threshold, settle_ties)
 
 
-def select(x: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False) -> jax.Array:
-    """Returns the packed top-k mask of a flat leaf's rows, uint32 (rows.words,), optionally written over `into`."""
+def select(x: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
+    """Returns the packed top-k mask of a flat leaf's rows, uint32 (rows.words,)."""
 
     def kernel(x_ref, words_ref):
         row = pl.program_id(0)
         keep = _pallas.keeps(row, rows)
-        at, inside = _pallas.row_positions(row, rows)
+        at = row * rows.block + lax.iota(jnp.int32, rows.block)
+        inside = at < rows.size
         values = plt.load(x_ref.at[at], mask=inside, other=jnp.zeros((), x_ref.dtype))
         words = _pallas.pack_bits(largest(values, inside, keep).reshape(-1, 32))
         word = row * rows.row_words + lax.iota(jnp.int32, rows.row_words)
         plt.store(words_ref.at[word], words, mask=word < rows.words)
 
     out, warps = (rows.words, jnp.uint32), _pallas.warps(rows.block, ENTRIES_A_THREAD)
-    return _pallas.call_single_output(kernel, "select_rows", rows.count, [x], out, into, warps, interpret)
+    return _pallas.call(kernel, "select_rows", rows.count, [x], [out], num_warps=warps, interpret=interpret)[
+        0
+    ]

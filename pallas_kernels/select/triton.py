@@ -131,7 +131,7 @@ def select_rows(
     tl.store(words_ptr + word, words, mask=word < num_words)
 
 
-def select(x: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret: bool = False) -> jax.Array:
+def select(x: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
     """Selects each row's top k like `pallas.select`, by the Triton kernel."""
     constants: dict[str, Any] = {
         "num_words": rows.words,
@@ -149,7 +149,6 @@ def select(x: jax.Array, *, rows: Rows, into: jax.Array | None = None, interpret
         [x],
         [(rows.words, jnp.uint32)],
         constants=constants,
-        into=None if into is None else {0: into},
         num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),
         interpret=interpret,
     )

@@ -12,7 +12,6 @@ import pytest
 
 from pallas_kernels import _dispatch, _mosaic, _pallas, compact
 from pallas_kernels._rows import Rows
-from pallas_kernels.compact import mosaic as compact_kernels
 from tests.helpers import assert_bit_equal, long, make_mesh
 from tests.pallas_kernels.reference_numpy import (
     numpy_columns,
@@ -35,15 +34,16 @@ def run(op, *arrays, **static):
     return np.asarray(jax.jit(functools.partial(op, **static))(*arrays))
 
 
-def test_the_interpreter_finds_a_race():
+@pytest.mark.parametrize(("stride", "message"), [(0, "RACE DETECTED"), (1, "Out-of-bounds")])
+def test_the_interpreter_finds_a_race_and_a_write_behind_the_result(stride, message):
     def kernel(program, x_ref, out_ref):
         def write(i):
-            out_ref[0] = x_ref[i]
+            out_ref[i * stride] = x_ref[i]
 
         _mosaic.for_each(program, 2, write)
 
-    with pytest.raises(jax.errors.JaxRuntimeError, match="RACE DETECTED"):
-        run(lambda x: _mosaic.call(kernel, "racing", 1, [x], (1, x.dtype), None, True), np.int32([1, 2]))
+    with pytest.raises(jax.errors.JaxRuntimeError, match=message):
+        run(lambda x: _mosaic.call(kernel, "faulty", 1, [x], (1, x.dtype), True), np.int32([1, 2]))
 
 
 @pytest.mark.parametrize("rows", CUTS, ids=str)
@@ -62,17 +62,6 @@ def test_compaction_ops_match_numpy(rows, density):
 def test_columns_behind_a_row_are_ignored():
     columns = np.int32([[0, 31, 32, 2**31 - 1], [7, 8, 40, 65535]])
     assert run(compact.mask_rows, columns, size=40, block=32, **NAMED).tolist() == [1 | 1 << 31, 1 << 7]
-
-
-def test_nothing_is_written_behind_the_result():
-    rows, full = Rows(70, 32, 5, 2), np.full(3, 0xFFFFFFFF, np.uint32)
-    for kernel, arrays, static, size, dtype in [
-        (compact_kernels.indices, [full * 0], {"rows": rows}, rows.kept, np.uint16),
-        (compact_kernels.mask, [np.uint16([0, 1, 2, 3, 4] * 3)], {"rows": rows}, 3, np.uint32),
-    ]:
-        before = np.full(size + 40, 77).astype(dtype)
-        after = np.asarray(kernel(*arrays, **static, into=before, interpret=True))
-        assert (after[:size] != before[:size]).all() and (after[size:] == before[size:]).all(), kernel
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,9 @@ write, and so are those it reads: the rest must stay as it was and have no influ
 around into that rest.
 """
 
+import contextlib
 import functools
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from pallas_kernels import compact, select
+from pallas_kernels import _pallas, _triton, compact, select
 from pallas_kernels._rows import Rows
 from tests.helpers import assert_bit_equal, long
 from tests.pallas_kernels.reference_numpy import (
@@ -188,7 +190,12 @@ def test_bfloat16_round_trips_at_the_default_block():
 def check_inside(kernel, wanted, sentinel, *arrays, **static):
     """The kernel's output in the front of a longer buffer of sentinels, and the sentinels behind it."""
     into = wide(np.full(wanted.shape, sentinel, wanted.dtype), sentinel)
-    got = np.asarray(kernel(*arrays, **static, into=into, interpret=True))
+    with contextlib.ExitStack() as patches:
+        for language in (_pallas, _triton):
+            patches.enter_context(
+                mock.patch.object(language, "call", functools.partial(language.call, into={0: into}))
+            )
+        got = np.asarray(kernel(*arrays, **static, interpret=True))
     assert_bit_equal(got, wide(wanted, sentinel))
 
 
