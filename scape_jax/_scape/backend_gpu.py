@@ -276,7 +276,7 @@ def _update_sparse_leaf(
         **_kernel_row_options(step, leaf, index),
     )
     replicated = functools.partial(mark_replicated, axis_name=opts.axis_name)
-    buffers = {"h": new.h, "mask": replicated(new.last)}
+    buffers = {"h": new.h, "mask": replicated(new.last), "age": None}
     if fuse_select:
         # Here `selected` held each row's k, and the kernel's `last` is the newly selected mask instead of the current one.
         padded = jnp.pad(new.last, (0, leaf.next_mask.size - new.last.size))
