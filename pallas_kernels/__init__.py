@@ -5,7 +5,7 @@
     apply_pass    SCAPE                       GPU            after the exchange: moment, residual and parameters
     select        SCAPE, top-k, SPICE         GPU            the top k of each row, as a mask
     compact       SCAPE, top-k, SPICE         GPU            masks to positions and back
-    bits          SCAPE, top-k                none           packs and unpacks masks
+    bits          SCAPE, top-k                GPU            packs and unpacks masks
     masked        SPICE                       CPU            the top k of each row, as a mask and as positions
     one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
     _compress     compress                    GPU            projects, quantizes, decodes and updates the residual
@@ -17,9 +17,9 @@
 `touched.py` and `few_bits.py` are plain JAX for messages of few bits: which rows have a gradient, and codes of 1 to 4 bits.
 
 An operation's `reference.py` is its plain-JAX version: it runs on every device, and kernels are tested against it.
-`pallas.py` is a GPU kernel, written in Pallas for its Triton backend, which JAX 0.12.2 has lost. There `mosaic.py` takes
-its place, in Pallas for Mosaic GPU, or else `triton.py`, in Triton itself and called through jax-triton (the extra `cuda`).
-`native.c` holds kernels for CPUs.
+`pallas.py` is a GPU kernel, written in Pallas for its Triton backend, which JAX 0.12.2 has lost. There `triton.py` takes
+its place, in Triton itself and called through jax-triton (the extra `cuda`), or else the reference with its packing and
+compaction by the kernels of a `mosaic.py`, in Pallas for Mosaic GPU. `native.c` holds kernels for CPUs.
 
 Operations with a kernel take `implementation`. None runs the first of these in a program that is lowered for CUDA, if it
 supports the shape and dtype, and the reference elsewhere; "xla", "pallas" and "triton" name one, which then runs or raises

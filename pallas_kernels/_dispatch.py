@@ -18,7 +18,7 @@ from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
 from _scape_common.typing import PyTree
-from pallas_kernels import _admission, _compat, _pallas, _samples, _triton
+from pallas_kernels import _admission, _compat, _mosaic, _pallas, _samples, _triton
 
 IMPLEMENTATIONS = ("xla", "pallas", "triton")
 MIN_CAPABILITY = 8.0  # for which XLA compiles Triton, and products of bfloat16
@@ -45,14 +45,19 @@ def bind_implementations(
     pallas: Callable[..., Any],
     op: str,
     sample: Callable[..., Any],
+    in_mosaic: Mapping[str, Callable[..., Any]],
     **options: Any,
 ) -> dict[str, Any]:
-    """Binds options to an operation's reference, Pallas kernel, equally named Triton kernel and sample, for `run`."""
+    """Binds options to an operation's reference, Pallas kernel, equally named Triton kernel and sample, for `run`.
+
+    `in_mosaic` has the Mosaic kernels for steps of the reference, by the names of its arguments for them.
+    """
     kernels = {"pallas": pallas, "triton": _triton.lazy_kernel(op, pallas.__name__)}
     bound = {name: functools.partial(kernel, **options) for name, kernel in kernels.items()}
     return {
         "reference": functools.partial(reference, **options),
         "kernels": bound,
+        "mosaic": functools.partial(_mosaic.inside(reference, **in_mosaic), **options),
         "sample": functools.partial(sample, **options),
     }
 
@@ -77,7 +82,7 @@ def run(
       reference: the plain-JAX version.
       kernels: "pallas" or "triton" -> the kernel, best first. It takes the arrays, and interpret=True if asked for.
       sample: takes the arrays, and returns the small call on which the kernel is verified.
-      mosaic: the only kernel, under the name "pallas", on a JAX whose Pallas has no Triton backend.
+      mosaic: takes the name "pallas" on a JAX whose Pallas has no Triton backend, and comes last there.
       implementation: None takes the first kernel that can be compiled here if the program is lowered for CUDA, and the
         reference elsewhere, for GPUs that are too old and if the kernel fails its verification; "xla" always takes the
         reference; "pallas" or "triton" that kernel or raises an error.
@@ -104,8 +109,11 @@ def run(
         return reference(*args)
     operation = _Operation(op, reference, kernels, sample, unavailable_reason)
     if mosaic and not _pallas.has_backend():
-        operation = _Operation(
-            op, reference, {"pallas": mosaic}, sample, lambda _: None if interpret else _no_mosaic_reason()
+        others = {language: kernel for language, kernel in kernels.items() if language != "pallas"}
+        reason = None if interpret else _no_mosaic_reason()
+        operation = operation._replace(
+            kernels=others | {"pallas": mosaic},
+            why_not=lambda language: reason if language == "pallas" else unavailable_reason(language),
         )
     if implementation is None:
         return operation.run_best(args, unsupported or partitioning_obstacle(), plain_if_divided)

@@ -4,6 +4,7 @@ It has vectors of whole tiles and scalars, but no mask on a load or store, and n
 what depends on data or ends inside a tile is scalar code, and each of a program's four warps takes a share of it.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -45,6 +46,16 @@ def call(
     )
     # Its result comes back typed as equal on all devices.
     return as_varying_as(run(*arrays), arrays[0])
+
+
+def inside(reference: Callable[..., Any], **kernels: Callable[..., jax.Array]) -> Callable[..., Any]:
+    """Returns a reference whose steps of these names are Mosaic kernels. XLA fuses the arithmetic around them."""
+
+    def run(*args: Any, interpret: bool = False, **options: Any) -> Any:
+        steps = {name: functools.partial(kernel, interpret=interpret) for name, kernel in kernels.items()}
+        return reference(*args, **steps, **options)
+
+    return run
 
 
 def for_each(first: Any, end: Any, body: Callable[[jax.Array], None]) -> None:

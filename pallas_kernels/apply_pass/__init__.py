@@ -3,6 +3,7 @@
 Source: arXiv 2607.01678, Algorithm 1, from ghat on. h holds m_{t-1} on the last step's mask and the residual e off it.
 """
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -15,6 +16,8 @@ from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, fits_a
 from pallas_kernels.apply_pass import pallas, reference
 from pallas_kernels.apply_pass.reference import Scalars
 from pallas_kernels.apply_pass.rule import BIAS_CORRECTIONS, Coefficients, adams, coefficients, usable_eps
+from pallas_kernels.bits.mosaic import pack
+from pallas_kernels.compact.mosaic import word_starts
 
 __all__ = [
     "BIAS_CORRECTIONS",
@@ -145,12 +148,13 @@ def apply_pass(
     )
     dtype = jnp.dtype(theta.dtype if update_dtype is None else update_dtype)
     options = dict(rows=rows, first=first, settings=settings, dtype=dtype)
+    in_mosaic: dict[str, Callable] = {"word_starts": word_starts, "pack": pack}
     out, new_h, new_last = _dispatch.run(
         "apply_pass",
         *arrays,
         *after,
         **_dispatch.bind_implementations(
-            reference.update, pallas.update, "apply_pass", _samples.apply_pass, **options
+            reference.update, pallas.update, "apply_pass", _samples.apply_pass, in_mosaic, **options
         ),
         implementation=implementation,
         unsupported=no_kernel(rows, theta.dtype, g.dtype, total.dtype, dtype, allowed=DTYPES)

@@ -1,15 +1,15 @@
 """Implements SCAPE's update after the exchange in plain JAX (arXiv 2607.01678, Algorithm 1, from ghat on)."""
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from pallas_kernels import bits
 from pallas_kernels._rows import Rows
 from pallas_kernels.apply_pass.rule import Coefficients, adams
-from pallas_kernels.bits import pack, unpack
 from pallas_kernels.compact import reference as compact
 from pallas_kernels.moment_pass.reference import semi_updated
 from pallas_kernels.select.reference import select_words
@@ -111,6 +111,8 @@ def update(
     first: int | jax.Array,
     settings: Settings,
     dtype: jnp.dtype,
+    word_starts: Callable[..., jax.Array] = compact.word_starts,
+    pack: Callable[..., jax.Array] = bits.pack,
 ) -> tuple[jax.Array, ...]:
     """Updates one leaf like `pallas.update`, and returns (parameters or update, h, mask).
 
@@ -118,11 +120,10 @@ def update(
     The arrays in `after` only order the kernels.
     """
     s = scalars_of(packed[:NUM_SCALARS])
-    mask = unpack(words, rows.size)
-    kept = compact.scatter(jnp.zeros((rows.size,), bool), jnp.ones((rows.kept,), bool), words, rows=rows)
-    kept_sums = jax.lax.dynamic_slice_in_dim(total, first, rows.kept).astype(jnp.float32)
-    dense_sums = compact.scatter(jnp.zeros((rows.size,), jnp.float32), kept_sums, words, rows=rows)
-    holds_m = unpack(last, rows.size)
+    rank = compact.ranks(words, rows=rows, word_starts=word_starts)
+    kept, total = rank < rows.kept, total if total.size else jnp.zeros(1)  # JAX cannot index an empty array
+    dense_sums = total.at[first + rank].get(mode="clip", wrap_negative_indices=False).astype(jnp.float32)
+    holds_m = bits.unpack(last, rows.size)
     x = theta if theta.size or not settings.update else None
     m, u = new_moment_and_update(h, holds_m, dense_sums, s, settings)
     residual = semi_updated(h, g.astype(jnp.float32), holds_m, s.rule.b1, s.rule.rest1, settings.finite)
@@ -130,7 +131,5 @@ def update(
     out = new_parameters(x, u, kept, s, settings, dtype)
     if settings.select:  # the two scalars after the usual ones are k of a full row and of the last
         k = packed[NUM_SCALARS + (jnp.arange(rows.count) == rows.count - 1)].astype(jnp.int32)
-        new_last = jnp.where(s.ok, select_words(residual, k, rows=rows), pack(mask))
-    else:
-        new_last = pack(jnp.where(s.ok, mask, holds_m))
-    return out, new_h, new_last
+        last, words = words, select_words(residual, k, rows=rows, pack=pack)
+    return out, new_h, jnp.where(s.ok, words, last) & bits.ones_mask(rows.size)

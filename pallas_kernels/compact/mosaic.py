@@ -28,6 +28,21 @@ def _row_word_range(row: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
     return row * rows.row_words, jnp.minimum((row + 1) * rows.row_words, rows.words)
 
 
+def word_starts(words: jax.Array, k: int, *, interpret: bool = False) -> jax.Array:
+    """Counts the kept entries before each word of the packed rows, like `reference.word_starts`."""
+    rows = Rows(32 * words.size, 32 * words.shape[1])
+
+    def on_row(row, words_ref, starts_ref):
+        def on_word(word, start):
+            starts_ref[word] = start
+            return start + popcount(words_ref[word])
+
+        lax.fori_loop(*_row_word_range(row, rows), on_word, row * k)
+
+    starts = _launch_per_row(on_row, "word_starts", rows, [words], (words.size, jnp.int32), interpret)
+    return starts.reshape(words.shape)
+
+
 def indices(words: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
     """Converts a packed mask to column indices, like `pallas.indices`."""
 

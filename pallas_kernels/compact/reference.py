@@ -214,40 +214,34 @@ def mask_from_indices(index: jax.Array, num_words: int) -> jax.Array:
     return words.at[index // 32].add(bit, mode="promise_in_bounds", indices_are_sorted=True)
 
 
-def _kept_columns(words: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
-    """Returns the columns (R, k) of the first k set bits of each row, and which of these slots are valid."""
-    if rows.size % 32 and rows.size:
-        words = words & ones_mask(rows.size)
-    words = jnp.pad(words, (0, rows.count * rows.row_words - rows.words)).reshape(rows.count, rows.row_words)
-    count = jnp.sum(lax.population_count(words).astype(jnp.int32), axis=1, keepdims=True)
-    keeps = jnp.full((rows.count, 1), rows.k, jnp.int32)
-    if rows.count:
-        keeps = keeps.at[-1].set(rows.keeps_last)
-    is_valid = jnp.arange(rows.k, dtype=jnp.int32)[None, :] < jnp.minimum(count, keeps)
-    return row_indices(words, rows.k), is_valid
-
-
-def _kept_indices(words: jax.Array, rows: Rows) -> jax.Array:
-    """Returns the flat indices of the kept entries, padded with the out-of-bounds index `rows.size`."""
-    columns, is_valid = _kept_columns(words, rows)
-    start = jnp.arange(rows.count, dtype=jnp.int32)[:, None] * rows.block
-    return jnp.where(is_valid, start + columns, rows.size).reshape(-1)[: rows.kept]
-
-
-def compact(x: jax.Array, words: jax.Array, *, rows: Rows) -> jax.Array:
-    """Gathers the entries of a flat array that a packed mask keeps, padding short rows with 0."""
-    return x.at[materialize(_kept_indices(words, rows))].get(mode="fill", fill_value=0)
-
-
-def scatter(buffer: jax.Array, values: jax.Array, words: jax.Array, *, rows: Rows) -> jax.Array:
-    """Replaces the kept entries of a flat buffer by `values`."""
-    return buffer.at[_kept_indices(words, rows)].set(values, mode="drop")
+def _as_rows(words: jax.Array, rows: Rows) -> jax.Array:
+    return jnp.pad(words, (0, rows.count * rows.row_words - rows.words)).reshape(rows.count, rows.row_words)
 
 
 def indices(words: jax.Array, *, rows: Rows) -> jax.Array:
     """Converts a packed mask to uint16 column indices, padding short rows with NO_COLUMN."""
-    columns, is_valid = _kept_columns(words, rows)
-    return jnp.where(is_valid, columns, NO_COLUMN).astype(jnp.uint16).reshape(-1)[: rows.kept]
+    words = _as_rows(words & ones_mask(rows.size) if rows.size % 32 else words, rows)
+    count = jnp.sum(lax.population_count(words).astype(jnp.int32), axis=1, keepdims=True)
+    is_valid = jnp.arange(rows.k, dtype=jnp.int32)[None, :] < count
+    columns = jnp.where(is_valid, row_indices(words, rows.k), NO_COLUMN)
+    return columns.astype(jnp.uint16).reshape(-1)[: rows.kept]
+
+
+def gather(x: jax.Array, columns: jax.Array, *, rows: Rows) -> jax.Array:
+    """Gathers the entries of a flat array at the columns of `indices`, and 0 for their padding."""
+    row = jnp.arange(rows.kept, dtype=jnp.int32) // rows.k
+    at = jnp.where(columns == NO_COLUMN, rows.size, row * rows.block + columns)
+    return x.at[materialize(at)].get(mode="fill", fill_value=0)
+
+
+def ranks(words: jax.Array, *, rows: Rows, word_starts: Callable[..., jax.Array] = word_starts) -> jax.Array:
+    """Returns each entry's place among the kept ones of a packed mask, or `rows.kept` if it is not kept."""
+    words, lane = _as_rows(words, rows), jnp.arange(32, dtype=jnp.uint32)[None, None, :]
+    below = lax.population_count(words[..., None] & ((jnp.uint32(1) << lane) - 1))
+    rank = word_starts(words, rows.k)[..., None] + below.astype(jnp.int32)
+    row_end = jnp.minimum((lax.broadcasted_iota(jnp.int32, rank.shape, 0) + 1) * rows.k, rows.kept)
+    is_kept = (((words[..., None] >> lane) & 1) > 0) & (rank < row_end)
+    return jnp.where(is_kept, rank, rows.kept).reshape(-1)[: rows.size]
 
 
 def mask(columns: jax.Array, *, rows: Rows) -> jax.Array:

@@ -9,6 +9,8 @@ from jax.typing import DTypeLike
 
 from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, MAX_KERNEL_SIZE, Rows, check_entries, check_words, fits_at, no_kernel
+from pallas_kernels.bits.mosaic import pack
+from pallas_kernels.compact.mosaic import indices
 from pallas_kernels.moment_pass import pallas, reference
 from pallas_kernels.moment_pass.reference import semi_updated
 
@@ -105,7 +107,12 @@ def moment_pass(
         "moment_pass",
         *arrays,
         **_dispatch.bind_implementations(
-            reference.payload, pallas.payload, "moment_pass", _samples.moment_pass, **options
+            reference.payload,
+            pallas.payload,
+            "moment_pass",
+            _samples.moment_pass,
+            {"indices": indices},
+            **options,
         ),
         implementation=implementation,
         unsupported=_unsupported_reason(rows, g) or (None if rows.kept else "no entries are kept"),
@@ -171,7 +178,7 @@ def select_moment(
         k.astype(jnp.int32),
         jnp.asarray(first_row, jnp.int32),
         **_dispatch.bind_implementations(
-            reference.select, pallas.select, "moment_pass", _samples.select_moment, **options
+            reference.select, pallas.select, "moment_pass", _samples.select_moment, {"pack": pack}, **options
         ),
         implementation=implementation,
         unsupported=_unsupported_reason(rows, g) or (None if num_rows else "there are no rows"),

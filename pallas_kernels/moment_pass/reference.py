@@ -3,6 +3,7 @@
 One buffer h holds m_{t-1} on the last mask and the residual e off it, because the two never overlap.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -11,7 +12,7 @@ from jax import lax
 
 from _scape_common.typing import Scalar
 from pallas_kernels._rows import Rows
-from pallas_kernels.bits import unpack
+from pallas_kernels.bits import pack, unpack
 from pallas_kernels.compact import reference as compact
 from pallas_kernels.select.reference import select_words
 
@@ -43,11 +44,12 @@ def payload(
     first: int | jax.Array,
     dtype: jnp.dtype,
     squares: bool,
+    indices: Callable[..., jax.Array] = compact.indices,
 ) -> tuple[jax.Array, ...]:
     """Gathers the payload, and optionally each row's sum of squares, like `pallas.payload`."""
     g32 = g.astype(jnp.float32)
     taken = g32 + jnp.where(unpack(last, rows.size), 0.0, h) / rest[0]
-    kept = compact.compact(taken, words, rows=rows).astype(dtype)
+    kept = compact.gather(taken, indices(words, rows=rows), rows=rows).astype(dtype)
     target = buffer[0] if buffer else jnp.zeros((size,), dtype)
     out = kept if size == rows.kept else lax.dynamic_update_slice(target, kept, (first,))
     if not squares:
@@ -68,7 +70,8 @@ def select(
     rows: Rows,
     num_rows: int,
     finite: bool,
+    pack: Callable[..., jax.Array] = pack,
 ) -> jax.Array:
     """Returns the packed mask of the largest |mt| in a window of rows, like `pallas.select`."""
     score = semi_updated(h, g.astype(jnp.float32), unpack(last, rows.size), rates[0], rates[1], finite)
-    return select_words(score, k, first_row, rows=rows)
+    return select_words(score, k, first_row, rows=rows, pack=pack)

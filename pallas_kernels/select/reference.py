@@ -183,7 +183,12 @@ def _finish_search(
 
 
 def select_words(
-    x: jax.Array, k: jax.Array | None = None, first_row: jax.Array | None = None, *, rows: Rows
+    x: jax.Array,
+    k: jax.Array | None = None,
+    first_row: jax.Array | None = None,
+    *,
+    rows: Rows,
+    pack: Callable[..., jax.Array] = pack,
 ) -> jax.Array:
     """Returns the packed top-k mask of a flat leaf's rows. `k` may have each row's count in place of those of `rows`.
 

@@ -1,5 +1,7 @@
 """Every compiled kernel gets the buffers of its signature, stays inside them, and computes what plain JAX does."""
 
+import re
+
 import pytest
 
 from pallas_kernels import _pallas
@@ -30,10 +32,21 @@ def test_the_kernels_of_the_newest_jax(machine):
     if _pallas.has_backend():
         pytest.skip("Mosaic GPU needs JAX 0.12.2: make test-libraries")
     machine.run("-m", "tests.gpu_stub.kernels_process", "pallas", *IN_MOSAIC)
-    assert machine.log().kernels_in_training() == set(IN_MOSAIC)
+    assert machine.log().kernels_in_training() == set(IN_MOSAIC.values())
     if not deviceless.has_own_plugin():
         pytest.skip("Mosaic GPU passed; the kernels in Triton need the GPU compiler of this very JAX")
     machine.run("-m", "tests.gpu_stub.kernels_process", "triton")
+
+
+@long
+def test_scape_trains_with_mosaic_kernels_as_with_plain_jax(machine):
+    if _pallas.has_backend():
+        pytest.skip("Mosaic GPU needs JAX 0.12.2: make test-libraries")
+    machine.devices = 2
+    outputs = [machine.run("-m", "tests.gpu_stub.chain_process", name) for name in ("xla", "pallas")]
+    plain, mosaic = ([float(x) for x in re.findall(r"^loss (\S+)", text, re.MULTILINE)] for text in outputs)
+    assert len(plain) == 6 and mosaic == pytest.approx(plain, abs=2e-5)
+    assert machine.log().kernels_in_training() == {"pack_rows", "index_rows", "word_starts"}
 
 
 @long

@@ -31,6 +31,7 @@ def changed_jax_triton(monkeypatch):
     for name in ("unavailable_reason", "_import_patched_jax_triton"):
         monkeypatch.setattr(_triton, name, getattr(_triton, name).__wrapped__)
     monkeypatch.setattr(_pallas, "has_backend", lambda: False)
+    monkeypatch.setattr(_dispatch, "capability", lambda: 8.0)  # which has no Mosaic kernels
     _dispatch._log_fallback.cache_clear()
 
 

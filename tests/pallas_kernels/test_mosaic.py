@@ -1,4 +1,4 @@
-"""`compact` in Mosaic GPU, as a JAX without Pallas' Triton backend takes it: interpreted, against NumPy.
+"""The kernels in Mosaic GPU, as a JAX without Pallas' Triton backend takes them: interpreted, against NumPy.
 
 The interpreter calls Python for each scalar, so the arrays are small. `make test-libraries` also compiles the kernels.
 """
@@ -10,9 +10,11 @@ import jax
 import numpy as np
 import pytest
 
-from pallas_kernels import _dispatch, _mosaic, _pallas, compact
+from pallas_kernels import _dispatch, _mosaic, _pallas, _triton, compact, select
 from pallas_kernels._rows import Rows
+from scripts.gpu._calls import OPS
 from tests.helpers import assert_bit_equal, long, make_mesh
+from tests.pallas_kernels import test_apply_pass, test_moment_pass
 from tests.pallas_kernels.reference_numpy import (
     numpy_columns,
     numpy_pack,
@@ -57,6 +59,36 @@ def test_compaction_ops_match_numpy(rows, density):
     assert_bit_equal(columns, numpy_columns(mask, rows.block, rows.k))
     want = run(compact.mask_rows, columns, **options, implementation="xla")
     assert_bit_equal(run(compact.mask_rows, columns, **options, **NAMED), want)
+
+
+@pytest.mark.parametrize("size", [13, 4096 + 37])
+def test_packing_matches_plain_jax(size):
+    """Less than a tile, and more."""
+    x, cut = np.random.default_rng(0).standard_normal(size, np.float32), {"k": 9, "block": 64}
+    assert_bit_equal(
+        *(run(select.select_rows, x, **cut, **how) for how in (NAMED, {"implementation": "xla"}))
+    )
+
+
+@pytest.mark.parametrize("density", [0.05, 0.6])
+def test_the_passes_match_numpy(density):
+    rows = CUTS[2]
+    had_m, mask = np.random.default_rng(0).random((2, rows.size)) < density
+    test_apply_pass.check("pallas", rows, {}, had_m, mask, words=with_garbage(numpy_pack(mask), rows.size))
+    test_moment_pass.test_the_payload_lies_between_its_neighbours(rows, round(1 / density), "pallas")
+
+
+def test_the_next_masks_match_numpy():
+    test_apply_pass.test_fused_selection_matches_reference("pallas", ok=1)
+    test_moment_pass.test_a_dropped_gradient_wins_no_place_in_the_next_mask("pallas")
+
+
+@pytest.mark.parametrize("name", ["moment_pass", "select_moment", "apply_pass"])
+def test_the_default_without_jax_triton_is_mosaic(name, monkeypatch):
+    monkeypatch.setattr(_triton, "unavailable_reason", lambda: "it needs jax-triton")
+    call = OPS[name].calls["odd_tail"]
+    traced = jax.jit(functools.partial(OPS[name].function, **call.static)).trace(*call.arrays)
+    assert traced.lower(lowering_platforms=("cuda",)).as_text().count("@mosaic_gpu") == 1
 
 
 def test_columns_behind_a_row_are_ignored():
