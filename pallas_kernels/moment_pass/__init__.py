@@ -9,6 +9,8 @@ from jax.typing import DTypeLike
 
 from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, MAX_KERNEL_SIZE, Rows, check_entries, check_words, fits_at, no_kernel
+from pallas_kernels.bits.mosaic import pack
+from pallas_kernels.compact.mosaic import indices
 from pallas_kernels.moment_pass import pallas, reference
 from pallas_kernels.moment_pass.reference import semi_updated
 
@@ -42,7 +44,6 @@ def moment_pass(
     dtype: DTypeLike | None = jnp.float32,
     into: jax.Array | int | None = None,
     first: int | jax.Array = 0,
-    g_scale: jax.Array | float | None = None,
     implementation: str | None = None,
     interpret: bool = False,
 ) -> tuple[jax.Array, jax.Array | None]:
@@ -67,7 +68,6 @@ def moment_pass(
       into: dtype (M,), a buffer for many leaves, into which the payload is written, in place if possible. Or M: a new
         buffer, undefined elsewhere.
       first: place in `into` of the payload's first entry.
-      g_scale: a number or float32 () that multiplies g, such as a clip factor. The squares are of g itself.
       implementation: None, "xla", "pallas" or "triton", see `pallas_kernels`.
       interpret: run the named kernel on any device, slowly; for tests.
 
@@ -90,7 +90,6 @@ def moment_pass(
     h, g, last, words = (jnp.asarray(x) for x in (h, g, last, words))
     rows = Rows(h.size, block, k, k_last)
     rest = jnp.asarray(1 - b1, jnp.float32).reshape(1)
-    rest = rest if g_scale is None else jnp.append(rest, jnp.asarray(g_scale, jnp.float32))
     arrays = (*_check_and_flatten(h, g, last, rows), words, rest)
     check_words(words, rows)
     buffer = rows.kept if into is None else into
@@ -108,7 +107,12 @@ def moment_pass(
         "moment_pass",
         *arrays,
         **_dispatch.bind_implementations(
-            reference.payload, pallas.payload, "moment_pass", _samples.moment_pass, **options
+            reference.payload,
+            pallas.payload,
+            "moment_pass",
+            _samples.moment_pass,
+            {"indices": indices},
+            **options,
         ),
         implementation=implementation,
         unsupported=_unsupported_reason(rows, g) or (None if rows.kept else "no entries are kept"),
@@ -128,7 +132,6 @@ def select_moment(
     num_rows: int,
     block: int = BLOCK,
     finite: bool = False,
-    g_scale: jax.Array | float | None = None,
     implementation: str | None = None,
     interpret: bool = False,
 ) -> jax.Array:
@@ -138,7 +141,7 @@ def select_moment(
     Read once: h and g of the window. Nothing is communicated; the window holds the rows that this worker owns.
 
     Args:
-      h, g, last, b1, block, g_scale, implementation, interpret: as for `moment_pass`.
+      h, g, last, b1, block, implementation, interpret: as for `moment_pass`.
       k: int32 (num_rows,), entries kept in each row of the window, 0 <= k <= block.
       first_row: int32 () >= 0, may be traced: where the window starts. Rows behind the last one are empty.
       num_rows: rows of the window.
@@ -166,8 +169,7 @@ def select_moment(
         raise ValueError(
             f"k must be int32 ({num_rows},), one for each row of the window, got {k.dtype} {k.shape}."
         )
-    rest = 1 - b1 if g_scale is None else g_scale * (1 - b1)
-    rates = jnp.stack([jnp.asarray(b1, jnp.float32), jnp.asarray(rest, jnp.float32)])
+    rates = jnp.stack([jnp.asarray(b1, jnp.float32), jnp.asarray(1 - b1, jnp.float32)])
     options = dict(rows=rows, num_rows=num_rows, finite=finite)
     return _dispatch.run(
         "select_moment",
@@ -176,7 +178,7 @@ def select_moment(
         k.astype(jnp.int32),
         jnp.asarray(first_row, jnp.int32),
         **_dispatch.bind_implementations(
-            reference.select, pallas.select, "moment_pass", _samples.select_moment, **options
+            reference.select, pallas.select, "moment_pass", _samples.select_moment, {"pack": pack}, **options
         ),
         implementation=implementation,
         unsupported=_unsupported_reason(rows, g) or (None if num_rows else "there are no rows"),

@@ -45,7 +45,6 @@ def moment_pass(
     k_last: tl.constexpr,
     block: tl.constexpr,
     slots: tl.constexpr,
-    scaled: tl.constexpr = False,
 ):
     # One program gathers g + e / (1-b1) on the mask of one row. `pallas.payload` describes the buffers.
     row = tl.program_id(0)
@@ -58,8 +57,6 @@ def moment_pass(
     if squares:
         tl.store(squares_ptr + row, tl.sum(g * g))
     rank, keep = ranks(words), keeps(row, count, k, k_last)
-    if scaled:
-        g *= tl.load(rest_ptr + 1)
     taken = g + e / tl.load(rest_ptr)
     start = payload_ptr + tl.load(first_ptr) + row * k
     tl.store(start + rank, taken.to(payload_ptr.dtype.element_ty), mask=bits & (rank < keep))
@@ -92,7 +89,6 @@ def payload(
         "k_last": rows.keeps_last,
         "block": rows.block,
         "slots": triton.next_power_of_2(rows.k),
-        "scaled": rest.size > 1,
     }
     return tuple(
         _triton.call(
@@ -146,7 +142,6 @@ def select(
     rows: Rows,
     num_rows: int,
     finite: bool,
-    into: jax.Array | None = None,
     interpret: bool = False,
 ) -> jax.Array:
     """Selects the next mask like `pallas.select`, by the Triton kernel."""
@@ -157,7 +152,6 @@ def select(
         [h, g, last, rates, k, first_row],
         [(num_rows * rows.row_words, jnp.uint32)],
         constants={"finite": finite, "size": rows.size, "block": rows.block},
-        into=None if into is None else {0: into},
         num_warps=_pallas.warps(rows.block, SELECT_ENTRIES_A_THREAD),
         interpret=interpret,
     )

@@ -1,4 +1,4 @@
-"""`compact` in Mosaic GPU, as a JAX without Pallas' Triton backend takes it: interpreted, against NumPy.
+"""The kernels in Mosaic GPU, as a JAX without Pallas' Triton backend takes them: interpreted, against NumPy.
 
 The interpreter calls Python for each scalar, so the arrays are small. `make test-libraries` also compiles the kernels.
 """
@@ -10,10 +10,11 @@ import jax
 import numpy as np
 import pytest
 
-from pallas_kernels import _dispatch, _mosaic, _pallas, compact
+from pallas_kernels import _dispatch, _mosaic, _pallas, _triton, compact, select
 from pallas_kernels._rows import Rows
-from pallas_kernels.compact import mosaic as compact_kernels
+from scripts.gpu._calls import OPS
 from tests.helpers import assert_bit_equal, long, make_mesh
+from tests.pallas_kernels import test_apply_pass, test_moment_pass
 from tests.pallas_kernels.reference_numpy import (
     numpy_columns,
     numpy_pack,
@@ -35,15 +36,16 @@ def run(op, *arrays, **static):
     return np.asarray(jax.jit(functools.partial(op, **static))(*arrays))
 
 
-def test_the_interpreter_finds_a_race():
+@pytest.mark.parametrize(("stride", "message"), [(0, "RACE DETECTED"), (1, "Out-of-bounds")])
+def test_the_interpreter_finds_a_race_and_a_write_behind_the_result(stride, message):
     def kernel(program, x_ref, out_ref):
         def write(i):
-            out_ref[0] = x_ref[i]
+            out_ref[i * stride] = x_ref[i]
 
         _mosaic.for_each(program, 2, write)
 
-    with pytest.raises(jax.errors.JaxRuntimeError, match="RACE DETECTED"):
-        run(lambda x: _mosaic.call(kernel, "racing", 1, [x], (1, x.dtype), None, True), np.int32([1, 2]))
+    with pytest.raises(jax.errors.JaxRuntimeError, match=message):
+        run(lambda x: _mosaic.call(kernel, "faulty", 1, [x], (1, x.dtype), True), np.int32([1, 2]))
 
 
 @pytest.mark.parametrize("rows", CUTS, ids=str)
@@ -59,20 +61,39 @@ def test_compaction_ops_match_numpy(rows, density):
     assert_bit_equal(run(compact.mask_rows, columns, **options, **NAMED), want)
 
 
+@pytest.mark.parametrize("size", [13, 4096 + 37])
+def test_packing_matches_plain_jax(size):
+    """Less than a tile, and more."""
+    x, cut = np.random.default_rng(0).standard_normal(size, np.float32), {"k": 9, "block": 64}
+    assert_bit_equal(
+        *(run(select.select_rows, x, **cut, **how) for how in (NAMED, {"implementation": "xla"}))
+    )
+
+
+@pytest.mark.parametrize("density", [0.05, 0.6])
+def test_the_passes_match_numpy(density):
+    rows = CUTS[2]
+    had_m, mask = np.random.default_rng(0).random((2, rows.size)) < density
+    test_apply_pass.check("pallas", rows, {}, had_m, mask, words=with_garbage(numpy_pack(mask), rows.size))
+    test_moment_pass.test_the_payload_lies_between_its_neighbours(rows, round(1 / density), "pallas")
+
+
+def test_the_next_masks_match_numpy():
+    test_apply_pass.test_fused_selection_matches_reference("pallas", ok=1)
+    test_moment_pass.test_a_dropped_gradient_wins_no_place_in_the_next_mask("pallas")
+
+
+@pytest.mark.parametrize("name", ["moment_pass", "select_moment", "apply_pass"])
+def test_the_default_without_jax_triton_is_mosaic(name, monkeypatch):
+    monkeypatch.setattr(_triton, "unavailable_reason", lambda: "it needs jax-triton")
+    call = OPS[name].calls["odd_tail"]
+    traced = jax.jit(functools.partial(OPS[name].function, **call.static)).trace(*call.arrays)
+    assert traced.lower(lowering_platforms=("cuda",)).as_text().count("@mosaic_gpu") == 1
+
+
 def test_columns_behind_a_row_are_ignored():
     columns = np.int32([[0, 31, 32, 2**31 - 1], [7, 8, 40, 65535]])
     assert run(compact.mask_rows, columns, size=40, block=32, **NAMED).tolist() == [1 | 1 << 31, 1 << 7]
-
-
-def test_nothing_is_written_behind_the_result():
-    rows, full = Rows(70, 32, 5, 2), np.full(3, 0xFFFFFFFF, np.uint32)
-    for kernel, arrays, static, size, dtype in [
-        (compact_kernels.indices, [full * 0], {"rows": rows}, rows.kept, np.uint16),
-        (compact_kernels.mask, [np.uint16([0, 1, 2, 3, 4] * 3)], {"rows": rows}, 3, np.uint32),
-    ]:
-        before = np.full(size + 40, 77).astype(dtype)
-        after = np.asarray(kernel(*arrays, **static, into=before, interpret=True))
-        assert (after[:size] != before[:size]).all() and (after[size:] == before[size:]).all(), kernel
 
 
 @pytest.mark.parametrize(
