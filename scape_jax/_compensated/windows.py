@@ -83,9 +83,8 @@ class Windows:
         """Returns one shard of a flat leaf as (windows, length), with zeros beyond the leaf's end."""
         entries = self.per_shard * self.length
         padded = jnp.pad(x, (0, self.num_workers * entries - self.size))
-        return lax.dynamic_slice_in_dim(
-            padded, shard * entries, entries, allow_negative_indices=False
-        ).reshape(-1, self.length)
+        flat = lax.dynamic_slice_in_dim(padded, shard * entries, entries, allow_negative_indices=False)
+        return flat.reshape(-1, self.length)
 
     def argmax(self, scores: jax.Array) -> jax.Array:
         """Returns the offset of the largest score in each row of (windows, length), and of near ties the last.
