@@ -46,11 +46,8 @@ def test_each_op_compiles_to_one_kernel_without_spills(reports, op, kernel, spec
 def test_no_warp_overwrites_what_another_has_yet_to_read(language):
     """All warps of apply_pass read the last mask, and the first alone writes the new one over it."""
     reports = deviceless.run("tests.gpu_compile.compile_in_place", language)
-    assert {x["kernel"] for x in reports if x["block"] == 1024} == {
-        "apply_pass",
-        "encode_bits",
-        "combine_bits",
-    }
+    of_onebit = {"encode_bits", "combine_bits"} if language == "triton" else set()
+    assert {x["kernel"] for x in reports if x["block"] == 1024} == {"apply_pass", *of_onebit}
     assert not [x for x in reports if x["races"]]
 
 

@@ -111,3 +111,10 @@ def test_masks_are_gathered_beside_all_micro_batches(reports):
     """These run in one loop. With a pass over all gradients behind it XLA hid the gather there, and began it no sooner."""
     names = [name for name, _ in reports["train step, 2 micro-batches"]["order"]]
     assert names.index("all-gather-start") < names.index("while") < names.index("all-gather-done")
+
+
+def test_the_default_rule_needs_less_memory_than_adamw_in_a_users_own_step(compiler):
+    """One program serves the warm-up too. Beside 22 bytes for the update, 4 are read for the norm and 2 for the ages."""
+    tenth, sparse = deviceless.run("tests.gpu_compile.compile_compensated")
+    assert tenth["peak"] < 0.95 and sparse["peak"] < 0.95
+    assert sparse["moved"] < 32

@@ -33,7 +33,7 @@ def rows_of(config="llama500m", bandwidth="400gbit", **changes):
 def test_a_plan_prints_every_method_and_one_to_take(capsys):
     assert plan.main("--config llama1p8b --workers 64 --bandwidth 25gbit --densities 0.1 0.03".split()) == 0
     shown = lines(capsys)
-    names = "config: adamw onebit_d0.25 scape_d0.1 scape_d0.03_bf16 diloco gasloc_1peer Take Assumed:".split()
+    names = "config: adamw onebit_d0.25 scape_d0.1 scape_d0.03 diloco gasloc_1peer Take Assumed:".split()
     assert set(names) <= {line.split()[0] for line in shown if line.strip()}
     dense = next(line for line in shown if line.startswith("adams "))
     assert "1.00x" in dense and "14.4 GB" in dense

@@ -151,6 +151,6 @@ def test_a_handwritten_file_is_not_migrated_and_a_later_version_is_refused(tmp_p
     }
     (path := tmp_path / "own.json").write_text(json.dumps(values))
     assert settings.Config.load(path).outer.random_signs is None
-    path.write_text(json.dumps(values | {"about": {"settings_version": 4}}))
+    path.write_text(json.dumps(values | {"about": {"settings_version": 5}}))
     with pytest.raises(ValueError, match="from a later release"):
         settings.Config.load(path)

@@ -93,7 +93,7 @@ def test_the_papers_rule_is_one_flag_away():
     found = parsed("--config llama500m-whitened --optimizer.whiten False")
     assert settings.update(found, {"run.name": "llama500m"}) == settings.preset("llama500m")
     small = parsed("--config scape-demo --optimizer.whiten False").optimizer
-    assert small == settings.OptimizerConfig(density_warmup_fraction=0.1)
+    assert small == settings.OptimizerConfig(rule="paper", density_warmup_fraction=0.1)
 
 
 @pytest.mark.parametrize("name", ["adamw", "muon", "demo", "distributed_lion"])

@@ -120,7 +120,7 @@ def test_one_worker_only_computes():
 
 def test_the_masks_hide_behind_the_compute():
     """What is left of a gather is what takes longer than forward and backward."""
-    wire = scape_jax.wire_bytes(PARAMS, num_workers=4, density=0.01, codec="bitmap")
+    wire = scape_jax.wire_bytes(PARAMS, num_workers=4, density=0.01, rule="paper", codec="bitmap")
     network = sim.Network(upload_bits=8e4)  # seconds, so that nothing is lost in rounding
     gather, reduce = wire.mask_bytes / 1e4, (wire.total_bytes - wire.mask_bytes) / 1e4
     for compute in (0.5 * gather, 2 * gather):
