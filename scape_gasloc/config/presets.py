@@ -32,7 +32,6 @@ _TEXTS = {
     "data/slimpajama-6b-llama": ("slimpajama6b", _LLAMA),
     "data/fineweb-llama": ("fineweb-10bt", _LLAMA),
 }
-_NOT_THE_PAPERS = {"rule": "compensated", "density_warmup_fraction": 0.0}  # takes back what `llama500m` sets
 
 
 def demo() -> Config:
@@ -137,7 +136,7 @@ def llama500m_onebit() -> Config:
 
 def llama500m_compressed() -> Config:
     """Returns `llama500m` with AdamW and gradients quantized to two bits."""
-    optimizer = _NOT_THE_PAPERS | {"name": "adamw", "bits": 2}
+    optimizer = {"name": "adamw", "bits": 2, "rule": "compensated", "density_warmup_fraction": 0.0}
     return update(llama500m(), {"run.name": "llama500m-compressed", "optimizer": optimizer})
 
 
@@ -146,7 +145,7 @@ def _untuned_llama500m_whitened() -> Config:
 
 
 def _untuned_llama500m_onebit() -> Config:
-    optimizer = _NOT_THE_PAPERS | {"name": "onebit", "density": 1.0, "b1": 0.95}
+    optimizer = {"name": "onebit", "density": 1.0, "b1": 0.95, "density_warmup_fraction": 0.0}
     schedule = {"learning_rate": 1.5e-4, "end_learning_rate": 1.5e-5}  # half of AdamW's
     return update(llama500m(), {"run.name": "llama500m-onebit", "optimizer": optimizer, "schedule": schedule})
 

@@ -22,9 +22,9 @@ from scape_jax._core.flax_boxes import OVERWRITTEN, annotate_state
 from scape_jax._core.state_layout import StateLayout, convert_state, infer_state_layout
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax import chain_checks, diagnostics
-from scape_jax._optax.gradient_audit import SCOPE, audit_exchange
+from scape_jax._optax.gradient_audit import audit_exchange
 from scape_jax._optax.node_traffic import warn_if_link_wasted
-from scape_jax._optax.per_worker_gradient import SOURCE, PerWorkerGradient, is_per_worker_gradient
+from scape_jax._optax.per_worker_gradient import SCOPE, SOURCE, PerWorkerGradient, is_per_worker_gradient
 from scape_jax._optax.placement import Placement, check_replicated_over_workers
 from scape_jax._optax.preflight import check_equal_on_workers
 
@@ -73,7 +73,7 @@ def _has_several_workers(grads: Grads, axes: tuple[str, ...]) -> bool:
     """Returns whether these are the local gradients of more than one worker."""
     if axes and is_bound(axes):
         return jax.lax.axis_size(axes) > 1
-    return any(len(x.value) > 1 for x in find_nodes(grads, is_per_worker_gradient))
+    return any(len(x.stacked) > 1 for x in find_nodes(grads, is_per_worker_gradient))
 
 
 def _returns_mean(state: OptState) -> bool:
@@ -144,7 +144,7 @@ class ShardMapDispatcher:
             is_leaf = lambda x: x is None or is_per_worker_gradient(x)  # noqa: E731
             params = jax.tree.map(lambda g, p: None if g is None else p, updates, params, is_leaf=is_leaf)
         is_per_worker = self._are_per_worker(nodes)
-        values = [x.value for x in nodes] if is_per_worker else nodes
+        values = [x.stacked for x in nodes] if is_per_worker else nodes
         like = (values, int(is_per_worker)) if params is None else (jax.tree.leaves(params), 0)
         placement = self._find_placement((params, values), *like)
         if self._saves_bytes and self.workers and jax.process_count() > 1 and hasattr(self.optimizer, "wire"):
@@ -213,7 +213,7 @@ class ShardMapDispatcher:
     ) -> Any:
         """Passes on the new state of fp8 layers, which is the global batch's already, and exchanges zeros in its place."""
         like = find_nodes(updates, is_per_worker_gradient)[0]
-        zeros = lambda x: PerWorkerGradient(jnp.zeros((len(like.value), *x.shape), x.dtype), like.axes)  # noqa: E731
+        zeros = lambda x: PerWorkerGradient(jnp.zeros((len(like.stacked), *x.shape), x.dtype), like.axes)  # noqa: E731
         results, state = self.call(
             method, updates | {OVERWRITTEN: jax.tree.map(zeros, updates[OVERWRITTEN])}, state, params, **extra
         )

@@ -20,8 +20,8 @@ from scape_jax import _compat
 from scape_jax._core.flax_boxes import OVERWRITTEN
 from scape_jax._optax.diagnostics import EXCHANGE_FIRST_ADVICE
 from scape_jax._optax.gradient_flow import GradientFlow, Kind, computes_gradients, contains, shape_of
+from scape_jax._optax.per_worker_gradient import SCOPE
 
-SCOPE = "scape_jax"  # the named scope of our transformations, which may read per-worker gradients
 MAX_FROZEN_SHARE = 0.1  # of the entries; less is not worth a warning
 _OPTIMIZER_ADVICE = (
     "The optimizer clips by its clip_norm=, skips steps that are not finite, and has the norm in its new state: "

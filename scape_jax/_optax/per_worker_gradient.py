@@ -16,6 +16,7 @@ from scape_jax._compat import literal_value, optax_callers, tracer_origin
 
 # The name of the jitted function that computes the gradients. Provenance searches stop at it.
 SOURCE = "gradients_of_workers"
+SCOPE = "scape_jax"  # the named scope of our transformations, which may read per-worker gradients
 
 UNARY_LINEAR = {
     "convert_element_type", "copy", "name", "neg", "pvary", "reshard", "sharding_constraint", "stop_gradient",
@@ -40,15 +41,15 @@ class PerWorkerGradient(metaclass=_AdviceInRepr):
     """Holds the unreduced gradients of one parameter on all workers.
 
     Attributes:
-      value: (W, *shape), sharded over the workers.
+      stacked: (W, *shape), sharded over the workers.
       axes: the workers' mesh axes.
     """
 
-    def __init__(self, value: Any, axes: tuple[str, ...]):
-        self.value, self.axes = value, axes
+    def __init__(self, stacked: Any, axes: tuple[str, ...]):
+        self.stacked, self.axes = stacked, axes
 
     def tree_flatten_with_keys(self) -> tuple[Any, Any]:
-        return [(jax.tree_util.GetAttrKey("value"), self.value)], self.axes
+        return [(jax.tree_util.GetAttrKey("value"), self.stacked)], self.axes
 
     @classmethod
     def tree_unflatten(cls, axes: tuple[str, ...], children: Any) -> Any:
@@ -65,20 +66,26 @@ class PerWorkerGradient(metaclass=_AdviceInRepr):
         return value
 
     @property
+    def value(self) -> Any:
+        """Returns the gradients (W, *shape) to a user who asks for them, and so does not take them for their mean."""
+        with jax.named_scope(SCOPE):
+            return self.stacked.copy() if isinstance(self.stacked, jax.core.Tracer) else self.stacked
+
+    @property
     def shape(self) -> tuple[int, ...]:
         """Returns the parameter's shape, without the worker axis, for masks and labels that depend on it."""
-        return self.value.shape[1:]
+        return self.stacked.shape[1:]
 
     @property
     def ndim(self) -> int:
         return len(self.shape)
 
     def __repr__(self) -> str:
-        return f"PerWorkerGradient({self.value!r}, axes={self.axes})"
+        return f"PerWorkerGradient({self.stacked!r}, axes={self.axes})"
 
     def __radd__(self, parameter: Any) -> Any:
         """Rejects `optax.apply_updates` with an unreduced gradient, unless `optax.set_to_zero` has zeroed it."""
-        if _is_zero(self.value):
+        if _is_zero(self.stacked):
             return parameter
         raise ValueError(f"a per-worker gradient was added to a replicated array. {_ADVICE}")
 

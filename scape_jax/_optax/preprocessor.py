@@ -77,9 +77,9 @@ def _check_workers(gradient: Any, state: OptState, name: str) -> None:
             f"{name} has a state for each of {max(rows)} workers, but got gradients that are already summed over them. "
             "It must come before the optimizer. " + diagnostics.conversion_advice("data")
         )
-    if gradient is not None and rows == {1} and gradient.value.shape[0] > 1:
+    if gradient is not None and rows == {1} and gradient.stacked.shape[0] > 1:
         axis = gradient.axes[0] if len(gradient.axes) == 1 else gradient.axes
         raise ValueError(
-            f"{name} got the gradients of {gradient.value.shape[0]} workers, but has the state of one. Build it with "
+            f"{name} got the gradients of {gradient.stacked.shape[0]} workers, but has the state of one. Build it with "
             f"axis_name={axis!r}, and call init under the mesh."
         )

@@ -58,16 +58,21 @@ def test_int8_matches_the_reference_and_keeps_small_values_of_any_scale():
 
 
 def test_an_entry_that_waits_longer_than_ages_count_matches_the_reference():
-    options = {"density": 0.02, "learning_rate": 0.01, "block_size": 64, "density_warmup_steps": 0}
-    shapes = {"w": (2, 64)}
-    params, batches = make_params(shapes=shapes), make_batches(1, 320, shapes=shapes)
-    for t, batch in enumerate(batches):
-        batch["w"][:, 0, 3] = 50 * (t >= 300)
+    options = {
+        "density": 1 / 64,
+        "learning_rate": 1e-3,
+        "clip_norm": None,
+        "block_size": 64,
+        "density_warmup_steps": 0,
+    }
+    lively, sudden = np.zeros((2, 1, 1, 64), np.float32)
+    lively[..., 0], sudden[..., 3] = 1, 50
+    params, batches = {"w": np.ones((1, 64), np.float32)}, [{"w": lively}] * 300 + [{"w": sudden}] * 2
     ref = Compensated(params, reference.Settings(1, **options))
     for batch in batches:
         ref.step(worker_gradients(batch, 1))
     found = run(make_step(scape_jax.scape(**options, axis_name="data"), 1), params, batches)
-    assert found[295][1].age["w"][0, 3] == 254 and found[-1][1].age["w"][0, 3] < 10
+    assert found[295][1].age["w"][0, 3] == 254 and found[-1][1].age["w"][0, 3] == 0
     assert_close(found[-1][0], ref.params, "params", terms=320, dtype=jnp.float32)
 
 

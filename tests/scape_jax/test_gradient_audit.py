@@ -46,6 +46,13 @@ def update(grads, params, tx=CHAIN):
     return tx.update(grads, tx.init(params), params)[0]
 
 
+def test_the_workers_gradients_may_be_read_by_asking_for_them():
+    read = lambda grads, params: (update(grads, params), jnp.abs(grads["base"].value).max(axis=(1, 2)))  # noqa: E731
+    lowered, args = lower("jit", read)
+    wanted = [np.abs(jax.grad(loss_fn)(PARAMS, x)["base"]).max() for x in X.reshape(4, 4, 6)]
+    np.testing.assert_allclose(lowered.compile()(*args)[1], wanted, rtol=1e-5)
+
+
 MISTAKES = {
     "index": lambda g: g.at[:2].set(0),
     "clip by value": lambda g: jnp.clip(g, -1, 1),

@@ -93,7 +93,7 @@ def test_run_leaves_everything_that_is_promised(whole):
     assert set(logged[0]) == {
         "step", "secs", "loss", "loss_mean", "lr", "tokens_per_sec", "bytes_sent_total", "dense_bytes_total",
         "wire_bytes", "density", "mask_overlap", "residual_norm", "kept_norm", "grad_norm", "clip_factor", "memory_bytes",
-        "skipped",
+        "skipped", "max_age",
     }  # fmt: skip
     assert [r["step"] for r in whole.records if "validation_loss" in r] == [5, 10]
     assert json.loads((folder / "summary.json").read_text()) == summary
@@ -104,15 +104,20 @@ def test_run_leaves_everything_that_is_promised(whole):
     assert summary["skipped"] == 0 and summary["workers"] == 4
 
 
-def test_program_of_the_final_density_is_compiled_beside_the_first(whole):
-    """Left out, or with another count of steps, the run would stand still in its middle."""
-    assert whole.setup.step.ahead[0] == (10, True)
-    assert "compiling two programs" in whole.told
+@long
+def test_program_of_the_final_density_is_compiled_beside_the_first(corpus, tmp_path):
+    """Left out, or with another count of steps, a run of the published rule would stand still in its middle."""
+    setup = build(tiny(corpus, optimizer__rule="paper"))
+    setup = dataclasses.replace(setup, step=Watched(setup.step))
+    assert "compiling two programs" in train_in(setup, tmp_path / "run")[2]
+    assert setup.step.ahead[0] == (10, True)
 
 
 @pytest.mark.long
 def test_a_long_warm_up_does_not_wait_for_the_program_of_the_final_density(corpus, tmp_path):
-    setup = build(tiny(corpus, run__steps=60, optimizer__density_warmup_fraction=0.9))
+    setup = build(
+        tiny(corpus, run__steps=60, optimizer__rule="paper", optimizer__density_warmup_fraction=0.9)
+    )
     setup = dataclasses.replace(setup, step=Watched(setup.step))
     assert train_in(setup, tmp_path / "run")[0].exit_code == 0
     assert setup.step.ahead == [(59, True)]
