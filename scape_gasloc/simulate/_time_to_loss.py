@@ -10,6 +10,7 @@ from scape_gasloc.config import Config
 from scape_gasloc.config._outer_section import _ALL_TO_ALL
 from scape_gasloc.simulate._simulate import Prediction
 from scape_gasloc.train._overlap import EXTRA_STEPS
+from scape_jax._compensated.windows import warmup_ends
 
 # Steps to the dense loss over the dense run's, with AdamW in scripts/bench/race.py, by the steps of a round. All runs sent
 # int4, except for gossip's rounds of 5 and 30 in int8.
@@ -21,7 +22,7 @@ _TWO_WORKER_ROUNDS = {1: 1.0, 10: 1.09, 30: 1.18}
 _ONE_BIT, _SPARSE = 1.05, 1.37
 # The same for SCAPE's rule "compensated", by density and length. Its losses in `scripts/bench/scape_paper.py --tables rules`
 # are interpolated over the logarithm of the steps.
-_COMPENSATED = {0.01: {1000: 1.63, 3000: 1.37, 8000: 1.0}, 0.1: {1000: 1.15, 3000: 1.0}}
+_COMPENSATED = {1 / 128: {1000: 1.55, 3000: 1.44, 8000: 1.11}, 0.1: {1000: 1.12, 3000: 1.02, 8000: 1.0}}
 ROUND_LENGTHS = (5, 10, 30, 60)
 _TIE = 1.02  # predictions closer than this do not justify a method that differs more from dense training
 
@@ -37,7 +38,12 @@ class Candidate:
 
     @property
     def total_secs(self) -> float:
-        return self.config.run.steps * self.step.step_secs
+        """Returns the run's time, with the exchanges that the density warm-up of SCAPE's default rule adds."""
+        config, repeated = self.config, 0
+        if config.optimizer._compensates and config.outer.name == "none":
+            ends = warmup_ends(round(1 / config.optimizer.density), config._density_warmup_steps)
+            repeated = int(np.minimum(ends, config.run.steps).sum())
+        return config.run.steps * self.step.step_secs + repeated * self.step.exposed_secs
 
 
 def _sparse_factor(config: Config, steps: int) -> float:
@@ -49,8 +55,7 @@ def _sparse_factor(config: Config, steps: int) -> float:
         np.interp(math.log(steps), np.log(list(x)), list(x.values())) for x in _COMPENSATED.values()
     ]
     factor = float(np.interp(math.log(optimizer.density), np.log(list(_COMPENSATED)), by_density))
-    is_measured = not optimizer.sharded and optimizer.density >= min(_COMPENSATED)
-    return factor if is_measured else max(factor, _SPARSE)
+    return factor if optimizer.density >= min(_COMPENSATED) else max(factor, _SPARSE)
 
 
 def steps_to_loss(config: Config, dense_steps: int) -> int:

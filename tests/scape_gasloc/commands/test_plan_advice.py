@@ -6,12 +6,14 @@ import shlex
 
 import pytest
 
+from scape_gasloc import models
 from scape_gasloc.commands import plan, pretrain
 from scape_gasloc.config import preset, update
 from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest, steps_to_loss
 from scape_gasloc.train._hardware import compression_secs, device_of, usable_share
 from scape_gasloc.train._memory import estimate_memory
+from scape_gasloc.train.optimizers import make_optimizer
 from tests.helpers import long
 
 RUNS = (
@@ -115,8 +117,18 @@ def test_scape_has_its_name_and_its_steps_their_source(capsys, monkeypatch):
     assert "race.py" in rest and "Whitened SCAPE at density 0.1" in rest
 
 
+def test_the_time_of_scape_includes_the_bytes_of_its_warm_up():
+    config = pretrain.parse(["--config", "llama134m", "--run.steps", "2000"])[0]
+    made, _ = plan.make_plan(config, plan.Settings(bandwidth="10mbit"))
+    run = Candidate("scape", [], config, made.predict_configured())
+    tx, params = make_optimizer(config, lambda _: 0.0, "data"), models.abstract_params(config.model.build())
+    sent = [tx.wire(params, num_workers=8, step=t).total_bytes for t in range(5, 2000, 10)]
+    exposed = run.total_secs - 2000 * (run.step.step_secs - run.step.exposed_secs)
+    assert exposed == pytest.approx(2000 * run.step.exposed_secs * sum(sent) / 200 / sent[-1], rel=0.02)
+
+
 @pytest.mark.parametrize(
-    ("steps", "density", "factor"), [(9000, 0.01, 1), (1000, 0.01, 1.63), (3000, 0.1, 1), (8000, 0.001, 1.37)]
+    ("steps", "density", "factor"), [(9000, 0.1, 1), (1000, 1 / 128, 1.55), (8000, 0.001, 1.37)]
 )
 def test_the_compensated_rule_has_its_measured_factors(steps, density, factor):
     config = pretrain.parse(
