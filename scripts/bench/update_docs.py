@@ -121,7 +121,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "overview": _overview,
     "scape_gaps": _scape_gaps,
     "scape_claims": lambda: claims.scape(read),
-    **{f"rule_{x}": _stored_table("scape_paper", f"rule_{x}") for x in ("methods", "options", "settings")},
+    **{f"rule_{x}": _stored_table("scape_paper", f"rule_{x}") for x in ("methods", "settings")},
     "gasloc_claims": lambda: claims.gasloc(read),
     "gasloc_uneven": _stored_table("gasloc_paper", "uneven"),
     "demo": _stored_table("demo", "demo"),

@@ -54,7 +54,8 @@ def test_a_stored_run_continues(name, stored, monkeypatch):
     folder, expected = Path("runs", name), json.loads(Path("expected.json").read_text())[name]
     setup = build(runs.load_config(folder))
     assert train(setup, folder, resume=True, out=io.StringIO()).exit_code == 0
-    found, tolerance = metrics.read(folder), 0.05 if name == "onebit" else None
+    has_another_rule = name in ("onebit", "sharded")  # which had replay_adam
+    found, tolerance = metrics.read(folder), 0.05 if has_another_rule else None
     assert [x["loss"] for x in found if "loss" in x] == pytest.approx(
         expected["losses"], rel=2e-5, abs=tolerance
     )
@@ -70,7 +71,7 @@ LATER = {
     "57085153": ("compensated", "compensated-sharded", "replay", "slow-masks"),
 }
 STORED = [(commit, name) for commit in LATER for name in LATER[commit]]
-OF_REMOVED_LAYOUTS = ("compensated-sharded", "replay", "aged-scape")
+OF_REMOVED_LAYOUTS = ("compensated-sharded", "replay", "aged-scape", "scape")  # The last two had staleness_power.
 OF_REPLACED_RULES = (*OF_REMOVED_LAYOUTS, "compensated", "slow-masks")
 # Together they have every format: of onebit, a swarm, whitening, chats, Muon, compress, overlap, four-bit gossip and
 # the compensated rule.
@@ -168,6 +169,9 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
 )
 def test_a_users_own_step_continues_from_its_stored_state(commit, arguments, loss, tolerance, tmp_path):
     """The scripts use SCAPE and `compress`, and restore by Flax's serialization, which goes by field names."""
-    ended = python("own_step.py", *arguments, cwd=unpacked(f"released-{commit}", tmp_path))
+    script = unpacked(f"released-{commit}", tmp_path) / "own_step.py"
+    if commit == "95c9835":  # It relied on the default rule, and takes the changelog's upgrade step.
+        script.write_text(script.read_text().replace("density=0.1,", "density=0.1, rule='paper',"))
+    ended = python("own_step.py", *arguments, cwd=tmp_path)
     assert ended.returncode == 0, ended.stderr
     assert float(ended.stdout) == pytest.approx(loss, rel=2e-5, abs=tolerance)
