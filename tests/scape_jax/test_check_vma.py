@@ -59,7 +59,7 @@ def test_types_prove_that_parameters_stay_equal(name):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["scape", "scape leaf index stale", "topk adams"])
+@pytest.mark.parametrize("name", ["scape", "scape paper", "topk adams"])
 def test_check_vma_does_not_change_the_result(name):
     """Bit for bit over 3 steps: the promise to the type system changes no operation."""
     results, start = [], {"layer": make_params()["layer"]}

@@ -23,7 +23,9 @@ THREAD = "compile-ahead"
 
 
 def make_step(loss=loss_fn, **options):
-    tx = SCAPE(**{"density_warmup_steps": WARMUP, "weight_decay": 0.01, **options}, axis_name="data")
+    tx = SCAPE(
+        **{"density_warmup_steps": WARMUP, "weight_decay": 0.01, **options}, rule="paper", axis_name="data"
+    )
     return scape_jax.make_train_step(loss, tx, make_mesh(WORKERS), telemetry=True)
 
 

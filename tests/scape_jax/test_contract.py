@@ -181,7 +181,7 @@ def test_specs_of_a_nested_state_match_its_structure(name):
         assert bool(paths) == name.startswith((*with_own, "whitened", "powersgd", "compress"))
 
 
-@pytest.mark.parametrize("name", ["scale_by_adams", "adams", "scape leaf index stale", "topk adams"])
+@pytest.mark.parametrize("name", ["scale_by_adams", "adams", "scape", "scape paper", "topk adams"])
 @pytest.mark.long
 def test_update_works_under_vmap(name):
     """Two independent runs at once, as in a sweep over seeds, equal one run each."""

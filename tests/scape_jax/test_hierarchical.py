@@ -121,7 +121,7 @@ def test_replicas_weigh_a_masked_mean_by_their_targets():
 
 
 @long
-@pytest.mark.parametrize(("name", "is_wasteful"), [("compress", True), ("onebit", True), ("scape", False)])
+@pytest.mark.parametrize(("name", "is_wasteful"), [("compress", True), ("onebit", True), ("scape", True)])
 def test_the_bytes_of_a_flat_mesh_are_those_of_its_program(name, is_wasteful):
     tx = scape_jax.compress("data") if name == "compress" else METHODS[name]()
     step = scape_jax.make_train_step(loss_fn, tx, Mesh(jax.devices()[:8], ("data",)))

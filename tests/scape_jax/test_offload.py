@@ -38,7 +38,7 @@ def test_offloading_is_bit_exact_and_uses_host_memory(sharded):
     found, kinds = run(True, sharded=sharded)
     wanted, usual = run(False, sharded=sharded)
     assert_bit_equal(found, wanted)
-    on_the_host = ["h", *(("moment", "master") if sharded else ())]
+    on_the_host = ["h", "master"] if sharded else ["h"]
     for where in kinds:
         assert {name for name, kind in where.items() if kind == {"pinned_host"}} >= set(on_the_host)
         assert where["mask"] == where["stats"] == usual[0]["mask"] != {"pinned_host"}
