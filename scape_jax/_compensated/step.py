@@ -108,7 +108,7 @@ class _Step:
         rotation = (self.state.rotation + now.done + 1) % self.num_workers
         shard = (collectives.worker_index(opts.axis_name) + rotation) % self.num_workers
         goes_on = now.done + 1 < total
-        select, gather, write = map(share_trace, (self._select, _gather, _write))
+        select, gather, write = share_trace(self._select), share_trace(_gather), share_trace(_write)
         selected = [select(*pair, self.clip_factor, shard, goes_on) for pair in pairs]
         at, h, g, tau = map(jnp.concatenate, zip(*(gather(*pair) for pair in pairs), strict=True))
 

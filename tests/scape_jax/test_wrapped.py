@@ -24,17 +24,18 @@ SPECS = {"in": P("model", None), "bias": P(), "out": P("model", None)}
 
 
 def warming():
-    return scape(density_warmup_steps=2)
+    return scape(rule="paper", density_warmup_steps=2)
 
 
 WRAPPED = {
     "chain": lambda: optax.chain(warming()),
     "with another": lambda: optax.chain(warming(), optax.scale(1.0)),
     "bare": lambda: optax.chain(
-        scape_jax.scale_by_scape(0.1, density_warmup_steps=2, axis_name="data"), optax.scale(-3e-3)
+        scape_jax.scale_by_scape(0.1, rule="paper", density_warmup_steps=2, axis_name="data"),
+        optax.scale(-3e-3),
     ),
     "injected": lambda: optax.inject_hyperparams(scape_jax.scape, scape_jax.STATIC_ARGS)(
-        3e-3, 0.1, density_warmup_steps=2, axis_name="data"
+        3e-3, 0.1, rule="paper", density_warmup_steps=2, axis_name="data"
     ),
 }
 
