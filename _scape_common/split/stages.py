@@ -158,6 +158,11 @@ class SplitLoss(abc.ABC):
     def _accumulate(
         self, halves: bool, inputs: list[Any], counts: Any, batch: Batch, first: jax.Array
     ) -> Passes:
+        """Averages loss and gradients over this worker's micro-batches, whose numbers begin at `first`.
+
+        Each is weighted by its `share` if it has one, and its `pending` values are stacked for the later reductions. With
+        `halves` it runs two scans, so that an overlapped exchange can wait for the first through `halfway`.
+        """
         count = self.split.accumulate
         if count == 1:
             terms, pending, share = self._run_part(inputs, counts, batch, first)
@@ -186,5 +191,5 @@ class SplitLoss(abc.ABC):
         halfway = total[0]
         if halves:
             total, later = lax.scan(add_part, total, jax.tree.map(lambda x: x[middle:], micro))
-            pending = jax.tree.map(lambda *halves: jnp.concatenate(halves), pending, later)
+            pending = jax.tree.map(lambda *both: jnp.concatenate(both), pending, later)
         return Passes(total[0], total[1], pending, halfway)

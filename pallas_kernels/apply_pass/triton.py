@@ -62,6 +62,10 @@ def apply_pass(
     block: tl.constexpr,
     part: tl.constexpr,
 ):
+    # Takes an AdamS step on the entries of this step's mask `words`, from the summed payload `total`, in which the leaf
+    # begins at `first`. `h` holds the moment where the previous mask `last` is set, and off this step's mask it takes in the
+    # local gradient `g`. With `update`, `out` gets the change instead of the new parameters. `last` is overwritten with this
+    # step's mask, or with `select` the next step's.
     # A program updates `part` entries of one row. `packed_ptr` holds ok, scale, clip, eta and decay, then from index 5 on
     # the `Coefficients`; see `reference.pack_scalars`.
     row = tl.program_id(0) // (block // part)

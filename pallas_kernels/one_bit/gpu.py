@@ -150,7 +150,11 @@ def _dispatch_pass(
     choice: dict[str, Any],
     **static: Any,
 ) -> Any:
-    """Runs the Triton kernel `name` through `by_kernel`, or else `plain`, which also gives the derivatives."""
+    """Runs the Triton kernel `name` through `by_kernel`, or else `plain`, which also gives the derivatives.
+
+    `by_kernel(kernel, *arrays)` adapts the arrays to the kernel, and its results to those of `plain(*arrays)`. `unsupported`
+    says why the kernel cannot run, if so. `choice` has `implementation` and `interpret`, and `static` goes to both forms.
+    """
     plain, batched = functools.partial(plain, **static), is_batched()
 
     def kernel(*args: jax.Array, **options: Any) -> Any:

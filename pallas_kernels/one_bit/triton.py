@@ -170,7 +170,11 @@ def encode(
     finite: bool,
     interpret: bool = False,
 ) -> list[jax.Array]:
-    """Updates the residual in place, and returns it with the message. `rates` are the clip factor and the decay."""
+    """Adds the clipped and rotated gradient to the decayed residual in place, and takes out what this step sends.
+
+    Returns the residual, and the message: for each row the signs of k entries, and one more word for their scale. `rates`
+    are the clip factor and the decay.
+    """
     workers, rows, row = residual.shape
     height, width = sides(row)
     return _triton.call(

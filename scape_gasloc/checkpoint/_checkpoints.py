@@ -115,17 +115,18 @@ class Checkpoints:
         parameters_only: bool = False,
         only: int | None = None,
     ) -> int:
-        """Returns the step of the newest intact checkpoint, optionally before step `before`, or among step `only`.
+        """Returns the step of the newest intact checkpoint. `before` allows only earlier steps, and `only` just that one.
 
         The processes share the reading of its files, with `parameters_only` just of those that `restore_params` needs.
-        `note` is called for each newer checkpoint that is damaged. With separate disks it is the newest that all of them
-        have, if there is a recent one.
+        `note` is called for each newer checkpoint that is damaged. With separate disks it prefers a recent one that all of
+        them have. Otherwise it takes the first process's, and records if this disk lacks it.
 
         Raises:
           ValueError: there is none.
         """
         steps = [step for step in self.steps if (before is None or step < before) and only in (None, step)]
         check = functools.cache(lambda saved: verify(saved, self._disks, self._verifiers, parameters_only))
+        # `check` gives one result for each disk, of which the first process's decides.
         step, *problems = newest_intact(self.folder, steps, lambda saved: check(saved)[0])
         for text in problems:
             note(f"{text}; resuming from step {step} instead")

@@ -38,6 +38,7 @@ def unused_settings(config: Config, given: Collection[str]) -> list[str]:
 
 
 def _of_optimizer(config: Config) -> Iterator[Rule]:
+    """Yields the optimizer's settings that this run ignores, each with the end of the sentence "... has no effect"."""
     optimizer = config.optimizer
     for key in dotted(optimizer):
         argument = _ARGUMENTS.get(key, key)
@@ -66,6 +67,7 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
 
 
 def _of_rounds(config: Config) -> Iterator[Rule]:
+    """Yields the outer settings that this run ignores, each with the end of the sentence "... has no effect"."""
     outer = config.outer
     if outer.name == "none":
         yield "outer", "without rounds. Add --outer.name gasloc"

@@ -99,7 +99,7 @@ def _extend_timeouts() -> None:
 
 
 def idle_gpus() -> str | None:
-    """Returns an error message if JAX failed to start this machine's GPUs and silently fell back to the CPU.
+    """Returns an error message if JAX failed to start this machine's GPUs. Call it if the backend is the CPU.
 
     None if there are no GPUs, if JAX is installed without support for them, or if they were excluded on purpose.
     """

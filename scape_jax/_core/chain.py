@@ -121,6 +121,8 @@ def chain_with_metadata(front: optax.GradientTransformationExtraArgs, tx: Optimi
     def call(
         method: Any, grads: Grads, state: OptState, params: Params = None, **extra: Any
     ) -> tuple[Any, Any]:
+        # An exchange in `front` takes the local loss and non-finite flag. `tx` then gets the mean loss and no local flag,
+        # so that all workers skip the same steps.
         control = {x: extra[x] for x in ("value", "nonfinite", "overlap") if front_exchanges and x in extra}
         grads, front_state = front.update(grads, state[0], params, parts=extra.get("parts"), **control)
         extra = extra_args_after_exchange(extra, front_state) if front_exchanges else extra
@@ -128,7 +130,8 @@ def chain_with_metadata(front: optax.GradientTransformationExtraArgs, tx: Optimi
         return results, (select_state(step_was_taken(state[1], tx_state), front_state, state[0]), tx_state)
 
     optimizer = Optimizer(optax.chain(front, tx).init, functools.partial(call, tx.update))
-    optimizer.__dict__.update(vars(tx), apply=tx.apply and functools.partial(call, tx.apply))
+    optimizer.__dict__.update(vars(tx))
+    optimizer.apply = None if tx.apply is None else functools.partial(call, tx.apply)
     if front_exchanges:
         optimizer.wire = front.wire  # type: ignore[attr-defined]
     return optimizer

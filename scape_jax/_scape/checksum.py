@@ -69,7 +69,10 @@ def compute_checksum(buffers: list[tuple[jax.Array, Any]], density: float, axis_
 
 
 def _sample_moment(h: jax.Array, mask: Any, density: float) -> jax.Array:
-    """Returns the moment at the first entry on the last mask in each of some evenly spaced windows, or 0 if it has none."""
+    """Samples the moment, which the flat `h` holds only where the packed `mask` is set, or everywhere if that is None.
+
+    It takes the first such entry in each of some evenly spaced windows, or 0 if a window has none.
+    """
     if mask is None:
         return h[np.linspace(0, h.size - 1, min(_SAMPLES, h.size)).astype(np.int32)]
     # A window has as many mask words as hold one kept entry on average. ~w & (w - 1) is the bits below w's lowest set bit.

@@ -70,6 +70,7 @@ def from_stored_layout(stored: OptState, opt_state: OptState) -> Any:
 
 
 def _template(new: Any, rule: StoredRule) -> Any:
+    """Returns one SCAPE state in the layout that `rule` had, in which owners held the moments and ages of their rows."""
     fields, has_masters = new._asdict(), isinstance(new, CompensatedMasterState)
     if rule == "compensated" and not has_masters:
         return new
@@ -98,6 +99,7 @@ def _template(new: Any, rule: StoredRule) -> Any:
 
 
 def _convert(old: Any, new: Any) -> Any:
+    """Returns one stored state as the type of `new`, with its moments in `h` and its ages replicated."""
     fields = old._asdict() | {"rotation": jnp.zeros_like(old.count)}
     if "moment" in fields:
         lead = new.count.ndim  # the axes before a worker's, as in the state of a round

@@ -230,7 +230,9 @@ def loss_fn(params, x):
 
 def of_train_step(name, mesh, final, **options):
     step = scape_jax.make_train_step(loss_fn, OPTIMIZERS[name](), mesh, **options)
-    return step, traffic(step.lower(PARAMS, step.init(PARAMS), jnp.ones((8, 256)), final=final), mesh)
+    return step, traffic(
+        step.lower(step.place(PARAMS), step.init(PARAMS), jnp.ones((8, 256)), final=final), mesh
+    )
 
 
 @pytest.mark.sampled
