@@ -58,6 +58,7 @@ def fill_graph(graph: Graph, base: Any, twin: Any, part_traces: Callable[[], Any
 
 
 def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+    """Add a scan. One whose length grows with the batch runs over rows, and each worker runs its part."""
     graph, (num_consts, num_carry) = builder.graph, scan_counts(eqn)
     consts, starts, xs = (
         inputs[:num_consts],
@@ -170,6 +171,7 @@ def _carry_kind(carry: Value, result: Value, in_body: list[Value], results: list
 
 
 def _while(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+    """Add a while loop. Its predicate is the global batch's, so all workers run the same iterations."""
     num_cond, num_body = eqn.params["cond_nconsts"], eqn.params["body_nconsts"]
     first_inner, num_reductions = len(builder.graph.values), len(builder.graph.reductions)
     starts = inputs[num_cond + num_body :]
@@ -218,6 +220,7 @@ def _keep_finished(_: Any, goes_on: Any, new: Any, old: Any) -> Any:
 
 
 def _cond(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+    """Add a conditional. Its index is the global batch's, so all workers take the same branch."""
     index, first_inner = inputs[0], len(builder.graph.values)
     bodies = [builder.enter(ops=[], predicates=(*builder.predicates, index)) for _ in eqn.params["branches"]]
     branches = zip(bodies, eqn.params["branches"], twin.params["branches"], strict=True)

@@ -22,6 +22,7 @@ _COLLECTIVES: dict[Kind, Any] = {"sum": lax.psum, "max": lax.pmax, "min": lax.pm
 
 
 def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+    """Add a model's ``shard_map``, which then maps only the axes inside a worker."""
     params, graph = eqn.params, builder.graph
     manual = params.get("newly_manual_axes", params.get("manual_axes", ()))
     workers = {a: params["mesh"].shape[a] for a in graph.axes if a in manual}

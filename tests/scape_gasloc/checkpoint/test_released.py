@@ -71,7 +71,12 @@ LATER = {
     "57085153": ("compensated", "compensated-sharded", "replay", "slow-masks"),
 }
 STORED = [(commit, name) for commit in LATER for name in LATER[commit]]
-OF_REMOVED_LAYOUTS = ("compensated-sharded", "replay", "aged-scape", "scape")  # The last two had staleness_power.
+OF_REMOVED_LAYOUTS = (
+    "compensated-sharded",
+    "replay",
+    "aged-scape",
+    "scape",
+)  # The last two had staleness_power.
 OF_REPLACED_RULES = (*OF_REMOVED_LAYOUTS, "compensated", "slow-masks")
 # Together they have every format: of onebit, a swarm, whitening, chats, Muon, compress, overlap, four-bit gossip and
 # the compensated rule.
