@@ -1,6 +1,6 @@
 """Defines SCAPE, an AdamS whose workers exchange only the entries of a shared mask (arXiv 2607.01678).
 
-`step.py` has the published rule, and `_compensated/step.py` ours.
+`step.py` has the published rule, and `compensated/step.py` ours.
 """
 
 import dataclasses
@@ -14,7 +14,6 @@ import optax
 from jax.typing import DTypeLike
 
 from _scape_common.typing import LeafMask
-from scape_jax._compensated import step as compensated
 from scape_jax._core.adams import BiasCorrection, output_dtypes
 from scape_jax._core.chain import Optimizer, decaying_leaves, per_leaf_weight_decay
 from scape_jax._core.checks import check_rates
@@ -23,6 +22,7 @@ from scape_jax._core.varying import AxisName
 from scape_jax._optax.auto_shard_map import auto_shard_map
 from scape_jax._scape import sharded as sharded_parameters
 from scape_jax._scape import step as published
+from scape_jax._scape.compensated import step as compensated
 from scape_jax._scape.options import ClipOrder, Codec, Rule, ScapeOptions, Score
 from scape_jax._scape.state import init
 from scape_jax._scape.types import OutputSpec

@@ -1,7 +1,7 @@
 """Shards SCAPE's master weights over the workers (arXiv 2607.01678, Algorithm 2).
 
 Owners hold the float32 parameters phi of their rows, and every worker has a working copy of all parameters. Each rule steps
-them by itself, in `backend_sharded.py` and `_compensated/masters.py`.
+them by itself, in `backend_sharded.py` and `compensated/masters.py`.
 
     phi <- phi - eta u_t / s             all-gather, in the type of the working copy
 

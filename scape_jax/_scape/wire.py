@@ -6,7 +6,6 @@ from typing import Any
 import jax.numpy as jnp
 
 from _scape_common.typing import Params
-from scape_jax._compensated.exchange import sent_bytes
 from scape_jax._core.wire import (
     CONTROL_BYTES,
     WireBytes,
@@ -16,6 +15,7 @@ from scape_jax._core.wire import (
     ring_reduce_scatter_bytes,
     step_bytes,
 )
+from scape_jax._scape.compensated.exchange import sent_bytes
 from scape_jax._scape.masks import local_mask_bytes, resolve_codec
 from scape_jax._scape.options import ScapeOptions
 

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import scape_jax
-from scape_jax._compensated import codec
+from scape_jax._scape.compensated import codec
 from scape_jax.plain import compensated_step
 from tests.helpers import assert_close, long, make_mesh
 from tests.reference import scape as reference

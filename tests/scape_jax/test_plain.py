@@ -13,15 +13,16 @@ from tests.helpers import assert_close
 from tests.scape_jax.side_by_side import make_batches, make_params, make_step, mask_in_use, run, state_of
 
 W, STEPS = 4, 10
-SHAPES = {"w": (72, 64)}
+SHAPES = {"w": (24, 64)}
 
 
 @pytest.mark.long
 def test_plain_scape_matches_fast_scape():
     options = {"density": 0.1, "learning_rate": 0.01, "weight_decay": 0.1, "clip_norm": 1.0}
     tx = scape_jax.scape(**options, rule="paper", block_size="leaf", axis_name="data")
-    params, batches = make_params(shapes=SHAPES), make_batches(W, STEPS, shapes=SHAPES)
-    theta, e = jnp.asarray(params["w"]), jnp.zeros((W, *SHAPES["w"]))
+    shapes = {"w": (72, 64)}  # a smaller leaf would be dense
+    params, batches = make_params(shapes=shapes), make_batches(W, STEPS, shapes=shapes)
+    theta, e = jnp.asarray(params["w"]), jnp.zeros((W, *shapes["w"]))
     m, mask = jnp.zeros(theta.shape), jnp.ones(theta.shape, bool)
     masks = []
     for t, (found, opt_state, metrics) in enumerate(run(make_step(tx, W), params, batches), start=1):

@@ -59,7 +59,8 @@ def test_the_compressed_sibling_changes_no_rate_or_decay():
         settings.dotted(settings.preset(name)) for name in ("llama500m-compressed", "llama500m")
     )
     differing = {key for key in ours if ours[key] != published[key]}
-    assert differing == {"run.name", "optimizer.name", "optimizer.bits", "optimizer.density_warmup_fraction"}
+    of_scape = {"optimizer.rule", "optimizer.density_warmup_fraction"}
+    assert differing == {"run.name", "optimizer.name", "optimizer.bits", *of_scape}
 
 
 def test_the_warm_up_starts_from_a_hundredth_of_the_peak():

@@ -85,7 +85,8 @@ def test_the_settings_of_an_older_run_are_repeated_without_whitening(tmp_path):
 @pytest.mark.parametrize(("name", "b1", "rate"), [("demo", 0.9, 1.5e-3), ("llama500m-onebit", 0.95, 1.5e-4)])
 def test_without_whitening_onebit_has_the_settings_of_the_release(name, b1, rate):
     found = parsed(f"--config {name} --optimizer.whiten False")
-    assert found.optimizer == settings.OptimizerConfig(name="onebit", density=1.0, b1=b1)
+    rule = found.optimizer.rule  # only SCAPE reads it
+    assert found.optimizer == settings.OptimizerConfig(name="onebit", density=1.0, b1=b1, rule=rule)
     assert found.schedule.learning_rate == rate
 
 

@@ -13,7 +13,7 @@ import numpy as np
 from jax import lax
 
 from pallas_kernels.bits import pack, unpack
-from scape_jax._compensated.codec import BLOCK
+from scape_jax._scape.compensated.codec import BLOCK
 
 _MAGNITUDE = 0x7FFFFFFF  # the bits of a float32 but its sign
 

@@ -29,9 +29,6 @@ import optax
 from jax import lax
 
 from _scape_common.typing import Grads, OptState, Scalar
-from scape_jax._compensated import masters
-from scape_jax._compensated.exchange import Uncompressed, exchange, resize
-from scape_jax._compensated.windows import Windows, count_exchanges, pack_offsets, unpack_offsets
 from scape_jax._core import collectives
 from scape_jax._core.adams import adams_rule
 from scape_jax._core.exchange import Control, Gradients, StepStats, all_reduce_mean
@@ -41,6 +38,9 @@ from scape_jax._core.shared_code import share_trace
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape.checksum import Checksum, compute_checksum
+from scape_jax._scape.compensated import masters
+from scape_jax._scape.compensated.exchange import Uncompressed, exchange, resize
+from scape_jax._scape.compensated.windows import Windows, count_exchanges, pack_offsets, unpack_offsets
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.state import init
 from scape_jax._scape.types import OutputSpec
