@@ -53,10 +53,11 @@ def test_summed_gradients_without_an_axis_warn(how):
 
 @pytest.mark.long
 def test_summed_gradients_with_an_axis_warn_and_train_as_one_worker():
-    alone = scape(axis_name=None)
+    """In float32, since several workers round int8 values otherwise than one, which changes later selections."""
+    alone, tx = (scape(axis_name=name, payload_dtype=jnp.float32) for name in (None, "data"))
     wanted, *_ = trained(jax.jit(functools.partial(dense_step, alone)), tree(), alone.init(tree()), 3)
     with jax.set_mesh(mesh_of("explicit")), pytest.warns(UserWarning, match=TWO_LINES):
-        found, *_ = trained(jax.jit(functools.partial(dense_step, scape())), tree(), scape().init(tree()), 3)
+        found, *_ = trained(jax.jit(functools.partial(dense_step, tx)), tree(), tx.init(tree()), 3)
     assert_close(found, wanted, "params")
 
 
