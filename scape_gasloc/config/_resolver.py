@@ -67,9 +67,8 @@ def _keep_density_warmup(now: Resolution, stored: Config) -> Resolution:
 
 def _tune_preset(now: Resolution) -> Resolution:
     """Derives the settings of a new run that are tuned for its method, size and length, unless the user gave them."""
-    if (
-        now.config.optimizer._compensates and now.values[_WARMUP]
-    ):  # A preset's long one would send most of the bytes.
+    # A preset's long density warm-up would send most of the bytes.
+    if now.config.optimizer._compensates and now.values[_WARMUP]:
         now = now.derive({_WARMUP: 0.0}, "the rule, which has its own default")
     if now.preset == "gasloc-demo":
         now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")

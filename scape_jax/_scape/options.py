@@ -13,7 +13,7 @@ from _scape_common.typing import PyTree
 from pallas_kernels import MAX_KERNEL_BLOCK
 from scape_jax._core import checks as check
 from scape_jax._core import collectives
-from scape_jax._core.adams import BiasCorrection
+from scape_jax._core.adams import BiasCorrection, adams_rule
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.exchange import Exchange, Implementation
 from scape_jax._core.layout import BLOCK_SIZE, DENSITY, LeafLayout, goes_by_name, leaf_layouts
@@ -163,6 +163,13 @@ class ScapeOptions(Exchange):
     def densities(self) -> DensityLevels:
         """Returns the density levels of the published rule's warm-up."""
         return DensityLevels.of(self.density, self.density_warmup_steps)
+
+    def adams(
+        self, g: jax.Array, m_prev: jax.Array, number: jax.Array, g_in_v: jax.Array
+    ) -> tuple[jax.Array, jax.Array]:
+        """Returns (m_t, u_t) of `adams_rule` with these settings."""
+        constants = {"b1": self.b1, "b2": self.b2, "eps": self.eps, "bias_correction": self.bias_correction}
+        return adams_rule(g, m_prev, number, g_in_v=g_in_v, **constants)
 
     def local_limit(self) -> Any:
         """Widens the limit, which is meant for the mean: noise makes a worker's gradient up to sqrt(W) times as long."""

@@ -107,9 +107,8 @@ def _local_sums(axis_name: AxisName, h: jax.Array, is_sent: Any, buffers: dict[s
     """Returns a leaf's counts and squares on this worker. Those of its own shard count once for each worker."""
     sent = jnp.sum(jnp.broadcast_to(is_sent, h.shape))
     kept_squares, in_both, selected = jnp.sum(jnp.where(is_sent, jnp.square(h), 0.0)), 0, 0
-    if (
-        buffers.get("age") is not None
-    ):  # An age of 1 marks an entry of the last mask but one that the last one lacks.
+    if buffers.get("age") is not None:
+        # An age of 1 marks an entry of the last mask but one that the last one lacks.
         in_both, selected = jnp.maximum(sent - jnp.sum(buffers["age"] == 1), 0), sent
     elif buffers["mask"] is not None:
         workers, next_words = collectives.axis_size(axis_name), buffers["next_mask"][0]

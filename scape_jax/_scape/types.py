@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.mesh.replica import Parts
-from scape_jax._core.adams import adams_rule
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.exchange import Control, StepStats, make_control
 from scape_jax._core.layout import LeafLayout
@@ -93,9 +92,8 @@ class Step:
     ) -> tuple[jax.Array, jax.Array]:
         """Computes AdamS's (m_t, u_t) on kept entries from their mean gradient."""
         opts, clipped = self.opts, clip_factor * ghat
-        constants = {"b1": opts.b1, "b2": opts.b2, "eps": opts.eps, "bias_correction": opts.bias_correction}
         in_m = ghat if opts.clip_order == "paper" else clipped
-        return adams_rule(in_m, m_prev, self.number, g_in_v=clipped, **constants)
+        return opts.adams(in_m, m_prev, self.number, g_in_v=clipped)
 
     @property
     def copies(self) -> tuple[int, ...] | None:

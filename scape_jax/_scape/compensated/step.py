@@ -30,7 +30,6 @@ from jax import lax
 
 from _scape_common.typing import Grads, OptState, Scalar
 from scape_jax._core import collectives
-from scape_jax._core.adams import adams_rule
 from scape_jax._core.exchange import Control, Gradients, StepStats, all_reduce_mean
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.leaf_mask import LeafMask, split_rows
@@ -207,7 +206,7 @@ def take_step(
     )
 
     if any(layout.sparse for layout in layouts):
-        results = _step_sparse_leaves(opts, emit, gradients, state, checksum, scale)
+        results = _step_sparse_leaves(opts, emit, gradients, layouts, state, checksum, scale)
     else:
         results = _average_densely(opts, gradients, state, checksum)
     directions, dense_means, state, ok, moments_agree, copies = results
@@ -252,13 +251,13 @@ def _step_sparse_leaves(
     opts: ScapeOptions,
     emit: OutputSpec,
     gradients: Gradients,
+    layouts: list[LeafLayout],
     state: OptState,
     checksum: Checksum,
     scale: Scalar,
 ) -> _Results:
     """Runs a step's exchanges, and writes what they leave into the state."""
     treedef, grads = gradients.treedef, opts.zero_nonfinite(gradients.float32)
-    layouts, _ = opts.layouts(treedef.unflatten(grads))
     sparse, dense = ([i for i, lay in enumerate(layouts) if lay.sparse == kind] for kind in (True, False))
     squares, clip_factor, control = opts.local_norm(dataclasses.replace(gradients, float32=grads))
     scalars = jnp.stack([squares, clip_factor, *checksum.add_to(control)])
@@ -303,5 +302,4 @@ def _adams(
     opts: ScapeOptions, count: jax.Array, ghat: jax.Array, m_prev: jax.Array, step_length: Scalar
 ) -> tuple[jax.Array, jax.Array]:
     """Returns (m_t, u_t) for the step after `count` others."""
-    constants = {"b1": opts.b1, "b2": opts.b2, "eps": opts.eps, "bias_correction": opts.bias_correction}
-    return adams_rule(ghat, m_prev, (count + 1).astype(jnp.float32), g_in_v=ghat / step_length, **constants)
+    return opts.adams(ghat, m_prev, (count + 1).astype(jnp.float32), g_in_v=ghat / step_length)
