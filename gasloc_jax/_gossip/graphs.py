@@ -192,6 +192,7 @@ class Pool:
       graphs: all with the same number of messages, in total and for the busiest worker.
       seed: seed of the uniform draw of a graph in each round; None: graphs are used cyclically.
       all_reduce: whether the only graph is the complete one, for which an all-reduce is cheaper than W - 1 messages.
+      group_size: so many consecutive workers average with each other in every round, besides the graph's messages.
     """
 
     name: str
@@ -199,6 +200,7 @@ class Pool:
     graphs: Sequence[Graph]
     seed: int | None = None
     all_reduce: bool = False
+    group_size: int = dataclasses.field(default=1, kw_only=True)
     # The squared error of a received difference over its square, which `growth` includes for random graphs.
     _noise: float = dataclasses.field(default=0.0, repr=False)
 
@@ -220,6 +222,11 @@ class Pool:
     def matrix(self, round: int) -> np.ndarray:
         """Returns the mixing matrix of a round, float64 (W, W)."""
         return self.graph(round).matrix()
+
+    @property
+    def groups(self) -> list[list[int]]:
+        """Returns the workers of each group."""
+        return np.arange(self.num_workers).reshape(-1, self.group_size).tolist()
 
     @property
     def in_turn(self) -> bool:

@@ -13,7 +13,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -31,8 +31,39 @@ from gasloc_jax._gossip.send import has_varying_types, send, send_replicated
 from gasloc_jax._gossip.spice import Sparse, make_sparse_payload
 from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs, with_noisy_messages
 from pallas_kernels import touched
+from pallas_kernels.compact.reference import materialize
 
 Collective = Callable[[jax.Array, str], jax.Array]
+
+
+class Proposal(NamedTuple):
+    """Holds what a worker brings to an exchange, in float32.
+
+    Attributes:
+      delta: the pseudo-gradient theta_t - theta_{t,H}; 0 if it is not finite.
+      anchor: theta_t.
+      params: theta_{t,H}; theta_t if that is not finite.
+      residual: as `Mixer.init` or the last exchange returned it.
+      round: int32 (), which chooses the graph.
+      turn: the number of earlier exchanges of this fragment, which indexes cyclic graphs; None: `round`. Counted by
+        rounds, F fragments and F graphs would give each fragment the same graph every time.
+    """
+
+    delta: Any
+    anchor: Any
+    params: Any
+    residual: Any
+    round: jax.Array
+    turn: jax.Array | None
+
+
+def materialize_on_cpu(tree: PyTree) -> Any:
+    """Forces XLA on a CPU to compute the arrays once, instead of fusing them into each consumer.
+
+    XLA on CPU makes a loop for each result. It would mix once for the updates and again for the momentum, and keep copies of
+    what either overwrites. On GPU one kernel has both results.
+    """
+    return lax.platform_dependent(tree, cpu=materialize, default=lambda x: x)
 
 
 def make_mixer(
@@ -107,6 +138,21 @@ class Mixer:
         buckets = self.bucketing(pool)
         return tuple(jnp.zeros((1, buckets.shard_size(size)), jnp.float32) for size in bucket_sizes(tree))
 
+    def keeps_workers_equal(self, pool: Pool) -> bool:
+        """Returns whether the graph is complete, so that averaging pseudo-gradients equals mixing parameters."""
+        return pool.num_workers == 1 or (pool.all_reduce and self.averages)
+
+    def pseudo_gradient(self, local: Proposal) -> tuple[Any, Any]:
+        """Returns the anchor minus the mix of the proposals, and the new residual."""
+        if self.keeps_workers_equal(self.pool()):  # This is DiLoCo, bit for bit.
+            return self.mean(local.delta, local.residual)
+        mixed, residual = self.mix(local.params, local.residual, local.round, local.turn, local.delta)
+        return materialize_on_cpu(jax.tree.map(jnp.subtract, local.anchor, mixed)), residual
+
+    def graph_index(self, round: jax.Array, turn: jax.Array | None) -> jax.Array:
+        pool = self.pool()
+        return pool.index(turn if pool.in_turn and turn is not None else round)
+
     def mix(
         self,
         tree: PyTree,
@@ -117,8 +163,7 @@ class Mixer:
     ) -> tuple[Any, Any]:
         """Mixes every leaf over this round's graph, and returns the float32 result and the new residual.
 
-        turn: the number of earlier exchanges of this fragment, which indexes cyclic graphs; None:
-          `round`. Counted by rounds, F fragments and F graphs would give each fragment the same graph every time.
+        turn: as in `Proposal`.
         delta: the pseudo-gradient, by which a sparse payload chooses its entries.
 
         Communicated: a message to each neighbour, see `Pool.bytes_per_round`.
@@ -126,9 +171,10 @@ class Mixer:
         pool = self.pool()
         if pool.num_workers == 1:
             return jax.tree.map(lambda x: x.astype(jnp.float32), tree), residual
-        index = pool.index(turn if pool.in_turn and turn is not None else round)
+        index = self.graph_index(round, turn)
         if isinstance(self.payload, modulo.Modulo):
-            return self._modulo_gossip(tree, pool, index, round), None
+            moves, _ = self.modulo_gossip(tree, index, round, self.island_axis)
+            return jax.tree.map(lambda y, move: y.astype(jnp.float32) + move, tree, moves), None
         buckets = self.bucketing(pool)
         shards = buckets.cut(tree)
         if pool.all_reduce and residual is None:
@@ -163,70 +209,87 @@ class Mixer:
         flags = None
         if self.payload.of_drifts_only:
             flags = touched.to_words(list(map(touched.flags_of, leaves)), workers)
-        by_owner = [(x + e[0]).reshape(workers, -1) for x, e in zip(shards, residual, strict=True)]
-        means, residual, flags = self._quantized_all_reduce(by_owner, flags)
+        means, residual, flags = self.quantized_all_reduce(shards, residual, flags)
         mean = buckets.join(means, tree)
         if flags is None:
             return mean, residual
         is_nonzero = treedef.unflatten(touched.masks(flags, [x.shape for x in leaves]))
         return jax.tree.map(lambda x, is_nonzero: jnp.where(is_nonzero, x, 0.0), mean, is_nonzero), residual
 
-    def encoded_sizes(self, tree: PyTree) -> list[int]:
-        """Returns the entries of each array that is encoded by itself. Leaves may be ShapeDtypeStructs."""
-        if isinstance(self.payload, modulo.Modulo):
-            return [math.prod(jnp.shape(x)) for x in jax.tree.leaves(tree)]
-        return bucket_sizes(tree)
-
-    def flag_bytes(self, tree: PyTree, workers: int) -> int:
-        """Returns the bytes per round of the flags that mark all-zero rows. Leaves may be ShapeDtypeStructs."""
-        if workers == 1 or not self.payload.of_drifts_only:
-            return 0
-        # They are words of 4 bytes, in both the all-to-all and the all-gather.
-        return 2 * (workers - 1) * 4 * touched.num_words([x.shape for x in jax.tree.leaves(tree)], workers)
+    def bytes_per_round(self, tree: PyTree, pool: Pool) -> int:
+        """Returns the bytes that all devices of the busiest worker send for a pytree of arrays or ShapeDtypeStructs."""
+        shapes, workers = [jnp.shape(x) for x in jax.tree.leaves(tree)], pool.num_workers
+        sizes = map(math.prod, shapes) if isinstance(self.payload, modulo.Modulo) else bucket_sizes(tree)
+        values = sum(pool.bytes_per_round(size, self.payload, self.averages) for size in sizes)
+        if not self.payload.of_drifts_only:
+            return values
+        # The flags of rows that are zero are words of 4 bytes, in both the all-to-all and the all-gather.
+        return values + 2 * (workers - 1) * 4 * touched.num_words(shapes, workers)
 
     def bucketing(self, pool: Pool) -> Bucketing:
         """Returns how pytrees are packed into buckets for these graphs."""
-        # For a quantized mean, each worker's shard of a bucket must consist of entire blocks.
-        owners = pool.num_workers if self.averages and pool.all_reduce and not self.payload.lossless else 1
-        devices = worker_count(self.island_axis)
-        return Bucketing(
-            self.island_axis, devices, owners * self.payload.granularity, flat=not self.payload.lossless
-        )
+        # For a quantized mean, each owner's shard of a bucket must consist of entire blocks.
+        multiple, devices = self._num_owners(pool) * self.payload.granularity, worker_count(self.island_axis)
+        return Bucketing(self.island_axis, devices, multiple, flat=not self.payload.lossless)
 
-    def _modulo_gossip(self, tree: PyTree, pool: Pool, index: jax.Array, round: jax.Array) -> Any:
-        """Mixes parameters in int4: each receiver sends a sample of its own, for which the sender quantizes (modulo.py)."""
+    def _num_owners(self, pool: Pool) -> int:
+        return pool.num_workers if self.averages and pool.all_reduce and not self.payload.lossless else 1
+
+    def modulo_gossip(
+        self, tree: PyTree, index: jax.Array, round: jax.Array, island_axis: str | None, extra: PyTree = None
+    ) -> tuple[Any, list[Any]]:
+        """Returns how far mixing in int4 moves the parameters, and each peer's `extra`, which travels with its message.
+
+        Each receiver sends a sample of its own parameters, for which the sender quantizes (modulo.py).
+        """
+        pool = self.pool()
         pool = dataclasses.replace(pool, graphs=list(map(as_matchings, pool.graphs)))
         send_along = functools.partial(
-            send_replicated, index=index, axis=self.axis_name, island_axis=self.island_axis
+            send_replicated, index=index, axis=self.axis_name, island_axis=island_axis
         )
         own = modulo.rotate(tree, round)
         samples = send_along(modulo.sample(own), list(map(reversed_graph, pool.graphs)))
         answers = [
-            send_along(modulo.quantize(own, sample), [single_message(graph, k) for graph in pool.graphs])[0]
+            send_along((modulo.quantize(own, sample), extra), [single_message(x, k) for x in pool.graphs])[0]
             for k, sample in enumerate(samples)
         ]
         weights = pool.receive_table[index, :, lax.axis_index(self.axis_name)]
-        correction = modulo.unrotate(modulo.difference(own, answers, weights), tree, round)
-        return jax.tree.map(lambda y, d: y.astype(jnp.float32) + d, tree, correction)
+        difference = modulo.difference(own, [message for message, _ in answers], weights)
+        return modulo.unrotate(difference, tree, round), [x for _, x in answers]
 
     # Operations on one device's buckets, each float32 (n,)
 
-    def _quantized_all_reduce(self, shards: list[jax.Array], flags: Any) -> tuple[list[jax.Array], Any, Any]:
-        """Averages arrays with a row per owner by quantized collectives, and returns (means, residual, or-ed flags)."""
-        payload, worker = self.payload, lax.axis_index(self.axis_name)
+    def quantized_all_reduce(
+        self,
+        buckets: list[jax.Array],
+        residual: PyTree,
+        flags: Any,
+        on_owner: Callable[[list[jax.Array], Any], tuple[list[jax.Array], Any]] = lambda *x: x,
+    ) -> tuple[list[jax.Array], Any, Any]:
+        """Averages by quantized collectives, and returns (means, residual, or-ed flags).
+
+        flags: uint32 with a row for each owner, or None.
+        on_owner: changes an owner's shards of the means and its row of the flags before they are all-gathered.
+        """
+        payload, owners = self.payload, self._num_owners(self.pool())
+        owner = lax.axis_index(self.axis_name) % owners
         encode, decode = jax.vmap(payload.encode), jax.vmap(payload.decode)
+        shards = [(x + e[0]).reshape(owners, -1) for x, e in zip(buckets, residual, strict=True)]
         sent = list(map(encode, shards))
         received, flags = self._all_to_all((sent, flags))
-        reduced, residual = [], []
-        for x, local, others in zip(shards, sent, received, strict=True):
-            # An owner's local shard is not quantized.
-            mean = jnp.mean(decode(others).at[worker].set(x[worker]), axis=0)
-            reduced.append(payload.encode(mean))
+        # An owner's local shard is not quantized.
+        means = [
+            jnp.mean(decode(q).at[owner].set(x[owner]), axis=0) for x, q in zip(shards, received, strict=True)
+        ]
+        means, flags = on_owner(
+            means, None if flags is None else functools.reduce(jnp.bitwise_or, list(flags))
+        )
+        reduced, residual = list(map(payload.encode, means)), []
+        for x, local, mean, message in zip(shards, sent, means, reduced, strict=True):
             # The error of quantizing the mean enters the owner's residual W times, so that later means compensate for it.
             # Low-bit payloads drop it; see `Payload.feedback`.
-            owner_error = len(x) * (mean - payload.decode(reduced[-1])) if payload.feedback == 1 else 0.0
-            residual.append(payload.feedback * (x - decode(local)).at[worker].set(owner_error).reshape(1, -1))
-        flags = None if flags is None else functools.reduce(jnp.bitwise_or, list(flags))
+            owner_error = owners * (mean - payload.decode(message)) if payload.feedback == 1 else 0.0
+            residual.append(payload.feedback * (x - decode(local)).at[owner].set(owner_error).reshape(1, -1))
         reduced, flags = self._all_gather((reduced, flags))
         return [decode(x).reshape(-1) for x in reduced], tuple(residual), flags
 

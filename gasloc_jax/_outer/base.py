@@ -7,7 +7,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
 
 from _scape_common.arrays import finite
 from _scape_common.arrays.trees import describe_mismatch
@@ -15,13 +14,12 @@ from _scape_common.typing import Grads, OptState, Params, PyTree
 from gasloc_jax._checks import check_floating
 from gasloc_jax._gossip.diagnostics import check_not_chained
 from gasloc_jax._gossip.graphs import Pool
-from gasloc_jax._gossip.mix import Mixer
+from gasloc_jax._gossip.mix import Mixer, Proposal
 from gasloc_jax._gossip.spice import CHUNK, Sparse, check_int32_indexable
 from gasloc_jax._outer.stability import StabilityCheck
-from pallas_kernels.compact.reference import materialize
 
 # For optax.inject_hyperparams with any factory here: arguments that are not numbers which may change while training.
-# Add payload_density if you give it.
+# Add payload_density and group_size if you give them.
 STATIC_ARGS = ("axis_name", "payload_dtype", "payload_block_size", "island_axis")
 
 
@@ -83,12 +81,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
 
     def bytes_per_round(self, params: Params, num_workers: int) -> int:
         """Returns the bytes that all devices of a worker send in a round. `params` may be ShapeDtypeStructs."""
-        sent, pool = (params,) * self.trees_sent, self.pool(num_workers)
-        sizes = (
-            pool.bytes_per_round(size, self.mixer.payload, self.mixer.averages)
-            for size in self.mixer.encoded_sizes(sent)
-        )
-        return sum(sizes) + self.mixer.flag_bytes(sent, num_workers)
+        return self.mixer.bytes_per_round((params,) * self.trees_sent, self.pool(num_workers))
 
     def growth(self, num_workers: int) -> float | None:
         """Returns the per-round factor of the squared consensus distance (`Pool.growth`), or None if it is unknown."""
@@ -121,36 +114,18 @@ class OuterStep:
 
     Attributes:
       updates: the pseudo-gradient as `update` got it.
-      delta: the pseudo-gradient theta_t - theta_{t,H}; 0 if it is not finite.
-      anchor: theta_t.
-      proposal: theta_{t,H}; theta_t if that is not finite.
+      local: what it brings to the exchange.
       count: int32 (), exchanges done: what schedules are functions of, as in optax's own chains.
-      mixer, residual, round, turn: what an exchange needs, see `Mixer.mix`.
     """
 
     updates: Any
-    delta: Any
-    anchor: Any
-    proposal: Any
+    local: Proposal
     count: jax.Array
     mixer: Mixer
-    residual: Any
-    round: jax.Array
-    turn: jax.Array | None
-
-    @property
-    def averages(self) -> bool:
-        """Returns whether the graph is complete, so that averaging pseudo-gradients equals mixing parameters."""
-        pool = self.mixer.pool()
-        return pool.num_workers == 1 or (pool.all_reduce and self.mixer.averages)
-
-    def mean(self, tree: PyTree) -> tuple[Any, Any]:
-        """Averages a pytree over all workers, and returns it with the new residual."""
-        return self.mixer.mean(tree, self.residual)
 
     def mix(self, tree: PyTree) -> tuple[Any, Any]:
         """Mixes a pytree over the round's graph, and returns it with the new residual."""
-        return self.mixer.mix(tree, self.residual, self.round, self.turn, self.delta)
+        return self.mixer.mix(tree, self.local.residual, self.local.round, self.local.turn, self.local.delta)
 
     def rate(self, rate: optax.ScalarOrSchedule) -> Any:
         """Evaluates a schedule at this step, or returns a constant rate unchanged."""
@@ -203,10 +178,10 @@ def make_outer(
         else:  # a round has it already, which spares a pass and two roundings
             or_anchor = lambda y, a: jnp.where(is_bad == 0, y.astype(jnp.float32), a)  # noqa: E731
             proposal = jax.tree.map(or_anchor, proposal, anchor)
-        step = OuterStep(
-            updates, delta, anchor, proposal, count, mixer, residual, count if round is None else round, turn
+        local = Proposal(delta, anchor, proposal, residual, count if round is None else round, turn)
+        new_updates, memory, residual = rule(
+            OuterStep(updates, local, count, mixer), memory, params, extra_args
         )
-        new_updates, memory, residual = rule(step, memory, params, extra_args)
         return new_updates, state_type(optax.safe_increment(count), memory, residual, skipped + is_bad)
 
     return OuterOptimizer.build(
@@ -222,12 +197,3 @@ def stability_of(outer: OuterOptimizer) -> StabilityCheck | None:
 def any_nonfinite(tree: PyTree) -> jax.Array:
     """Returns an int32 1 if an entry is NaN or infinite, or if the sum of squares overflows, and 0 otherwise."""
     return finite.any_nonfinite(jax.tree.leaves(tree)).astype(jnp.int32)
-
-
-def materialize_on_cpu(tree: PyTree) -> Any:
-    """Forces XLA on a CPU to compute the arrays once, instead of fusing them into each consumer.
-
-    XLA on CPU makes a loop for each result. It would mix once for the updates and again for the momentum, and keep copies of
-    what either overwrites. On GPU one kernel has both results.
-    """
-    return lax.platform_dependent(tree, cpu=materialize, default=lambda x: x)

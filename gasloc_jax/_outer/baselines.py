@@ -13,9 +13,9 @@ import optax
 from jax.typing import DTypeLike
 
 from gasloc_jax._checks import check_momentum, check_rate, check_transformation
-from gasloc_jax._gossip.mix import make_mixer
+from gasloc_jax._gossip.mix import make_mixer, materialize_on_cpu
 from gasloc_jax._gossip.topology import Topology, complete
-from gasloc_jax._outer.base import OuterOptimizer, make_outer, materialize_on_cpu
+from gasloc_jax._outer.base import OuterOptimizer, make_outer
 from gasloc_jax._outer.gasloc import GaslocState, make_gossip_optimizer
 from gasloc_jax._outer.stability import Recursion, StabilityCheck, chain_stability
 
@@ -131,10 +131,10 @@ def local_dadam(
     chain = optax.with_extra_args_support(optax.sgd(1.0) if outer is None else outer)
 
     def rule(step, state, params, extra_args):
-        mixed, residual = step.mix(step.anchor)
-        disagreement = materialize_on_cpu(jax.tree.map(jnp.subtract, step.anchor, mixed))
-        pull, state = chain.update(step.cast(disagreement), state, step.cast(step.proposal), **extra_args)
-        return step.cast(jax.tree.map(jnp.subtract, pull, step.delta)), state, residual
+        mixed, residual = step.mix(step.local.anchor)
+        disagreement = materialize_on_cpu(jax.tree.map(jnp.subtract, step.local.anchor, mixed))
+        pull, state = chain.update(step.cast(disagreement), state, step.cast(step.local.params), **extra_args)
+        return step.cast(jax.tree.map(jnp.subtract, pull, step.local.delta)), state, residual
 
     mixer = dataclasses.replace(mixer, averages=False)
     return make_outer(GaslocState, mixer, chain.init, rule, chain_stability(chain, mixer))
@@ -230,10 +230,10 @@ def noloco(
         return jax.tree.map(lambda p: jnp.zeros(jnp.shape(p), jnp.float32), params)
 
     def rule(step, velocity, params, extra_args):
-        (delta, mean), residual = step.mix((step.delta, step.anchor))
+        (delta, mean), residual = step.mix((step.local.delta, step.local.anchor))
         rate, k = step.rate(learning_rate), step.rate(pull)
         velocity = jax.tree.map(
-            lambda m, d, z, a: momentum * m - rate * d + k * (z - a), velocity, delta, mean, step.anchor
+            lambda m, d, z, a: momentum * m - rate * d + k * (z - a), velocity, delta, mean, step.local.anchor
         )
         velocity = materialize_on_cpu(velocity)
         return step.cast(velocity), velocity, residual

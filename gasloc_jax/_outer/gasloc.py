@@ -19,11 +19,13 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
-from _scape_common.checks import check_one_of
+from _scape_common.checks import check_integer, check_one_of
 from gasloc_jax._checks import check_momentum, check_rate, check_transformation
+from gasloc_jax._gossip.groups import make_group_mixer
 from gasloc_jax._gossip.mix import Mixer, make_mixer
-from gasloc_jax._gossip.topology import Topology
-from gasloc_jax._outer.base import OuterOptimizer, make_outer, materialize_on_cpu
+from gasloc_jax._gossip.spice import Sparse
+from gasloc_jax._gossip.topology import Topology, random_pairs
+from gasloc_jax._outer.base import OuterOptimizer, make_outer
 from gasloc_jax._outer.stability import Recursion, StabilityCheck, chain_stability
 
 
@@ -75,6 +77,7 @@ def gasloc(
     payload_density: float | None = None,
     payload_decay: float | None = None,
     island_axis: str | None = None,
+    group_size: int | None = None,
 ) -> OuterOptimizer:
     r"""Builds GASLoC, in which workers average their parameters over a random graph and optax takes the outer step.
 
@@ -111,6 +114,9 @@ def gasloc(
         paper takes one local step, `random_ring(peers=...)` and optax.sgd(0.9, momentum=0.2, nesterov=True).
       payload_decay: the decay of SPICE's residual in each round. None: 0.95.
       island_axis: mesh axis of the devices of one worker, which have equal parameters: each then sends its shard only.
+      group_size: so many consecutive workers average in two bits and stay equal, and the groups gossip over `topology` in
+        int4. That sends the bytes of int4, ends at a lower loss with many workers, and makes a worker wait for its own group
+        and its peers'. It must divide the workers, and takes no payload settings. None: 1.
 
     Returns:
       An optax transformation. With an axis_name `init` and `update` must run inside shard_map, as in `make_round`.
@@ -137,7 +143,18 @@ def gasloc(
         check_transformation("outer", outer, "optax.sgd(0.7, momentum=0.9, nesterov=True)")
     chain = optax.sgd(0.7, momentum=0.9, nesterov=True) if outer is None else outer
     exchange = topology, axis_name, payload_dtype, payload_block_size, island_axis
-    return make_gossip_optimizer(chain, make_mixer(*exchange, density=payload_density, decay=payload_decay))
+    mixer = make_mixer(*exchange, density=payload_density, decay=payload_decay)
+    if group_size is not None:
+        check_integer("group_size", group_size, 1, "Typical: 4.")
+    if group_size not in (None, 1):
+        if isinstance(mixer.payload, Sparse):
+            raise ValueError(
+                "groups send all parameters, so they take no payload_density. Leave out one of the two."
+            )
+        mixer = make_group_mixer(
+            topology or random_pairs(), axis_name, payload_dtype, island_axis, group_size
+        )
+    return make_gossip_optimizer(chain, mixer)
 
 
 def make_gossip_optimizer(chain: optax.GradientTransformation, mixer: Mixer) -> OuterOptimizer:
@@ -145,12 +162,7 @@ def make_gossip_optimizer(chain: optax.GradientTransformation, mixer: Mixer) -> 
     chain = optax.with_extra_args_support(chain)
 
     def rule(step, state, params, extra_args):
-        if step.averages:
-            # All theta_t are equal, so the mean pseudo-gradient suffices. This is DiLoCo, bit for bit.
-            gradient, residual = step.mean(step.delta)
-        else:
-            mixed, residual = step.mix(step.proposal)
-            gradient = materialize_on_cpu(jax.tree.map(jnp.subtract, step.anchor, mixed))
+        gradient, residual = mixer.pseudo_gradient(step.local)
         updates, state = chain.update(step.cast(gradient), state, params, **extra_args)
         return updates, state, residual
 
@@ -207,16 +219,16 @@ def nesterov_gossip(
         return jax.tree.map(lambda p: jnp.array(p, jnp.float32, copy=True), params)
 
     def rule(step, previous, params, extra_args):
-        rate = step.rate(learning_rate)
-        proposal = jax.tree.map(lambda a, d: a - rate * d, step.anchor, step.delta)
-        if momentum == "mixed" and step.averages:
-            mean, residual = step.mean(step.delta)
-            mixed = jax.tree.map(lambda a, d: a - rate * d, step.anchor, mean)
+        rate, local = step.rate(learning_rate), step.local
+        proposal = jax.tree.map(lambda a, d: a - rate * d, local.anchor, local.delta)
+        if momentum == "mixed" and mixer.keeps_workers_equal(mixer.pool()):
+            mean, residual = mixer.mean(local.delta, local.residual)
+            mixed = jax.tree.map(lambda a, d: a - rate * d, local.anchor, mean)
         else:
             mixed, residual = step.mix(proposal)
         current = mixed if momentum == "mixed" else proposal
         updates = jax.tree.map(
-            lambda z, m, before, a: z + gamma * (m - before) - a, mixed, current, previous, step.anchor
+            lambda z, m, before, a: z + gamma * (m - before) - a, mixed, current, previous, local.anchor
         )
         return step.cast(updates), current, residual
 

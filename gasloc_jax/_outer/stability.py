@@ -40,7 +40,7 @@ class StabilityCheck:
 
     def warn_if_unstable(self, pool: Pool) -> bool:
         """Warns if the workers would diverge even without local steps, and returns whether it has warned."""
-        stay_equal = pool.num_workers == 1 or (pool.all_reduce and self.mixer.averages)
+        stay_equal = self.mixer.keeps_workers_equal(pool)
         # SPICE's mixing depends on the data.
         if stay_equal or pool.num_workers in self.checked or isinstance(self.mixer.payload, Sparse):
             return False

@@ -9,6 +9,7 @@ import jax
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import PyTree
 from gasloc_jax._gossip import modulo
+from gasloc_jax._gossip.groups import GroupMixer
 from gasloc_jax._gossip.spice import CHUNK, Sparse
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.worker_round import WorkerRound
@@ -24,6 +25,8 @@ def check_round_supported(worker: WorkerRound) -> None:
             "a swarm supports only gasloc, diloco, local_sgd and local_gossip as its outer optimizer, without an optax "
             "wrapper. To use your own optax chain, pass it to gasloc."
         )
+    if isinstance(outer.mixer, GroupMixer):
+        raise ValueError("groups must last, but a swarm's members come and go. Leave out group_size.")
     if modulo.for_parameters(outer.mixer.payload).of_drifts_only:
         raise ValueError(
             f"payload_dtype {outer.mixer.payload.dtype} does not work in a swarm: it carries pseudo-gradients, and a "

@@ -153,6 +153,10 @@ class Config(Settings):
             f"outer.delay must be 0 with optimizer.offload, or mesh.fsdp or mesh.tensor above 1, got {outer.delay}. "
             "Leave it out.",
         )
+        require(
+            workers % outer.group_size == 0,
+            f"outer.group_size must divide mesh.worker = {workers}, got {outer.group_size}. Change one of them.",
+        )
         steps = outer.steps_of_each(workers)
         require(
             isinstance(outer.local_steps, int) or len(steps) == workers,

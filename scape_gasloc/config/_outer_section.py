@@ -70,6 +70,9 @@ class OuterConfig(Settings):
     """Randomize the Hadamard rotation of int4, int2 and int1 on the complete topology, so that entries that move together
     are not clipped. By default it is on only for int4. Runs from version 0.3 or earlier resume without it, unless it is
     given."""
+    group_size: int = 1
+    """So many workers of gasloc average in two bits in every round, and these groups gossip in int4. That sends the bytes
+    of int4, and ends lower with many workers."""
 
     @property
     def momentum_in_use(self) -> float:
@@ -81,7 +84,8 @@ class OuterConfig(Settings):
     @property
     def has_residual(self) -> bool:
         """Returns whether messages are compressed with an error-feedback residual."""
-        return (self.payload_dtype != "float32" or self.payload_density < 1) and not self._is_modulo
+        is_lossy = self.payload_dtype != "float32" or self.payload_density < 1
+        return self.group_size > 1 or (is_lossy and not self._is_modulo)
 
     @property
     def _averages(self) -> bool:
@@ -144,12 +148,28 @@ class OuterConfig(Settings):
         )
         if self.payload_dtype in FEW_BITS:
             self._check_few_bits()
-        self._require_min(1, fragments="1 exchanges the whole model in every round.")
+        self._require_min(
+            1, fragments="1 exchanges the whole model in every round.", group_size="4 is usual."
+        )
+        if self.group_size > 1 and self.name != "none":
+            self._check_groups()
         require(
             self.drift_weight == "uniform" or (self.fragments == 1 and self.delay == 0),
             f"outer.drift_weight must be uniform with fragments or a delay, got {self.drift_weight}, {self.fragments} "
             f"fragments and a delay of {self.delay}. Use uniform, or fragments 1 and delay 0.",
         )
+
+    def _check_groups(self) -> None:
+        if require(
+            self.name == "gasloc" and self.topology != "complete" and self.payload_density == 1,
+            f"outer.group_size {self.group_size} needs --outer.name gasloc, a sparse topology and all parameters in a "
+            "message. Leave it out, or change those.",
+        ):
+            require(
+                self.payload_dtype == "int4",
+                f"outer.payload_dtype must be int4 with groups, got {self.payload_dtype}. Give --outer.payload_dtype "
+                "int4, or leave outer.group_size out.",
+            )
 
     def _check_few_bits(self) -> None:
         if require(

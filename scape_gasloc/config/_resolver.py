@@ -161,6 +161,8 @@ def _remedies(now: Resolution) -> dict[str, dict[str, Any]]:
         remedies["data.length"] = {"data.length": model.max_length}
     if config.optimizer.name == "onebit":
         remedies["optimizer.density"] = {"optimizer.density": 1.0}
+    if config.outer.group_size > 1:
+        remedies["outer.payload_dtype"] = {"outer.payload_dtype": "int4"}
     if config.outer.name == "dadam":
         remedies["outer.local_steps"] = {"outer.local_steps": 1}
     rows, rest = divmod(data.global_batch, max(mesh.batch_parts, 1))

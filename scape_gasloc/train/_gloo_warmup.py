@@ -52,10 +52,10 @@ def connect(setup: Setup, peers: Peers | None) -> None:
     peers.barrier()
 
 
-def pairs_by_axis(setup: Setup) -> dict[str, set[Pairs]]:
-    """Returns, per mesh axis, the pairings in which gloo exchanges (_scape_common/collectives/gloo.py)."""
+def pairs_by_axis(setup: Setup) -> dict[str, set[Partition]]:
+    """Returns, per mesh axis, the pairs in which gloo exchanges (_scape_common/collectives/gloo.py), and the groups."""
     config, shape = setup.config, setup.mesh.shape
-    pairs: dict[str, set[Pairs]] = {}
+    pairs: dict[str, set[Partition]] = {}
     if config.optimizer.payload_dtype == "bfloat16" and shape[AXIS_NAME] % 2 == 0:
         pairs[AXIS_NAME] = set(tournament(shape[AXIS_NAME]))
     if setup.in_rounds and shape[WORKER_AXIS] > 1:
@@ -66,6 +66,8 @@ def pairs_by_axis(setup: Setup) -> dict[str, set[Pairs]]:
             pairs[WORKER_AXIS] = set(tournament(workers)) if narrow else set()
         else:
             pairs[WORKER_AXIS] = set(itertools.chain.from_iterable(map(_graph_matchings, pool.graphs)))
+        if pool.group_size > 1:
+            pairs[WORKER_AXIS].add(tuple(map(tuple, pool.groups)))
     return pairs
 
 
@@ -76,7 +78,7 @@ def _graph_matchings(graph: Any) -> Iterable[Pairs]:
     return () if matchings is None else matchings[0]
 
 
-def partitions(shape: Mapping[str, int], pairs: Mapping[str, Iterable[Pairs]]) -> list[Partition]:
+def partitions(shape: Mapping[str, int], pairs: Mapping[str, Iterable[Partition]]) -> list[Partition]:
     """Returns the replica groups along every subset of a mesh's axes, and those of the given pairs.
 
     The empty set of axes makes each device a group of its own. XLA connects these through gloo too, which asks process 0.
@@ -96,7 +98,7 @@ def partitions(shape: Mapping[str, int], pairs: Mapping[str, Iterable[Pairs]]) -
     for name, matchings in pairs.items():
         rows = np.moveaxis(device_ids, names.index(name), -1).reshape(-1, shape[name])
         for matching in sorted(matchings):
-            unique[tuple((int(row[a]), int(row[b])) for row in rows for a, b in matching)] = None
+            unique[tuple(tuple(row[list(group)].tolist()) for row in rows for group in matching)] = None
     return list(unique)
 
 

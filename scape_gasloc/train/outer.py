@@ -101,7 +101,9 @@ def make_outer(config: Config) -> gasloc_jax.OuterOptimizer:
             o.learning_rate, momentum, topology=topology, axis_name=WORKER_AXIS, **exchange
         )
     chain = optax.sgd(o.learning_rate, momentum=momentum, nesterov=True)
-    return gasloc_jax.gasloc(chain, topology, WORKER_AXIS, payload_density=o.payload_density, **exchange)
+    return gasloc_jax.gasloc(
+        chain, topology, WORKER_AXIS, payload_density=o.payload_density, group_size=o.group_size, **exchange
+    )
 
 
 def make_topology(config: Config) -> gasloc_jax.Topology:

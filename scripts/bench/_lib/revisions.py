@@ -62,6 +62,8 @@ def of_flags(flags: str) -> set[str]:
         is_plain = (payload, given.get("--outer.random_signs")) == ("int4", "False")
         outer = "spice" if float(given.get("--outer.payload_density", 1)) < 1 else outer
         methods |= of_rounds(outer, PLAIN_INT4 if is_plain else payload)
+    if given.get("--outer.group_size", "1") != "1":
+        methods.add("groups")
     if "," in given.get("--outer.local_steps", "") or given.get("--outer.adapt") == "True":
         methods.add("uneven steps")
     return methods

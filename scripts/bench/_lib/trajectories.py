@@ -97,6 +97,7 @@ METHODS: dict[str, Callable[..., list[list[float]]]] = {
         name: functools.partial(_gossip, getattr(gasloc_jax, name))
         for name in ("gasloc", "local_dadam", "local_gossip", "noloco")
     },
+    "groups": functools.partial(_gossip, gasloc_jax.gasloc, group_size=2),
     "spice": functools.partial(_gossip, gasloc_jax.gasloc, payload_density=0.25),
     **{
         f"gossip in {x}": functools.partial(_gossip, gasloc_jax.gasloc, payload_dtype=x)

@@ -23,7 +23,7 @@ FORMS = {
     INT4: [("exponential", "int4")],
 }
 INNER = ("whitened adamw", "muon", "adamw")
-_LADDERS: dict[str, Sequence[Any]] = {
+LADDERS: dict[str, Sequence[Any]] = {
     "outer_momentum": (0.0, 0.3, 0.5, 0.7, 0.8, 0.9),
     "rate": [on_grid(0.002 * 2 ** (i / 2)) for i in range(13)],
     "momentum": (0.0, 0.5, 0.8, 0.9, 0.95, 0.975),
@@ -93,7 +93,7 @@ def best_rounds(study: Study[Run], method: str, budget: int) -> Choice:
 
     def tune(choice: Choice, *names: str) -> Choice:
         for name in names:
-            choice = climb(choice, [replace(choice, **{name: x}) for x in _LADDERS[name]], loss)
+            choice = climb(choice, [replace(choice, **{name: x}) for x in LADDERS[name]], loss)
         return choice
 
     def best_form(choice: Choice) -> Choice:
@@ -108,7 +108,7 @@ def best_rounds(study: Study[Run], method: str, budget: int) -> Choice:
         choice = best_form(Choice(budget, FORMS[method][0]))
         choice = min((tune(replace(choice, inner=x), "rate", "momentum") for x in INNER), key=loss)
         # In gossip the outer step also overshoots the peer, so only a lower outer rate bears more momentum.
-        choice = best_form(tune(choice, *_LADDERS, "outer_momentum", "outer_rate"))
+        choice = best_form(tune(choice, *LADDERS, "outer_momentum", "outer_rate"))
     else:
         choice = best_form(replace(best_rounds(study, method, BUDGETS[0]), budget=budget))
         # Plain AdamW is far behind by then.
