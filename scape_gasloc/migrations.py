@@ -18,6 +18,7 @@ MANIFEST_FORMAT = 2
 SETTINGS_STAMP = {"settings_version": RUN_FORMAT}  # in the section ABOUT
 
 _FIRST_SECTIONS = {"run", "model", "data", "optimizer", "schedule", "mesh", "eval", "checkpoint", "log"}
+_CLIPPED_LOCALLY = ("onebit", "demo", "sparseloco", "distributed_lion")
 _SECTIONS = {*_FIRST_SECTIONS, "outer", "link", "swarm"}
 # Format 1 had no number, and neither has a handwritten file, which is unlikely to have all of these.
 _ALWAYS_IN_FORMAT_1 = {"run.hang_secs", "model.loss_chunk", "optimizer.finite_check", "log.telemetry"}
@@ -89,10 +90,21 @@ def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
 
 
 def _defaults_that_format_3_implied(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a run's rule and payload, where it has the defaults of that time."""
+    """Returns a run's rule, payload and clipping limit, as they were meant at that time."""
     is_scape = stored.get("optimizer.name") == "scape"
-    implied = {"optimizer.rule": stored.get("optimizer.rule", "paper") if is_scape else "compensated"}
+    implied: dict[str, Any] = {
+        "optimizer.rule": stored.get("optimizer.rule", "paper") if is_scape else "compensated"
+    }
     is_default = stored.get("optimizer.payload_dtype") == "float32"
+    limit, workers = stored.get("optimizer.clip_norm"), stored.get("mesh.data")
+    if (
+        stored.get("optimizer.name") in _CLIPPED_LOCALLY
+        and isinstance(limit, int | float)
+        and isinstance(workers, int)
+    ):
+        implied["optimizer.clip_norm"] = (
+            limit / max(workers, 1) ** 0.5
+        )  # it was each worker's, and is now their mean's
     return implied | ({"optimizer.payload_dtype": "auto"} if is_default else {})
 
 

@@ -189,7 +189,7 @@ def onebit_step(
     turns = jnp.where(t == 1, 1, round(1 / density))
     now = jnp.arange(m.shape[1]) * turns // m.shape[1] == (t - 1) % turns  # T_t, bool (B,)
     moves = (g != 0).any((0, 2))[:, None] & (g != 0).any((0, 1))[None]
-    g = g * jnp.minimum(1.0, clip_norm / jnp.linalg.norm(g, axis=(1, 2), keepdims=True))
+    g = g * jnp.minimum(1.0, clip_norm * len(g) ** 0.5 / jnp.linalg.norm(g, axis=(1, 2), keepdims=True))
 
     r = b1 * r + _hadamard_transform(g.reshape(r.shape))
     sent = _quantize_to_signs(r, now)

@@ -41,8 +41,8 @@ class OptimizerConfig(Settings):
     weight_decay: float = 0.1
     """Decoupled weight decay, multiplied by the learning rate."""
     clip_norm: float = 1.0
-    """Largest global norm of the gradient: of the workers' mean, or of the local gradient for onebit, demo, sparseloco
-    and distributed_lion. 0 disables clipping."""
+    """Largest global norm of the workers' mean gradient. Methods that must clip before they exchange let each of W workers
+    have sqrt(W) times that. 0 disables clipping."""
     clip_order: Literal["before", "paper"] = "before"
     """before clips the gradient for both moments of SCAPE's rule paper, as the authors' code does. paper clips it only for
     the second moment, as the paper's listing does."""

@@ -114,7 +114,7 @@ def demo(
       momentum_decay: beta, in [0, 1).
       weight_decay: lam.
       weight_decay_mask: as in `scape`.
-      clip_norm: largest global norm of each worker's local gradient, which is scaled down to it; None disables clipping.
+      clip_norm: a limit for the mean gradient's norm. Each of W workers clips at sqrt(W) times that. None disables it.
       block_size: entries of a full chunk, whose side is the root of it; 4096 by default.
       payload_dtype: type of the coefficients, float32 or bfloat16, whose rounding errors stay in the momentum.
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.

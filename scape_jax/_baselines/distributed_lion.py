@@ -70,7 +70,7 @@ def distributed_lion(
       b2: decay of the momentum.
       weight_decay: lam, multiplied by eta: for the decay of an AdamW run, raise it by the factor by which eta is smaller.
       weight_decay_mask: as in `scape`.
-      clip_norm: largest global norm of each worker's local gradient, which is scaled down to it; None disables clipping.
+      clip_norm: a limit for the mean gradient's norm. Each of W workers clips at sqrt(W) times that. None disables it.
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
 
     Raises:

@@ -131,7 +131,7 @@ def sparseloco(
       outer_learning_rate: alpha.
       error_decay: beta, in [0, 1]; 1 forgets nothing.
       b1, b2, eps, weight_decay, weight_decay_mask: of the local AdamW.
-      clip_norm: largest global norm of each worker's local gradient, which is scaled down to it; None disables clipping.
+      clip_norm: a limit for the mean gradient's norm. Each of W workers clips at sqrt(W) times that. None disables it.
       block_size: entries of a full chunk, whose side is the root of it; 4096 by default.
       axis_name, skip_nonfinite, skip_spike: as in `all_reduce_gradients`.
 

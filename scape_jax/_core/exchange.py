@@ -240,8 +240,10 @@ class Exchange:
         return squares, clip_factor(jnp.sqrt(squares), self.local_limit()), control
 
     def local_limit(self) -> Any:
-        """Returns the norm to which a worker clips its local gradient, or None."""
-        return self.clip_norm
+        """Widens the limit, which is meant for the mean: noise makes a worker's gradient up to sqrt(W) times as long."""
+        return (
+            None if self.clip_norm is None else self.clip_norm * collectives.axis_size(self.axis_name) ** 0.5
+        )
 
     def decide_from_local_norms(
         self, means: jax.Array, control: Control, old: StepStats

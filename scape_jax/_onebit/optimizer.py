@@ -239,7 +239,7 @@ def onebit(
       momentum: mu, at least 0.
       weight_decay: decoupled.
       weight_decay_mask: as in optax.adamw, a tree or a function of the parameters.
-      clip_norm: largest global norm of each worker's local gradient, which is scaled down to it; None disables clipping.
+      clip_norm: a limit for the mean gradient's norm. Each of W workers clips at sqrt(W) times that. None disables it.
       block_size: B, entries that are rotated together, a power of two from 32 on; 4096 by default. Smaller leaves are dense.
       dense: returns True for the path of each further leaf that is to be sent uncompressed.
       density_warmup_steps: steps in which d falls from 1 to its value.

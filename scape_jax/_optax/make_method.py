@@ -57,7 +57,7 @@ def make_method(
       learning_rate: with a number or a schedule the result is an optimizer, which steps against the tree. With None the
         tree is a gradient, for the optimizer after it in a chain; in a skipped step it is zero.
       weight_decay, weight_decay_mask: as in `scape`; they need a learning rate.
-      clip_norm: largest global norm of each worker's local gradient, which is scaled down to it; None disables clipping.
+      clip_norm: a limit for the mean gradient's norm. Each of W workers clips at sqrt(W) times that. None disables it.
       skip_nonfinite: skip the step if a gradient is not finite on any worker. With False all get a tree of NaN, and `step`
         gets zeros in place of such entries.
       skip_spike: as in `scape`.

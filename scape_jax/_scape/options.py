@@ -171,12 +171,6 @@ class ScapeOptions(Exchange):
         constants = {"b1": self.b1, "b2": self.b2, "eps": self.eps, "bias_correction": self.bias_correction}
         return adams_rule(g, m_prev, number, g_in_v=g_in_v, **constants)
 
-    def local_limit(self) -> Any:
-        """Widens the limit, which is meant for the mean: noise makes a worker's gradient up to sqrt(W) times as long."""
-        return (
-            None if self.clip_norm is None else self.clip_norm * collectives.axis_size(self.axis_name) ** 0.5
-        )
-
     def no_kernel(self) -> str | None:
         """Returns the reason why no kernel supports this row layout, or None if one does."""
         if self.selects_in_leaves:

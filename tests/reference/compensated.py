@@ -52,8 +52,7 @@ class Compensated(_Method):
 
     def _update(self, grads: Sequence[Tree], t: int) -> Tree:
         s, b1, update = self.s, self.s.b1, {}
-        limit = s.clip_norm and s.clip_norm * math.sqrt(s.num_workers)
-        grads, self.grad_norm, self.clip_factor = clip_own(grads, limit)
+        grads, self.grad_norm, self.clip_factor = clip_own(grads, self.s.clip_norm)
         for path, p in self.params.items():
             m, c, tau = self.m[path], self.c[path], self.tau[path]
             totals = [r[path] + g[path].reshape(-1) for r, g in zip(self.r, grads, strict=True)]

@@ -63,9 +63,9 @@ def clip_factor(norm: float, clip_norm: float | None) -> float:
 
 
 def clip_own(grads: Sequence[Tree], clip_norm: float | None) -> tuple[list[Tree], float, float]:
-    """Clips each worker's gradient by its local norm, and also returns the RMS norm and the mean clip factor."""
+    """Clips each worker's gradient at sqrt(W) times the limit, and also returns the RMS norm and the mean clip factor."""
     norms = [global_norm(worker) for worker in grads]
-    factors = [clip_factor(norm, clip_norm) for norm in norms]
+    factors = [clip_factor(norm, clip_norm and clip_norm * len(grads) ** 0.5) for norm in norms]
     clipped = [{path: f * g for path, g in worker.items()} for f, worker in zip(factors, grads, strict=True)]
     return clipped, float(np.sqrt(np.mean(np.square(norms)))), float(np.mean(factors))
 

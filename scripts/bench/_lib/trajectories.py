@@ -86,7 +86,12 @@ _PAYLOADS: dict[str, Any] = {f"int{bits}": f"int{bits}" for bits in (8, 4, 2, 1)
 _PAYLOADS[PLAIN_INT4] = gasloc_jax.make_payload("int4", random_signs=False)
 METHODS: dict[str, Callable[..., list[list[float]]]] = {
     **{name: functools.partial(_in_steps, name=name) for name in OPTIMIZERS},
-    "onebit": functools.partial(_in_steps, name="onebit", density=0.5),
+    # With this limit each worker clips at 1, which acts in these steps.
+    **{
+        x: functools.partial(_in_steps, name=x, clip_norm=0.5)
+        for x in ("demo", "sparseloco", "distributed_lion")
+    },
+    "onebit": functools.partial(_in_steps, name="onebit", density=0.5, clip_norm=0.5),
     "scape": functools.partial(_in_steps, rule="paper"),
     "compensated": functools.partial(_in_steps, rule="compensated"),
     "whiten": functools.partial(_in_steps, name="adamw", whiten=True),

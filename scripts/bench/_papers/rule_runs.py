@@ -37,14 +37,6 @@ _RIVALS = {
         0.00141,
     ),
 }
-# Name -> flags, and the learning rate over dense AdamS's. Updates by signs are longer.
-_CLIP_LOCALLY = {
-    "`onebit`": ("onebit --optimizer.density 1", 1),
-    "whitened `onebit`": ("onebit --optimizer.density 1 --optimizer.whiten True", 1),
-    "DeMo": ("demo", 0.5),
-    "SparseLoCo": ("sparseloco", 1),
-    "Distributed Lion": ("distributed_lion", 0.25),
-}
 _GPT = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
 _TWICE_THE_BATCH = f"--config llama500m {shrink_flags(0.3, 32)}"
 
@@ -167,17 +159,4 @@ def rules(study: Study[RuleRun]) -> Iterator[Row]:
         yield row
 
 
-def clipping(study: Study[RuleRun]) -> Iterator[Row]:
-    """Yields what SCAPE's wider limit would cost the other methods that clip each worker's gradient, in 1,000 steps."""
-    dense = _dense_for(study, 1000)
-    for name, (flags, factor) in _CLIP_LOCALLY.items():
-        run = replace(dense.but(f"--optimizer.name {flags}"), rate=on_grid(factor * dense.rate))
-        wider = replace(run, flags=f"{run.flags} --optimizer.clip_norm {8**0.5:.3g}")
-        yield {
-            "method": name,
-            "loss": f"{study.loss(run):.3f}",
-            "with the wider limit": _gap(study, wider, run),
-        }
-
-
-TABLES: dict[str, Table] = {table.__name__: table for table in (methods, options, settings, rules, clipping)}
+TABLES: dict[str, Table] = {table.__name__: table for table in (methods, options, settings, rules)}

@@ -79,7 +79,10 @@ def test_the_settings_of_an_older_run_are_repeated_without_whitening(tmp_path):
     for key in ("whiten", "linger", "embedding_factor"):
         del stored["optimizer"][key]
     (tmp_path / "config.json").write_text(json.dumps(stored))
-    assert parsed(f"--config-file {tmp_path}/config.json") == _UNTUNED["demo"]()
+    assert parsed(f"--config-file {tmp_path}/config.json") == settings.update(
+        _UNTUNED["demo"](),
+        {"optimizer.clip_norm": 1 / stored["mesh"]["data"] ** 0.5},  # each worker still clips at 1
+    )
 
 
 @pytest.mark.parametrize(("name", "b1", "rate"), [("demo", 0.9, 1.5e-3), ("llama500m-onebit", 0.95, 1.5e-4)])
