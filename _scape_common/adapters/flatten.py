@@ -60,11 +60,13 @@ class Structure:
       treedef: the treedef of (the objects' graphdef, a pytree for each item).
       objects: positions of the items that are objects of flax.nnx.
       static: (position among the leaves, leaf) for flags, strings and other static leaves.
+      references: positions of the values that were read from a `jax.Ref`.
     """
 
     treedef: Any
     objects: tuple[int, ...]
     static: tuple[tuple[int, Any], ...]
+    references: tuple[int, ...] = ()
 
     def trees(self, values: Sequence[Any]) -> list[Any]:
         """Unflattens `values` into one pytree per item, with an nnx.State in place of each object."""

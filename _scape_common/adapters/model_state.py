@@ -72,10 +72,10 @@ def synchronize_state(tree: PyTree, axes: tuple[str, ...]) -> Any:
     return jax.tree.map(from_sum, tree, low_latency.psum(jax.tree.map(to_summand, tree), axes))
 
 
-def broadcast_from(tree: PyTree, is_it: jax.Array, axes: tuple[str, ...]) -> Any:
-    """Broadcasts a pytree, bit for bit, from the one worker on which `is_it` is true, using one all-reduce."""
+def broadcast_from(tree: PyTree, is_it: jax.Array, axes: tuple[str, ...], groups: Any = None) -> Any:
+    """Broadcasts a pytree, bit for bit, from the one worker of each group on which `is_it` is true, in one all-reduce."""
     sent = jax.tree.map(lambda x: jnp.where(is_it, _to_bits(x), 0), tree)
-    return jax.tree.map(_from_bits, lax.psum(sent, axes), tree)
+    return jax.tree.map(_from_bits, lax.psum(sent, axes, axis_index_groups=groups), tree)
 
 
 def exact_mean(tree: PyTree, axes: tuple[str, ...]) -> Any:

@@ -202,6 +202,11 @@ class Graph:
     reductions: dict[Value, Reduction] = dataclasses.field(default_factory=dict)
     communicates: bool = False  # by collectives of its own over the workers, outside of a shard_map
 
+    @property
+    def draws(self) -> list[Value]:
+        """Returns the values that are random bits."""
+        return [x for x in self.values if x.name == "random_bits"]
+
 
 def reachable(start: Iterable[Any], neighbours: Callable[[Any], Iterable[Any]]) -> set[Any]:
     """Returns the nodes of `start`, their neighbours, the neighbours of those, and so on."""

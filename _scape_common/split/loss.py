@@ -207,7 +207,9 @@ class _MeanOfParts(SplitLoss):
             loss, grads, results = self._fn(self._unflatten_model(inputs), batch)
             others, self._results = jax.tree.flatten(results)
         else:
-            outputs = self.program.run_alone([*inputs, *jax.tree.leaves(batch)], part, fold_keys=True)
+            outputs = self.program.run_alone(
+                [*inputs, *jax.tree.leaves(batch)], part, self.program.graph.draws
+            )
             linear = jax.tree.structure(self.program.trace.like[:2])
             (loss, grads), others = (
                 linear.unflatten(outputs[: linear.num_leaves]),
@@ -259,7 +261,11 @@ def _mean_of_parts(
     if split.parts == 1 or first == len(program.graph.outputs):
         how: list[Combination] = ["first"] * (len(program.graph.outputs) - first)
     else:
-        how = classify_results(whole) if whole else _guess_combinations(tracing, program, rows)
+        if whole:
+            # If the loss is a sum too, as with a fixed divisor for each device, floats are averaged like the loss.
+            how = classify_results(whole, averages_floats=whole.graph.outputs[0].degree > 0)
+        else:
+            how = _guess_combinations(tracing, program, rows)
         # Adding the parts' states would add their old values too.
         keep = lambda x: "mean" if is_float(x) else "first"  # noqa: E731
         pairs = list(zip(how, program.graph.outputs, strict=True))[first:]
@@ -267,7 +273,7 @@ def _mean_of_parts(
     return _MeanOfParts(split, model, program, weight, how)
 
 
-def classify_results(program: Program) -> list[Combination]:
+def classify_results(program: Program, *, averages_floats: bool = False) -> list[Combination]:
     """Returns how each output is best combined, if each part computes it as though its rows were the whole batch."""
     graph = program.graph
     liveness = Liveness(graph)
@@ -282,8 +288,7 @@ def classify_results(program: Program) -> list[Combination]:
         kinds = [kind for kind, values in follows.items() if x in values]
         if kinds in (["max"], ["min"]):
             return kinds[0]
-        # If the loss is a sum too, as with a fixed divisor for each device, floats are averaged like the loss.
-        if x.degree == 1 and not (is_float(x) and graph.outputs[0].degree > 0):
+        if x.degree == 1 and not (is_float(x) and averages_floats):
             return "sum"
         return "mean" if is_float(x) else "first"
 

@@ -6,7 +6,7 @@ over. So the function is traced as on the global mesh, and the evaluator takes t
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -20,7 +20,7 @@ from _scape_common.mesh.shared_map import as_one_worker
 from _scape_common.mesh.user_mesh import on_mesh, typed_spec
 from _scape_common.split.control_flow import fill_graph
 from _scape_common.split.evaluator import Evaluator
-from _scape_common.split.graph import Graph, Sizes, SplitError
+from _scape_common.split.graph import Graph, Sizes, SplitError, Value
 from _scape_common.split.liveness import Liveness
 
 
@@ -42,13 +42,13 @@ class Program(NamedTuple):
         """Returns the arrays that the function closes over, with the current value in place of each reference."""
         return [x[...] if isinstance(x, jax.Ref) else x for x in self.graph.consts]
 
-    def run_alone(self, inputs: Sequence[Any], part: Any = 0, fold_keys: bool = False) -> list[Any]:
+    def run_alone(self, inputs: Sequence[Any], part: Any = 0, own_draws: Collection[Value] = ()) -> list[Any]:
         """Returns the outputs for a part that communicates with nobody, and takes all other parts to have its rows."""
         graph = self.graph
         parts = graph.sizes.whole // graph.sizes.part
         task = Liveness(graph).make_pass([*graph.outputs, *graph.effects])
         estimate = lambda op, x: x * parts if op.kind == "sum" and parts > 1 else x  # noqa: E731
-        outputs, _ = Evaluator(task, jnp.int32(part), estimate=estimate, fold_all=fold_keys)(inputs)
+        outputs, _ = Evaluator(task, jnp.int32(part), estimate=estimate, own_draws=own_draws)(inputs)
         return [outputs[x] for x in graph.outputs]
 
 

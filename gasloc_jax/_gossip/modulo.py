@@ -39,6 +39,7 @@ NOISE = 0.053  # an estimate's squared error over the squared difference: _STEP*
 _RESOLUTION = 2.0**-21
 _PER_WORD = 8
 _STEP_BITS = 6  # significant bits of a step
+_BUNDLE = 1 << 24  # entries up to which leaves share their operations, at the price of larger temporaries
 _CHUNKS_AT_ONCE = 32  # whose temporaries fit a core's cache
 
 
@@ -46,7 +47,7 @@ class Rotated(NamedTuple):
     """Holds a worker's pytree in the basis of one round, from its sample until its peers' messages have arrived.
 
     Attributes:
-      chunks: float32 (chunks, entries) for each quantized leaf.
+      chunks: float32 (chunks, entries) for each bundle of quantized leaves.
       small: float32 (n,), all other leaves, unrotated.
     """
 
@@ -59,7 +60,7 @@ class Message(NamedTuple):
 
     Attributes:
       steps: float32 (all chunks,), 0 where the two are equal or not finite.
-      symbols: uint32 (chunks, entries / 8) for each quantized leaf.
+      symbols: uint32 (chunks, entries / 8) for each bundle.
       small: as in `Rotated`.
     """
 
@@ -97,14 +98,28 @@ def chunk_shape(size: int) -> tuple[int, int]:
     return chunks, BLOCK * -(-size // (chunks * BLOCK))
 
 
+def _bundles(leaves: Sequence[Any]) -> list[list[int]]:
+    """Returns the indices of the quantized leaves, in bundles whose chunks are equally long."""
+    by_length: dict[int, list[list[int]]] = {}
+    for i, x in enumerate(leaves):
+        if x.size >= SMALL:
+            bundles = by_length.setdefault(chunk_shape(x.size)[1], [])
+            if not bundles or x.size + sum(leaves[j].size for j in bundles[-1]) > _BUNDLE:
+                bundles.append([])
+            bundles[-1].append(i)
+    return [bundle for bundles in by_length.values() for bundle in bundles]
+
+
 def rotate(tree: PyTree, round: Scalar) -> Rotated:
     """Splits each leaf into chunks and rotates them, so that the difference between two workers is nearly Gaussian."""
     leaves, signs = [x.astype(jnp.float32).reshape(-1) for x in jax.tree.leaves(tree)], random_signs(round)
-    chunks = []
-    for x in (x for x in leaves if x.size >= SMALL):
+
+    def chunks_of(x: jax.Array) -> jax.Array:
         shape = chunk_shape(x.size)
-        padded = jnp.pad(x, (0, math.prod(shape) - x.size)).reshape(shape)
-        chunks.append(_transform(padded * signs[None, : shape[1]]))
+        return lax.pad(x, 0.0, [(0, math.prod(shape) - x.size, 0)]).reshape(shape)
+
+    bundles = [_concatenate([chunks_of(leaves[i]) for i in bundle]) for bundle in _bundles(leaves)]
+    chunks = [_transform(x * signs[None, : x.shape[1]]) for x in bundles]
     return Rotated(chunks, _concatenate([x for x in leaves if x.size < SMALL]))
 
 
@@ -121,7 +136,7 @@ def quantize(own: Rotated, peer_sample: jax.Array) -> Message:
     steps = lax.reduce_precision(_STEP * distance, exponent_bits=8, mantissa_bits=_STEP_BITS - 1)
     steps = jnp.where(jnp.isfinite(steps) & (distance > _RESOLUTION * magnitude), steps, 0.0)
     symbols = []
-    for x, step in zip(own.chunks, _by_leaf(steps, own), strict=True):
+    for x, step in zip(own.chunks, _by_bundle(steps, own), strict=True):
         planes = (_low_bits(plane, step) << 4 * i for i, plane in enumerate(jnp.split(x, _PER_WORD, axis=1)))
         symbols.append(functools.reduce(jnp.bitwise_or, planes))
     return Message(steps, symbols, own.small)
@@ -133,12 +148,12 @@ def quantize_on_host(offered: Sequence[np.ndarray], peer_sample: np.ndarray) -> 
     It uses NumPy because in a swarm a sample may arrive during the next local steps, behind which a device would queue
     the answer.
     """
-    sample, *leaves, small = offered
+    sample, *bundles, small = offered
     yield (steps := _host_steps(sample, peer_sample))
     scales = np.reciprocal(steps, out=np.zeros_like(steps), where=steps > 0)
-    for leaf in leaves:
-        for start in range(0, len(leaf), _CHUNKS_AT_ONCE):
-            chunks = leaf[start : start + _CHUNKS_AT_ONCE]
+    for bundle in bundles:
+        for start in range(0, len(bundle), _CHUNKS_AT_ONCE):
+            chunks = bundle[start : start + _CHUNKS_AT_ONCE]
             yield _host_low_bits(chunks, scales[: len(chunks), None])
             scales = scales[len(chunks) :]
     yield small
@@ -174,8 +189,8 @@ def difference(own: Rotated, messages: Sequence[Message], weights: Any) -> Rotat
 
 def _weighted_difference(own: Rotated, message: Message, weight: Any) -> Rotated:
     """Returns weight (r_j - r_i) for one peer. Chunks arrive as multiples of a step, and small leaves uncompressed."""
-    leaves = zip(own.chunks, message.symbols, _by_leaf(message.steps, own), strict=True)
-    chunks = [weight * step * _signed_difference(x, words, step) for x, words, step in leaves]
+    bundles = zip(own.chunks, message.symbols, _by_bundle(message.steps, own), strict=True)
+    chunks = [weight * step * _signed_difference(x, words, step) for x, words, step in bundles]
     small = message.small - own.small
     return Rotated(chunks=chunks, small=weight * jnp.where(jnp.isfinite(small), small, 0.0))
 
@@ -183,15 +198,14 @@ def _weighted_difference(own: Rotated, message: Message, weight: Any) -> Rotated
 def unrotate(rotated: Rotated, like: PyTree, round: Scalar) -> Any:
     """Inverts `rotate`, to a float32 pytree with the shapes of `like`."""
     (leaves, treedef), signs = jax.tree.flatten(like), random_signs(round)
-    chunks, start, out = iter(rotated.chunks), 0, []
-    for x in leaves:
-        if x.size >= SMALL:
-            padded = _transform(next(chunks))
-            flat = (padded * signs[None, : padded.shape[1]]).reshape(-1)[: x.size]
-        else:
-            flat, start = rotated.small[start : start + x.size], start + x.size
-        out.append(flat.reshape(x.shape))
-    return treedef.unflatten(out)
+    small = [i for i, x in enumerate(leaves) if x.size < SMALL]
+    pieces = dict(zip(small, lax.split(rotated.small, [leaves[i].size for i in small] or [0]), strict=False))
+    for bundle, chunks in zip(_bundles(leaves), rotated.chunks, strict=True):
+        counts = [chunk_shape(leaves[i].size)[0] for i in bundle]
+        pieces.update(
+            zip(bundle, lax.split(_transform(chunks) * signs[None, : chunks.shape[1]], counts), strict=True)
+        )
+    return treedef.unflatten(pieces[i].reshape(-1)[: x.size].reshape(x.shape) for i, x in enumerate(leaves))
 
 
 def random_signs(round: Scalar) -> jax.Array:
@@ -240,7 +254,7 @@ def _signed_difference(x: jax.Array, words: jax.Array, step: jax.Array) -> jax.A
     return jnp.where(shifted == 0, 0, shifted.astype(jnp.int32) - 8).astype(jnp.float32).reshape(x.shape)
 
 
-def _by_leaf(steps: jax.Array, own: Rotated) -> Sequence[jax.Array]:
+def _by_bundle(steps: jax.Array, own: Rotated) -> Sequence[jax.Array]:
     return lax.split(steps[:, None], [len(x) for x in own.chunks]) if own.chunks else []
 
 

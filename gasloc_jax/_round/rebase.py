@@ -55,15 +55,15 @@ def _first_remembered_weight(state: RoundState) -> jax.Array | None:
 def rebase(worker: WorkerRound, state: RoundState, before: Params) -> RoundState:
     """Shifts the anchor, and the weights that `nesterov_gossip` remembers, by the change from `before` to `state.params`.
 
-    Communicates a few scalars, and one all-reduce if DiLoCo's workers have changed their weights differently.
+    DiLoCo communicates a few scalars, and one all-reduce if its workers have changed their weights differently.
     """
     anchor = before if state.anchor is None else state.anchor
-    if not _differ(state.params, before):
-        return state
-    new_anchor = _shift(anchor, before, state.params)
     # DiLoCo averages only pseudo-gradients, so its anchors must stay equal. Behind optax's wrappers only they can tell.
     outer, workers = worker.outer, len(state.round)
     may_average = not isinstance(outer, OuterOptimizer) or outer.pool(workers).all_reduce
+    if may_average and not _differ(state.params, before):  # which would make gossiping workers wait for all
+        return state
+    new_anchor = _shift(anchor, before, state.params)
     if state.anchor is not None and may_average and _is_replicated(anchor) and not _is_replicated(new_anchor):
         new_anchor = _worker_mean(new_anchor)
 

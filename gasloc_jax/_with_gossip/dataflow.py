@@ -86,16 +86,17 @@ class _Flow:
     Attributes:
       reads: the inputs of differentiated functions.
       new: the new values of the state.
+      gradients: the origins of what backward passes compute.
     """
 
     def __init__(self, jaxpr: Jaxpr, first: int, count: int, owners: Mapping[int, Indices]):
         self._owners, self._origins = owners, itertools.count(count)
-        self._gradients: set[int] = set()
+        self.gradients: set[int] = set()
         self.reads: list[_Value] = []
         inputs = [_Value(next(self._origins), frozenset([_DATA])) for _ in jaxpr.invars]
         inputs[first : first + count] = (_Value(i, frozenset([i])) for i in range(count))
         self.new = self._run(jaxpr, inputs)
-        self.differentiates = bool(self._gradients)
+        self.differentiates = bool(self.gradients)
 
     def _run(self, jaxpr: Jaxpr, inputs: Sequence[_Value]) -> list[_Value]:
         arguments = [*(self._combine() for _ in jaxpr.constvars), *inputs[len(inputs) - len(jaxpr.invars) :]]
@@ -105,11 +106,11 @@ class _Flow:
         """Returns the `_Value`s of an equation's results, and records what differentiated functions read."""
         name, scope = eqn.primitive.name, str(eqn.source_info.name_stack)
         if "jvp(" in scope or "transpose(" in scope:
-            self.reads += [x for x in operands if x.origin not in self._gradients]
+            self.reads += [x for x in operands if x.origin not in self.gradients]
             origins = [next(self._origins) for _ in eqn.outvars]
             if "transpose(" not in scope:
                 return [_Value(x, frozenset([_DATA])) for x in origins]
-            self._gradients.update(origins)
+            self.gradients.update(origins)
             return [_Value(x, trains=frozenset([_ANY])) for x in origins]
         if name in _COPIES or (name == "broadcast_in_dim" and _is_flag(eqn.invars[0].aval)):
             return operands
@@ -188,7 +189,8 @@ def find_roles(jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]) 
         return (new[j].origin, new[j].conditions) == (new[i].origin, new[i].conditions) and is_preferred
 
     copies = {i: j for i in changed for j in peers(i) if is_master(j, i) and {i, j} & read}
-    weights = {copies.get(i, i) for i in changed & read}
+    # Flax's fp8 layers pass their new scales and histories out as gradients, which replace the old ones.
+    weights = {copies.get(i, i) for i in changed & read if new[i].origin not in flow.gradients}
     owners = {x.origin: x.sources | {_DATA} for x in flow.reads if x.trains}
     # A target network that is set to the weights now and then has their origin, under more conditions.
     for i in sorted(weights, key=lambda i: -len(new[i].conditions)):

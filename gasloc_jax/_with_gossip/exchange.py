@@ -53,6 +53,9 @@ class Exchange:
         gossip = self._write(gossip, state._replace(anchor=copy(state.params)))
         return [new.get(i, x) for i, x in enumerate(leaves)], gossip
 
+    def consensus_distance(self, leaves: Sequence[Any], gossip: GossipState) -> jax.Array:
+        return self._round.consensus_distance(self.read(leaves, gossip))
+
     def wire_bytes(self, like: Sequence[Any]) -> int:
         """Returns what a worker sends in an exchange, or 0 if that is unknown."""
         return self._round.wire_bytes(self._params(like))

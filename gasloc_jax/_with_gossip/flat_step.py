@@ -14,7 +14,7 @@ from _scape_common.adapters.flatten import Structure, find_nodes, is_array, is_n
 from _scape_common.adapters.model_state import is_key
 from _scape_common.typing import PyTree
 from gasloc_jax._round.worker_round import check_same_types
-from gasloc_jax._with_gossip.state_args import flatten_one_level, split
+from gasloc_jax._with_gossip.state_args import flatten_one_level, is_changed_in_place, join, split
 
 
 @jax.tree_util.register_static
@@ -46,7 +46,7 @@ class FlatStep:
         Raises:
           TypeError: the step does not return its state, or changes its shapes.
         """
-        state, (args, kwargs) = self.structure.join(leaves), self.batch_structure.join(values)
+        state, (args, kwargs) = join(self.structure, leaves), self.batch_structure.join(values)
         try:
             result = self.step(*state, *args, **kwargs)
         except ValueError as error:
@@ -113,7 +113,7 @@ def unreturned_arrays(structure: Structure, result: PyTree) -> set[int]:
     """Returns the indices of the arrays in those pytree arguments that a step only reads, such as a frozen base model."""
     returned = {x.position for x in find_nodes(result, _is_placeholder)}
     trees = [x for i, x in enumerate(structure.index_trees()) if i not in (*returned, *structure.objects)]
-    return set(jax.tree.leaves(trees))
+    return set(jax.tree.leaves(trees)) - set(structure.references)
 
 
 def assemble_result(parts: tuple[Any, Any], state: Sequence[Any]) -> Any:
@@ -143,7 +143,7 @@ def _extract_state(state: list[Any], result: PyTree, holder: int) -> tuple[list[
         match = _find_match(old, position, parts, state[position:])
         if match is not None:
             new[position], parts[match] = parts[match], StatePlaceholder(position)
-        elif not is_nnx_object(old) and (
+        elif not is_changed_in_place(old) and (
             position == holder or is_exact[position] or _may_contain(parts, old)
         ):
             raise TypeError(
@@ -203,7 +203,9 @@ def _has_same_types(x: Any, old: PyTree) -> bool:
 def _has_same_structure(x: Any, old: PyTree) -> bool:
     if is_nnx_object(x) or is_nnx_object(old):
         return type(x) is type(old)
-    return jax.tree.structure(x) == jax.tree.structure(old)
+    return is_changed_in_place(x) == is_changed_in_place(old) and jax.tree.structure(x) == jax.tree.structure(
+        old
+    )
 
 
 def _leaf_types(tree: PyTree) -> list[Any]:

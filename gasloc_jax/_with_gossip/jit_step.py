@@ -3,7 +3,6 @@
 The mesh's other axes keep their types, so that XLA partitions the step over them as before.
 """
 
-import contextlib
 import re
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
@@ -14,97 +13,169 @@ from jax import lax
 from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from _scape_common.adapters.model_state import is_key, is_raw_key, per_worker_key, synchronize_state
+from _scape_common._compat import discharge_references
+from _scape_common.adapters.model_state import per_worker_key
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.mesh.replica import axes_in, drop_axes, restrict_specs
 from _scape_common.mesh.user_mesh import constant_specs, on_mesh, shard_map_workers
 from _scape_common.split.graph import SplitError
+from _scape_common.split.stages import Combination
 from _scape_common.split.tracing import Program, Tracing
 from _scape_common.typing import Shaped
 from gasloc_jax._round.preflight import axes_of_collectives
 from gasloc_jax._with_gossip.batch_args import batch_axis
 from gasloc_jax._with_gossip.flat_step import FlatStep
+from gasloc_jax._with_gossip.results import combine, workers_by_process
+from gasloc_jax._with_gossip.rows import Rows
 
 
 class _CommunicationError(ValueError):
     """The step has a collective over the workers."""
 
 
-def jit_local_step(
-    step: FlatStep,
-    mesh: Mesh,
-    axis_name: str,
-    state_specs: Sequence[PartitionSpec],
-    value_specs: Sequence[PartitionSpec],
-    on_trace: Callable[[Jaxpr, int], None],
-    constant: Collection[int] = (),
-) -> Any:
-    """Builds the jitted (state, step count, constant state, values) -> (state, step count, (scalars, other results)).
+class LocalProgram:
+    """Builds the jitted (state, step count, constant state, values) -> (state, step count, (statistics, other results)).
 
-    Both parts of the state are dicts of arrays by their index. It communicates one all-reduce of the scalar results.
+    Both parts of the state are dicts of arrays by their index. Only the workers of one process communicate, to combine the
+    statistics. These are typed as replicated, although each process has its own.
 
     Args:
       state_specs, value_specs: the shardings of the state's arrays (W, ...) and of the step's other values.
-      on_trace: gets a worker's jaxpr, and the position among its arguments at which the state begins.
-      constant: the indices of the arrays that are neither donated nor returned.
-    """
-    step, per_worker, axes = step.without_jit(), PartitionSpec(axis_name), (axis_name,)
 
-    def run_on_workers(take: Callable[..., Any], consts: list[Any], *args: Any) -> Any:
-        traced_once = jax.jit(take, inline=True)
+    Attributes:
+      jaxpr: once it is traced, a worker's, and the position among its arguments at which the state begins.
+      how: then also the combination of each leaf of the step's result.
+    """
+
+    def __init__(
+        self,
+        step: FlatStep,
+        mesh: Mesh,
+        axis_name: str,
+        state_specs: Sequence[PartitionSpec],
+        value_specs: Sequence[PartitionSpec],
+    ):
+        self._step, self._mesh, self._axis_name = step.without_jit(), mesh, axis_name
+        self._state_specs, self.value_specs = list(state_specs), list(value_specs)
+        self._rows: Rows | None = None
+        self.jaxpr: tuple[Jaxpr, int]
+        self.how: list[Combination]
+
+    def jit(self, constant: Collection[int] = ()) -> Any:
+        """Returns the program in which the arrays with the indices `constant` are neither donated nor returned."""
+
+        def step_with_gossip(donated: Any, steps: jax.Array, kept: Any, values: Any) -> Any:
+            with on_mesh(self._mesh.abstract_mesh):
+                new, *others = self._run(jax.tree.leaves(donated | kept), steps, values)
+            return {i: new[i] for i in donated}, *others
+
+        shardings = {
+            i: NamedSharding(self._mesh, x) for i, x in enumerate(self._state_specs) if i not in constant
+        }
+        results = (shardings, NamedSharding(self._mesh, PartitionSpec(self._axis_name)), None)
+        return jax.jit(step_with_gossip, donate_argnums=(0, 1), out_shardings=results)
+
+    def _run(self, *args: Any) -> Any:
+        """Runs the step as it is, or else its trace without the workers' axis and with each worker's random numbers."""
+        rows = self._rows = self._rows or self._analyze(args[0], args[2])
+        direct = jax.jit(lambda: self._map(lambda _, *args: self._step(*args), [], *args), inline=True)
+        try:
+            _check_annotations(direct.trace().jaxpr.jaxpr, self._axis_name)
+        except _CommunicationError:
+            raise
+        except Exception as error:
+            # A shard_map that was given the global mesh has the right body only for the global batch.
+            program = rows.part or _whole_program(rows, error)
+        else:
+            if not rows.shared_draws() or rows.part is None:
+                return direct()
+            program = rows.part
+        _check_no_outer_references(program.trace.written)
+        results, draws = jax.tree.structure(program.trace.like), rows.shared_draws()
+
+        def take(*args: Any) -> Any:
+            return results.unflatten(
+                program.run_alone(jax.tree.leaves(args), lax.axis_index(self._axis_name), draws)
+            )
+
+        return self._map(take, program.consts(), *args, estimates_totals=program is not rows.part)
+
+    def _analyze(self, leaves: Sequence[Any], values: Sequence[Any]) -> Rows:
+        name, workers = self._axis_name, self._mesh.shape[self._axis_name]
+        state = [_struct_like(x, x.shape[1:], s[1:]) for x, s in zip(leaves, self._state_specs, strict=True)]
+        values = [_struct_like(x, x.shape, s) for x, s in zip(values, self.value_specs, strict=True)]
+        row_axes = [None] * len(state) + [
+            batch_axis(s, name) if name in axes_in(s) else None for s in self.value_specs
+        ]
+        tracing = Tracing(self._step, (state, values), row_axes, {name: workers}, self._mesh.abstract_mesh)
+        return Rows(tracing, row_axes, len(state), workers)
+
+    def _map(
+        self, take: Callable[..., Any], consts: list[Any], *args: Any, estimates_totals: bool = False
+    ) -> Any:
+        """Maps one worker's `take` over all. If it `estimates_totals`, its sums are W times those of its rows."""
+        name, traced_once = self._axis_name, jax.jit(take, inline=True)
+        per_worker, groups = PartitionSpec(name), workers_by_process(self._mesh, name)
 
         def on_worker(consts: list[Any], leaves: Any, steps: jax.Array, values: Any) -> Any:
-            worker, leaves = lax.axis_index(axis_name), drop_leading_axis(leaves)
+            worker, leaves = lax.axis_index(name), drop_leading_axis(leaves)
             values = [
-                x if spec else per_worker_key(x, worker) for x, spec in zip(values, value_specs, strict=True)
+                x if spec else per_worker_key(x, worker)
+                for x, spec in zip(values, self.value_specs, strict=True)
             ]
-            try:
-                closed = traced_once.trace(consts, leaves, values).jaxpr
-            except NameError as error:
-                if not (match := re.search(r"unbound axis name: (\w+)", str(error))):
-                    raise
-                raise _CommunicationError(
-                    f"the step communicates over the axis {match[1]!r}, as under pmap, but workers train alone between "
-                    "their exchanges. Give that axis the size 1 by passing "
-                    f"jax.vmap(step, None, None, axis_name={match[1]!r}, axis_size=1) to with_gossip."
-                ) from error
-            _check_no_worker_collectives(closed, axis_name)
-            on_trace(closed.jaxpr, len(consts))
+            self.jaxpr = _trace_alone(traced_once, name, consts, leaves, values), len(consts)
             leaves, result = traced_once(consts, leaves, values)
-            is_scalar = lambda x: not x.shape or is_raw_key(x)  # noqa: E731
-            scalars = jax.tree.map(lambda x: _to_averageable(x) if is_scalar(x) else None, result)
-            others = jax.tree.map(lambda x: None if is_scalar(x) else x, result)
-            return add_leading_axis(leaves), steps + 1, (synchronize_state(scalars, axes), others)
-
-        in_specs = (constant_specs(consts, axes), list(state_specs), per_worker, list(value_specs))
-        return shard_map_workers(
-            on_worker, axes, in_specs, (per_worker, per_worker, (PartitionSpec(), per_worker))
-        )(consts, *args)
-
-    def step_with_gossip(donated: Any, steps: jax.Array, kept: Any, values: Any) -> Any:
-        leaves = jax.tree.leaves(donated | kept)
-        with on_mesh(mesh.abstract_mesh):
-            direct = jax.jit(
-                lambda: run_on_workers(lambda _, *args: step(*args), [], leaves, steps, values), inline=True
-            )
-            try:
-                _check_annotations(direct.trace().jaxpr.jaxpr, axis_name)
-            except _CommunicationError:
-                raise
-            except Exception as error:
-                state = [
-                    _struct_like(x, x.shape[1:], spec[1:])
-                    for x, spec in zip(leaves, state_specs, strict=True)
+            results, treedef = jax.tree.flatten(result)
+            assert self._rows is not None
+            self.how = self._rows.combinations(results)
+            if estimates_totals:
+                results = [
+                    _share(x, name) if kind == "sum" else x for x, kind in zip(results, self.how, strict=True)
                 ]
-                program = _trace_on_global_mesh(step, state, values, value_specs, axis_name, error)
-                new, *others = run_on_workers(_as_function(program), program.consts(), leaves, steps, values)
-            else:
-                new, *others = direct()
-        return {i: new[i] for i in donated}, *others
+            pairs = list(zip(combine(results, self.how, name, groups), self.how, strict=True))
+            statistics = treedef.unflatten(x if isinstance(kind, str) else None for x, kind in pairs)
+            others = treedef.unflatten(
+                None if isinstance(kind, str) else jnp.moveaxis(x, kind, 0) for x, kind in pairs
+            )
+            return add_leading_axis(leaves), steps + 1, (statistics, others)
 
-    shardings = {i: NamedSharding(mesh, spec) for i, spec in enumerate(state_specs) if i not in constant}
-    results = (shardings, NamedSharding(mesh, per_worker), None)
-    return jax.jit(step_with_gossip, donate_argnums=(0, 1), out_shardings=results)
+        in_specs = (constant_specs(consts, (name,)), self._state_specs, per_worker, self.value_specs)
+        mapped = shard_map_workers(
+            on_worker, (name,), in_specs, (per_worker, per_worker, (PartitionSpec(), per_worker))
+        )
+        leaves, steps, (statistics, others) = mapped(consts, *args)
+        axes = iter(x for x in self.how if isinstance(x, int))
+        return leaves, steps, (statistics, jax.tree.map(lambda x: jnp.moveaxis(x, 0, next(axes)), others))
+
+
+def _trace_alone(take: Any, axis_name: str, *args: Any) -> Jaxpr:
+    """Returns one worker's jitted step as a jaxpr without references, and refuses what would connect it with the others."""
+    try:
+        closed = take.trace(*args).jaxpr
+    except NameError as error:
+        if not (match := re.search(r"unbound axis name: (\w+)", str(error))):
+            raise
+        raise _CommunicationError(
+            f"the step communicates over the axis {match[1]!r}, as under pmap, but workers train alone between "
+            "their exchanges. Give that axis the size 1 by passing "
+            f"jax.vmap(step, None, None, axis_name={match[1]!r}, axis_size=1) to with_gossip."
+        ) from error
+    _check_no_worker_collectives(closed, axis_name)
+    pure, written = discharge_references(closed)
+    _check_no_outer_references(written)
+    return pure.jaxpr
+
+
+def _check_no_outer_references(written: list[Any]) -> None:
+    if written:
+        raise _CommunicationError(
+            "the step writes to a reference that it closes over, but each worker needs its own. Pass it as an argument "
+            "before the batch, and to step.init too."
+        )
+
+
+def _share(total: jax.Array, axis_name: str) -> jax.Array:
+    return lax.div(total, jnp.asarray(lax.axis_size(axis_name), total.dtype))
 
 
 def _struct_like(x: Shaped, shape: Sequence[int], spec: Any) -> jax.ShapeDtypeStruct:
@@ -145,43 +216,15 @@ def _names_axis(params: dict[str, Any], axis_name: str) -> bool:
     )
 
 
-def _trace_on_global_mesh(
-    step: FlatStep,
-    state: list[Any],
-    values: Sequence[Any],
-    specs: Sequence[PartitionSpec],
-    axis_name: str,
-    error: Exception,
-) -> Program:
-    """Traces a step outside of `shard_map`, for one worker's rows. If that fails too, it raises the clearer `error`."""
-    mesh = jax.sharding.get_abstract_mesh()
-    row_axes = [batch_axis(spec, axis_name) if axis_name in axes_in(spec) else None for spec in specs]
-    values = [_struct_like(x, x.shape, spec) for x, spec in zip(values, specs, strict=True)]
-    workers = mesh.shape[axis_name]
-    tracing = Tracing(step, (state, values), [None] * len(state) + row_axes, {axis_name: workers}, mesh)
-    with contextlib.suppress(Exception):
-        return tracing.part_program(tracing.rows // workers)
-    # A shard_map that was given the global mesh has the right body only for the global batch.
-    try:
-        return tracing.global_program(tracing.rows)
-    except SplitError as refusal:
+def _whole_program(rows: Rows, error: Exception) -> Program:
+    """Returns the step on the global batch. If that has failed too, it raises the clearer `error`."""
+    if isinstance(rows.whole, SplitError):
         raise _CommunicationError(
-            f"the step {refusal}, but workers train alone between their exchanges."
-        ) from refusal
-    except Exception:
+            f"the step {rows.whole}, but workers train alone between their exchanges."
+        ) from rows.whole
+    if isinstance(rows.whole, Exception):
         raise error from None
-
-
-def _as_function(program: Program) -> Callable[..., Any]:
-    """Returns one worker's function of (the program's constants, *the step's arguments)."""
-    results = jax.tree.structure(program.trace.like)
-    return lambda *args: results.unflatten(program.run_alone(jax.tree.leaves(args)))
-
-
-def _to_averageable(x: jax.Array) -> jax.Array:
-    """Casts integer results to float32, so that they are averaged like the others."""
-    is_kept = is_key(x) or is_raw_key(x) or jnp.issubdtype(x.dtype, jnp.inexact)
-    return x if is_kept else x.astype(jnp.float32)
+    return rows.whole
 
 
 def _check_no_worker_collectives(jaxpr: Jaxpr, axis_name: str) -> None:

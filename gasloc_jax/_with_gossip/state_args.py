@@ -1,8 +1,9 @@
 """Flattens the state arguments of a user's step into a list of arrays, and attaches the gossip state to them.
 
-Trees go through a step by being returned. Objects of flax.nnx are changed in place, and may be returned too.
+Trees go through a step by being returned. References and objects of flax.nnx are changed in place, and may be returned too.
 """
 
+import dataclasses
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -66,8 +67,56 @@ def flatten_one_level(node: PyTree) -> tuple[list[tuple[Any, Any]], Any]:
     return jax.tree.flatten_with_path(node, is_leaf=lambda x: x is not node)
 
 
+def is_changed_in_place(arg: PyTree) -> bool:
+    return is_nnx_object(arg) or any(map(_is_reference, jax.tree.leaves(arg)))
+
+
+def _is_reference(x: object) -> bool:
+    return isinstance(getattr(x, "aval", None), jax.ref.AbstractRef)  # far quicker than a test for jax.Ref
+
+
+def _read(x: Any) -> Any:
+    return x[...] if _is_reference(x) else x
+
+
+def _write(old: Any, x: jax.Array) -> Any:
+    """Returns a reference that holds `x`. It is `old`, unless `x` has just got the workers' axis."""
+    if not _is_reference(old) or old.shape != x.shape:
+        return jax.new_ref(x)
+    old[...] = x
+    return old
+
+
 def split(args: Sequence[Any]) -> tuple[Structure, list[Any]]:
-    """Flattens the state arguments into (structure, arrays), leaving out the gossip state."""
+    """Flattens the state arguments into (structure, arrays), reading references and leaving out the gossip state."""
+    structure, leaves = _flatten(args)
+    if references := tuple(i for i, x in enumerate(leaves) if _is_reference(x)):
+        return dataclasses.replace(structure, references=references), list(map(_read, leaves))
+    return structure, leaves
+
+
+def join(structure: Structure, leaves: Sequence[Any]) -> list[Any]:
+    """Inverts `split`, with new references and objects."""
+    references = set(structure.references)
+    return structure.join([jax.new_ref(x) if i in references else x for i, x in enumerate(leaves)])
+
+
+def write(
+    args: Sequence[Any], structure: Structure, leaves: Sequence[Any], holder: int, gossip: GossipState
+) -> list[Any]:
+    """Returns the arguments with new arrays and gossip state, which references and nnx objects take in place."""
+    if references := set(structure.references):
+        old = _flatten(args)[1]
+        leaves = [_write(old[i], x) if i in references else x for i, x in enumerate(leaves)]
+    new = structure.write(args, leaves)
+    if references and not is_nnx_object(new[holder]) and is_changed_in_place(new[holder]):
+        before = args[holder]._replace(inner=None) if isinstance(args[holder], GossipState) else gossip
+        gossip = jax.tree.map(_write, before, gossip)  # since the step need not return this argument
+    new[holder] = _attach_gossip_state(new[holder], gossip)
+    return new
+
+
+def _flatten(args: Sequence[Any]) -> tuple[Structure, list[Any]]:
     # The user's step must see its objects as they were.
     detached = {id(x): (x, getattr(x, _ATTRIBUTE)) for x in args if _has_gossip_state(x)}.values()
     for x, _ in detached:
@@ -82,13 +131,15 @@ def split(args: Sequence[Any]) -> tuple[Structure, list[Any]]:
 def get_gossip_state(arg: PyTree) -> GossipState | None:
     """Returns the gossip state that is attached to an argument, without `inner`, or None."""
     if isinstance(arg, GossipState):
-        return arg._replace(inner=None)
+        return jax.tree.map(_read, arg._replace(inner=None))
     if not _has_gossip_state(arg):
         return None
-    return jax.tree.map(lambda x: jax.tree.leaves(x)[0], getattr(arg, _ATTRIBUTE), is_leaf=is_nnx_variable)
+    return jax.tree.map(
+        lambda x: _read(jax.tree.leaves(x)[0]), getattr(arg, _ATTRIBUTE), is_leaf=is_nnx_variable
+    )
 
 
-def attach_gossip_state(arg: PyTree, gossip: GossipState) -> Any:
+def _attach_gossip_state(arg: PyTree, gossip: GossipState) -> Any:
     """Attaches the gossip state to an argument, in place if that is an nnx object."""
     if not is_nnx_object(arg):
         return gossip._replace(inner=arg)

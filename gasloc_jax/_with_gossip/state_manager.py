@@ -33,6 +33,7 @@ from gasloc_jax._with_gossip.slots import Slots
 from gasloc_jax._with_gossip.state_args import GossipState
 from gasloc_jax._with_gossip.worker_axis import WorkerAxisOps, as_array, infer_mesh, inner_spec
 
+_SHOWN = 6  # paths in a line of a printed step
 # The user's step takes the local steps, and keeps their state.
 _NO_STEP = LocalStep(lambda params: (), lambda params, state, batch: (params, state, {}))
 
@@ -136,14 +137,18 @@ class StateManager:
                 self._unfrozen |= {i for slot, i in selection.exchanged.items() if before.get(slot) != i}
         self._programs, self._selection = programs, selection
 
+    def consensus_distance(self, leaves: list[Any], gossip: GossipState) -> jax.Array:
+        return self._exchange.consensus_distance(leaves, gossip)
+
     def describe(self) -> list[str]:
-        """Returns a line for each array, which says whether it is exchanged, and one with the bytes if they are known."""
-        exchanged, copies, _ = self._selection
-        fates = dict.fromkeys(exchanged.values(), "exchanged") | dict.fromkeys(copies, "cast")
-        lines = [
-            f"{fates.get(i, 'local'):<9}  {name}  {x.dtype}{list(x.shape)}"
-            for i, (name, x) in enumerate(zip(self._names, self.like, strict=True))
-        ]
+        """Returns a line each for the arrays that are exchanged, cast from those, and local, and one with the bytes."""
+        exchanged, cast = set(self._selection.exchanged.values()), set(self._selection.copies)
+        fates = {"exchanged": exchanged, "cast": cast, "local": self._slots.floats - exchanged - cast}
+        lines = []
+        for fate, indices in fates.items():
+            paths, entries = self._slots.paths(indices), sum(self.like[i].size for i in indices)
+            more = f" and {len(paths) - _SHOWN} more" * (len(paths) > _SHOWN)
+            lines += [f"{fate}: {entries:,} entries in {', '.join(paths[:_SHOWN])}{more}"] * bool(paths)
         if sent := self._exchange.wire_bytes(self.like):
             lines.append(f"a worker sends {sent:,} bytes in an exchange")
         return lines
@@ -189,9 +194,7 @@ class StateManager:
         self, state: Sequence[Any], structure: Structure, leaves: list[Any], gossip: GossipState
     ) -> list[Any]:
         """Writes the arrays and the gossip state back into the step's arguments."""
-        args = structure.write(state, leaves)
-        args[self.holder] = state_args.attach_gossip_state(args[self.holder], gossip)
-        return args
+        return state_args.write(state, structure, leaves, self.holder, gossip)
 
     def before_step(
         self, leaves: list[Any], gossip: GossipState, steps: int, starts_round: bool

@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -12,6 +12,7 @@ from jax.sharding import NamedSharding
 
 from _scape_common.adapters.initial_params import check_same_batch
 from _scape_common.checks import check_integer
+from _scape_common.split.stages import Combination
 from _scape_common.typing import Filter, PyTree
 from gasloc_jax._checks import check_transformation
 from gasloc_jax._round.inputs import resolve_local_steps
@@ -26,7 +27,8 @@ from gasloc_jax._with_gossip.batch_args import (
 )
 from gasloc_jax._with_gossip.dataflow import Roles
 from gasloc_jax._with_gossip.flat_step import FlatStep, assemble_result, other_orders, unreturned_arrays
-from gasloc_jax._with_gossip.jit_step import jit_local_step
+from gasloc_jax._with_gossip.jit_step import LocalProgram
+from gasloc_jax._with_gossip.results import Statistics
 from gasloc_jax._with_gossip.selection import AmbiguousStep
 from gasloc_jax._with_gossip.state_manager import StateManager
 
@@ -42,11 +44,11 @@ def with_gossip(
     an edit counts as training. A worker drops a round that ends in NaN or infinity, and its EMA weights and statistics
     return to the start too, from a copy that checkpoints lack. SCAPE over a second Explicit axis makes a worker an island.
 
-    Communicated: in every call the mean of the step's scalar results, and in an exchange what `outer` sends.
+    Communicated: in an exchange what `outer` sends. In between, no process waits for another.
 
     Args:
-      step: (*state, batch, ...) -> anything, jitted or not. It returns the trees of its state, and changes objects of
-        flax.nnx in place. It need not return a frozen model.
+      step: (*state, batch, ...) -> anything, jitted or not. It returns the trees of its state, and changes references and
+        objects of flax.nnx in place. It need not return a frozen model.
       outer: gasloc, nesterov_gossip or a baseline, with an axis_name; optax may wrap it.
       local_steps: H, the calls from one exchange to the next.
       wrt: what is exchanged. None takes the arrays that the step differentiates and updates from their gradients, or their
@@ -57,7 +59,7 @@ def with_gossip(
 
     Returns:
       A step with the arguments and results of `step`. `init(*state)` gives every worker the state before the first call, and
-      `mean(model)` returns the model to evaluate. After the first call, `print(step)` lists what is exchanged.
+      `mean(model)` returns the model to evaluate. After the first call, `print(step)` says what is exchanged.
 
     Raises:
       ValueError: `local_steps` is below 1, or not the number that `outer` is defined for.
@@ -87,11 +89,12 @@ def with_gossip(
 
 
 class _Program(NamedTuple):
-    """Holds a jitted local step, the shardings of its batch, and the indices of the state's arrays that it only reads."""
+    """Holds a jitted local step, the shardings of its batch, the arrays that it only reads, and its results' kinds."""
 
     jitted: Any
     shardings: list[NamedSharding]
     constant: set[int]
+    how: Sequence[Combination] = ()
 
     def arguments(self, leaves: list[Any], steps: jax.Array, values: list[Any]) -> tuple[Any, ...]:
         donated = {i: x for i, x in enumerate(leaves) if i not in self.constant}
@@ -149,6 +152,7 @@ class GossipStep:
         manager = StateManager(state, self._outer, self._wrt)
         leaves, gossip = manager.start(state)
         self._manager, self._programs = manager, {}
+        self._statistics = Statistics(manager.ops.mesh, manager.axes[0])
         self._order, self._first = tuple(range(len(state))), None
         args = manager.write_back(state, manager.structure, leaves, gossip)
         return args[0] if len(args) == 1 else tuple(args)
@@ -162,7 +166,8 @@ class GossipStep:
             of a key each worker gets its own. Place a time-major batch yourself, with the sharding P(None, axis_name).
 
         Returns:
-          What the step returns. Scalars are the means over the workers, and other arrays are joined along their first axis.
+          What the step returns. Counts, sums, maxima and means over rows are those of this process's workers (see
+          `all_reduce`), and other scalars their means. Other arrays, such as gradients, are concatenated over all workers.
 
         Raises:
           ValueError, TypeError: the state is another one, the batch does not divide, or the step communicates between
@@ -179,7 +184,32 @@ class GossipStep:
         if (count + 1) % self._local_steps == 0:
             leaves, gossip = manager.exchange(leaves, gossip)
         manager.remember(leaves, gossip, count + 1)
+        kinds = sorted(program.how, key=lambda x: isinstance(x, int))  # the statistics come first
+        self._statistics.remember(jax.tree.leaves(results), kinds)
         return assemble_result(results, manager.write_back(args[: manager.count], structure, leaves, gossip))
+
+    def all_reduce(self, results: PyTree) -> Any:
+        """Combines results of the step, such as its metrics, over all processes, each by its kind. All must call it.
+
+        Raises:
+          ValueError: an array is not one that the step has returned.
+        """
+        self._require_manager()
+        return self._statistics.across_processes(results)
+
+    def consensus_distance(self, *state: Any) -> jax.Array:
+        """Returns the root mean square distance of the workers' exchanged arrays from their mean, using one all-reduce.
+
+        Args:
+          state: the step's leading arguments, as the last call left them.
+        """
+        manager = self._require_manager()
+        if not self._programs:
+            raise ValueError(
+                "the step's first call determines which arrays are exchanged. Take a step first."
+            )
+        _, leaves, gossip, _ = manager.read(state, [])
+        return manager.consensus_distance(leaves, gossip)
 
     def mean(self, part: PyTree) -> Any:
         """Averages a state argument, or a part of one, over the workers, which gives the model to evaluate or export.
@@ -199,7 +229,7 @@ class GossipStep:
                 )
         mean = manager.ops.mean(leaves)
         manager.wait(mean)
-        return structure.join(mean)[0]
+        return state_args.join(structure, mean)[0]
 
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
         """Lowers the program of one call, without its exchange and without running it."""
@@ -273,27 +303,15 @@ class GossipStep:
         mesh, jit_specs = manager.ops.mesh, step.jit_specs(manager.like, values)
         manager.check_specs(jit_specs[: len(leaves)])
         placed = list(map(placement, values, jit_specs[len(leaves) :]))
-        names, traces = argument_names(step.batch_structure, manager.count), []
+        names = argument_names(step.batch_structure, manager.count)
 
-        def build(specs: list[Any], constant: set[int]) -> _Program:
-            jitted = jit_local_step(
-                step,
-                mesh,
-                manager.axes[0],
-                [x.spec for x in manager.shardings],
-                specs,
-                lambda *x: traces.append(x),
-                constant,
-            )
-            return _Program(jitted, [NamedSharding(mesh, x) for x in specs], constant)
-
-        def trace(specs: list[Any]) -> tuple[Any, ...]:
-            program = build(specs, set())
-            results = program.jitted.trace(*program.arguments(leaves, steps, values)).out_info[2]
-            return specs, program, results, traces[-1]
+        def trace(specs: list[Any]) -> tuple[LocalProgram, _Program, Any]:
+            local = LocalProgram(step, mesh, manager.axes[0], [x.spec for x in manager.shardings], specs)
+            program = _Program(local.jit(), [NamedSharding(mesh, x) for x in specs], set())
+            return local, program, program.jitted.trace(*program.arguments(leaves, steps, values)).out_info[2]
 
         choices = batch_specs(values, names, placed, mesh, manager.axes)
-        specs, program, results, jaxpr_and_offset = trace_first_that_fits(trace, choices, names)
-        roles = manager.find_roles(*jaxpr_and_offset)
-        constant = unreturned_arrays(step.structure, results)
-        return build(specs, constant) if constant else program, roles
+        local, program, results = trace_first_that_fits(trace, choices, names)
+        if constant := unreturned_arrays(step.structure, results):
+            program = program._replace(jitted=local.jit(constant), constant=constant)
+        return program._replace(how=local.how), manager.find_roles(*local.jaxpr)

@@ -102,7 +102,7 @@ def by_gossip(script, explicit=False, **options):
 
 
 def exchanged(step):
-    return set(re.findall(r"^exchanged +(\S+)", str(step), re.MULTILINE))
+    return {step._manager._names[i] for i in step._manager._exchange.indices}
 
 
 def compare(script):

@@ -265,8 +265,8 @@ def test_a_worker_that_is_not_finite_is_dropped_as_in_rounds(explicit):
     assert_close(params, state.params, "params")
 
 
-def test_scalars_are_averaged_and_rows_concatenated():
-    """Numbers, flags and keys go in; scalars come out as means, rows joined; an integer beside the parameters stays."""
+def test_sums_are_added_and_rows_concatenated():
+    """Numbers, flags and keys go in; a sum comes out whole, rows joined; an integer beside the parameters stays."""
 
     def train_step(model, rows, key, rate, *, double):
         model = {"w": model["w"] + rate * (2 if double else 1) * rows.mean(), "count": model["count"] + 1}
@@ -277,7 +277,7 @@ def test_scalars_are_averaged_and_rows_concatenated():
         model, rows = step.init({"w": jnp.zeros(()), "count": 0}), np.arange(4)
         out, model = step(model, rows, jax.random.key(0), 0.5, double=True)
         assert model.inner["w"].tolist() == [0.5, 2.5]
-        assert out["rows"].tolist() == [1, 2, 3, 4] and out["sum"] == 3.0
+        assert out["rows"].tolist() == [1, 2, 3, 4] and out["sum"] == 6
         first, second = out["drawn"].tolist()
         assert first == jax.random.uniform(jax.random.key(0), ()) != second
         raw, model = step(model, rows, jax.random.PRNGKey(0), 1.0, double=False)

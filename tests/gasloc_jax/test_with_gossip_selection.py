@@ -286,7 +286,7 @@ def test_hand_written_gradients_warn_of_what_stays_local():
         with pytest.warns(UserWarning, match=r"does not call jax.grad.*\['1'\] stay local"):
             step.lower(*state, *batch(0))
     assert str(step).splitlines() == [
-        "exchanged  0  float32[4, 4]",
-        "local      1  float32[4, 4]",
+        "exchanged: 16 entries in 0",
+        "local: 16 entries in 1",
         "a worker sends 64 bytes in an exchange",
     ]

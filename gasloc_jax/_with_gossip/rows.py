@@ -1,0 +1,106 @@
+"""Finds what a step's results and random draws have to do with the batch's rows, by the rule that splits a loss."""
+
+import contextlib
+import functools
+import warnings
+from collections.abc import Sequence
+from typing import Any
+
+from _scape_common.adapters.model_state import is_key, is_raw_key
+from _scape_common.split.graph import Graph, Value
+from _scape_common.split.liveness import Liveness
+from _scape_common.split.loss import classify_results
+from _scape_common.split.row_rules import is_float, is_integer
+from _scape_common.split.stages import Combination
+from _scape_common.split.tracing import Program, Tracing
+
+
+class Rows:
+    """Analyzes a step (state, values) -> (new state, results), whose arguments' rows lie along `row_axes`.
+
+    Attributes:
+      whole: the step on the global batch, or the error that says why that cannot be analyzed.
+    """
+
+    def __init__(self, tracing: Tracing, row_axes: Sequence[int | None], num_state: int, num_workers: int):
+        self._tracing, self._row_axes = tracing, row_axes
+        self._num_state, self._num_workers = num_state, num_workers
+        self.whole: Program | Exception
+        try:
+            with warnings.catch_warnings(action="ignore"):  # they would be about a program that never runs
+                self.whole = tracing.global_program(tracing.rows)
+        except Exception as error:  # as for a step that is written for one worker's rows
+            self.whole = error
+
+    @functools.cached_property
+    def part(self) -> Program | None:
+        """Returns the step on one worker's rows, or None if it needs the global mesh."""
+        with contextlib.suppress(Exception):
+            return self._tracing.part_program(self._tracing.rows // self._num_workers)
+        return None
+
+    def combinations(self, results: Sequence[Any]) -> list[Combination]:
+        """Returns how each of one worker's results is combined with the others'."""
+
+        def choose(x: Any, kind: Combination | None) -> Combination:
+            if is_raw_key(x) or (is_key(x) and not x.shape):
+                return "first"
+            if x.shape == (1,) and not isinstance(
+                kind, int
+            ):  # loss[None] is the way to get each worker's value
+                return 0
+            return kind or (0 if x.shape else "mean")
+
+        return list(map(choose, results, self._kinds(len(results))))
+
+    def _kinds(self, count: int) -> list[Combination | None]:
+        """Returns the axis of each result that has rows, the kind of each statistic of the batch, and else None."""
+        if not isinstance(self.whole, Program):
+            return self._guess_kinds() if self.part else [None] * count
+        graph, liveness = self.whole.graph, Liveness(self.whole.graph)
+        reduced = liveness.followers(graph.reductions)
+        gradients = liveness.followers(
+            x for x, op in graph.reductions.items() if "transpose(" in str(op.names)
+        )
+
+        def kind_of(x: Value, kind: Combination) -> Combination | None:
+            if x.axis is not None or (x in reduced and x not in gradients and kind != "first"):
+                return kind
+            return "first" if not x.aval.shape and not is_float(x) and x not in reduced else None
+
+        return list(map(kind_of, graph.outputs, classify_results(self.whole)))[self._num_state :]
+
+    def _guess_kinds(self) -> list[Combination | None]:
+        """Takes the integer scalars that follow from the batch for counts."""
+        assert self.part is not None
+        graph = self.part.graph
+        batch = [x for x, axis in zip(_arguments(graph), self._row_axes, strict=True) if axis is not None]
+        from_batch = Liveness(graph).followers(batch, through_rows=True)
+        is_count = lambda x: is_integer(x) and not x.aval.shape and x in from_batch  # noqa: E731
+        return ["sum" if is_count(x) else None for x in graph.outputs[self._num_state :]]
+
+    def shared_draws(self) -> set[Value]:
+        """Returns the draws of `part` that would give all workers the same noise.
+
+        Their key is made or closed over by the step. One that draws the same in every step, and nothing for the rows, makes
+        a constant of the model, and stays shared.
+        """
+        whole = self.whole if isinstance(self.whole, Program) else None
+        if (whole and not whole.graph.draws) or self.part is None:
+            return set()
+        arguments, liveness = _arguments(self.part.graph), Liveness(self.part.graph)
+        differ = [
+            x
+            for x, axis in zip(arguments, self._row_axes, strict=True)
+            if axis is not None or is_key(x.aval) or is_raw_key(x.aval)
+        ]
+        draws, twins = self.part.graph.draws, whole.graph.draws if whole else []
+        for_rows = {
+            x for x, twin in zip(draws, twins, strict=False) if len(draws) == len(twins) and twin.has_rows
+        }
+        changing = liveness.followers(arguments, through_rows=True) & set(draws)
+        return (for_rows | changing) - liveness.followers(differ, through_rows=True)
+
+
+def _arguments(graph: Graph) -> list[Value]:
+    return graph.inputs[len(graph.consts) :]
