@@ -119,7 +119,7 @@ def train_step(params: Any, opt_state: Any, tokens: jax.Array) -> Any:
 params = init_params()
 opt_state, step, mean = tx.init(params), train_step, lambda params: params
 if args.method == "gasloc":
-    outer = gasloc_jax.gasloc(optax.sgd(0.8, momentum=0.3, nesterov=True), axis_name="data")
+    outer = gasloc_jax.gasloc(axis_name="data")
     step = gasloc_jax.with_gossip(train_step, outer, local_steps=10)
     (params, opt_state), mean = step.init(params, opt_state), step.mean
 

@@ -101,10 +101,7 @@ tx = optax.chain(optax.clip_by_global_norm(1.0), adamw)
 model = Transformer(nnx.Rngs(0))
 optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
 
-nesterov = optax.sgd(0.8, momentum=0.3, nesterov=True)
-outer = gasloc_jax.gasloc(
-    nesterov, gasloc_jax.exponential(), axis_name="data", payload_dtype="int4", island_axis="gpu"
-)
+outer = gasloc_jax.gasloc(axis_name="data", payload_dtype="int4", island_axis="gpu")
 train_step = gasloc_jax.with_gossip(dense_step, outer, local_steps=4)
 train_step.init(model, optimizer)  # gives each worker its own copy, so it comes before a restore
 evaluate, validation_batch = nnx.jit(loss_fn), make_batch(validation_text, 0, 64)
@@ -120,7 +117,7 @@ with ocp.CheckpointManager(args.folder.absolute(), options=options) as checkpoin
         loss = train_step(model, optimizer, make_batch(train_text, step, ROWS_PER_DEVICE))
         if step % args.every == 0 or step == args.steps:
             validation_loss = evaluate(train_step.mean(model), validation_batch)
-            log(f"step {step}: loss {loss:.3f}, validation loss {validation_loss:.4f}")
+            log(f"step {step}: loss {train_step.all_reduce(loss):.3f}, validation loss {validation_loss:.4f}")
             checkpoints.save(step, args=ocp.args.StandardSave(nnx.state((model, optimizer))))
 
 log(outer.describe(nnx.state(train_step.mean(model), nnx.Param), workers))

@@ -131,15 +131,11 @@ class GroupMixer(Mixer):
         return treedef.unflatten(kept), residual
 
     def bytes_per_round(self, tree: PyTree, pool: Pool) -> int:
-        return sum(self.bytes_by_phase(tree, pool))
-
-    def bytes_by_phase(self, tree: PyTree, pool: Pool) -> tuple[int, int]:
-        """Returns the bytes that a worker sends in a round within its group, and to other groups."""
         size, peers = pool.group_size, int(pool.graphs[0].sends().max(initial=0))
         shards = [-(-n // (size * _BLOCK)) * _BLOCK for n in bucket_sizes(tree)]
         flags = 4 * -(-len(jax.tree.leaves(tree)) // size)
         within = 2 * (size - 1) * (flags + sum(map(self.payload.message_bytes, shards)))
-        return within, peers * (flags + sum(map(_BETWEEN.message_bytes, shards)))
+        return within + peers * (flags + sum(map(_BETWEEN.message_bytes, shards)))
 
     def _num_owners(self, pool: Pool) -> int:
         return pool.group_size

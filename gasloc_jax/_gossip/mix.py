@@ -119,9 +119,13 @@ class Mixer:
         """False if the workers stay equal, and so can all-reduce their pseudo-gradients."""
         return not (self.averages and self.topology.name == "complete")
 
+    @property
+    def num_workers(self) -> int:
+        return worker_count(self.axis_name)
+
     def pool(self) -> Pool:
         """Returns the topology's graphs for the number of workers on the axis."""
-        return self.topology.build(worker_count(self.axis_name))
+        return self.topology.build(self.num_workers)
 
     def init(self, tree: PyTree) -> tuple[jax.Array, ...] | None:
         """Returns this device's zero residual for each bucket, or None if the payload needs none.

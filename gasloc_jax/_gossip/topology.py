@@ -8,7 +8,7 @@ import dataclasses
 import inspect
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -35,10 +35,47 @@ class Topology:
         """Returns the static pool of graphs for W workers.
 
         Raises:
-          ValueError: num_workers is below 1, or not the size of a given matrix.
+          ValueError: num_workers is below 1, or not the size of a given matrix; or a graph would move the workers' mean.
         """
         check_integer("num_workers", num_workers, 1, "One worker is an axis of size 1.")
-        return self.make(int(num_workers))
+        pool = self.make(int(num_workers))
+        if not isinstance(pool.graphs, LazyGraphs):  # which are ours, and may be thousands
+            _check_graphs(pool.graphs, num_workers)
+        return pool
+
+
+def _check_graphs(graphs: Sequence[Graph], size: int) -> None:
+    """Raises ValueError unless all graphs have weights for `size` workers that keep their mean."""
+    for number, graph in enumerate(graphs):
+        shapes = np.shape(graph.receive_weights), np.shape(graph.self_weights)
+        if shapes != (wanted := ((len(graph.messages), size), (size,))):
+            raise ValueError(f"the weights of graph {number} must have the shapes {wanted}, got {shapes}.")
+        if len(graph.messages) != len(graphs[0].messages):
+            raise ValueError(
+                f"all graphs of a pool must have equally many messages, got {len(graphs[0].messages)} in the first and "
+                f"{len(graph.messages)} in graph {number}. Repeat a message with weights of 0."
+            )
+        sources = graph.sources()
+        if np.any(graph.receive_weights[sources < 0]):
+            raise ValueError(
+                f"graph {number} has a weight for a message that a worker does not receive. Set it to 0."
+            )
+        sent = np.bincount(sources[sources >= 0], graph.receive_weights[sources >= 0], size)
+        _check_sums(
+            f"the weights of graph {number}",
+            graph.self_weights + graph.receive_weights.sum(0),
+            graph.self_weights + sent,
+        )
+
+
+def _check_sums(what: str, rows: np.ndarray, columns: np.ndarray) -> None:
+    for kind, sums in (("row", rows), ("column", columns)):
+        worst = int(np.argmax(np.abs(sums - 1)))
+        if not abs(sums[worst] - 1) <= 1e-6:
+            raise ValueError(
+                f"{what} must be doubly stochastic, but {kind} {worst} sums to {sums[worst]:.6g}. Rows and columns must "
+                "each sum to 1, or the mean over the workers would move."
+            )
 
 
 def check_topology(value: object) -> None:
@@ -267,14 +304,7 @@ def mixing_matrix(matrix: Any) -> Topology:
         raise ValueError(
             f"a mixing matrix must hold finite weights >= 0, got {weights.min()} as its least. Use 0 for no message."
         )
-    for axis, kind in ((1, "row"), (0, "column")):
-        sums = weights.sum(axis=axis)
-        worst = int(np.argmax(np.abs(sums - 1)))
-        if abs(sums[worst] - 1) > 1e-6:
-            raise ValueError(
-                f"a mixing matrix must be doubly stochastic, but {kind} {worst} sums to {sums[worst]:.6g}. Rows and "
-                "columns must each sum to 1, or the mean over the workers would move."
-            )
+    _check_sums("a mixing matrix", weights.sum(axis=1), weights.sum(axis=0))
 
     def make(size: int) -> Pool:
         if size != weights.shape[0]:

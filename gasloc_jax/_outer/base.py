@@ -30,25 +30,25 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
       mixer: the exchange.
       trees_sent: trees of the size of the parameters in a message.
       local_steps: the number of local steps that the method is defined for; None: any.
-      recursion: the arguments (carried, mixed) of `Pool.growth`; None if they are not known.
+      recursion: W -> the arguments (carried, mixed) of `Pool.growth`; None if they are not known.
       mixes_proposals: whether its step follows from the mixed proposals alone, as a swarm needs it.
     """
 
     mixer: Mixer
     trees_sent: int = 1
     local_steps: int | None = None
-    recursion: tuple[Any, Any] | None = None
+    recursion: Callable[[int], tuple[Any, Any]] | None = None
     mixes_proposals: bool = False
     _stability: StabilityCheck | None = None
 
     @classmethod
     def build(cls, init: Callable, update: Callable, mixer: Mixer, **attributes: Any) -> "OuterOptimizer":
-        """Builds an outer optimizer whose `init` warns if it is unstable, and whose `update` rejects a foreign state."""
+        """Builds an outer optimizer whose `init` refuses an unstable step, and `update` a foreign state."""
 
         def init_with_checks(params: Params) -> OptState:
             state = init(params)
             if optimizer._stability is not None:
-                optimizer._stability.warn_if_unstable(mixer.pool())
+                optimizer._stability.check(mixer.pool())
             return state
 
         def update_with_checks(updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
@@ -85,7 +85,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
 
     def growth(self, num_workers: int) -> float | None:
         """Returns the per-round factor of the squared consensus distance (`Pool.growth`), or None if it is unknown."""
-        return None if self.recursion is None else self.pool(num_workers).growth(*self.recursion)
+        return None if self.recursion is None else self.pool(num_workers).growth(*self.recursion(num_workers))
 
     def describe(self, params: Params, num_workers: int) -> str:
         """Returns a one-line summary of the topology, its spectral gap, its speed of consensus and its bytes."""

@@ -5,6 +5,7 @@ The first three are `gasloc` with one setting changed, so that a comparison vari
 
 import dataclasses
 import warnings
+from numbers import Real
 from typing import Any, NamedTuple
 
 import jax
@@ -16,13 +17,14 @@ from gasloc_jax._checks import check_momentum, check_rate, check_transformation
 from gasloc_jax._gossip.mix import make_mixer, materialize_on_cpu
 from gasloc_jax._gossip.topology import Topology, complete
 from gasloc_jax._outer.base import OuterOptimizer, make_outer
+from gasloc_jax._outer.defaults import momentum_by_workers, nesterov_sgd
 from gasloc_jax._outer.gasloc import GaslocState, make_gossip_optimizer
 from gasloc_jax._outer.stability import Recursion, StabilityCheck, chain_stability
 
 
 def diloco(
-    learning_rate: optax.ScalarOrSchedule = 0.7,
-    momentum: float = 0.9,
+    learning_rate: optax.ScalarOrSchedule | None = None,
+    momentum: float | None = None,
     axis_name: str | None = None,
     *,
     payload_dtype: DTypeLike | None = None,
@@ -34,8 +36,8 @@ def diloco(
     Communicated per worker and round: one all-reduce of the P entries, 2 (W-1)/W * 4 P bytes in float32.
 
     Args:
-      learning_rate: outer learning rate, a number or a schedule as in `nesterov_gossip`.
-      momentum: in [0, 1).
+      learning_rate: outer learning rate, a number or a schedule as in `nesterov_gossip`, whose default it has too.
+      momentum: in [0, 1). None: 0.4. The paper has 0.9 and a rate of 0.7, for many long rounds.
       axis_name, payload_dtype, payload_block_size, island_axis: as in `gasloc`.
 
     Raises:
@@ -48,7 +50,7 @@ def diloco(
     check_rate("learning_rate", learning_rate, "Typical: 0.7.")
     check_momentum("momentum", momentum)
     mixer = make_mixer(complete(), axis_name, payload_dtype, payload_block_size, island_axis)
-    return make_gossip_optimizer(optax.sgd(learning_rate, momentum=momentum, nesterov=True), mixer)
+    return make_gossip_optimizer(nesterov_sgd(mixer, learning_rate, momentum), mixer)
 
 
 def local_sgd(
@@ -186,7 +188,7 @@ NoLoCoState.per_worker = ("residual",)  # type: ignore[attr-defined]
 
 def noloco(
     learning_rate: optax.ScalarOrSchedule = 0.7,
-    momentum: float = 0.5,
+    momentum: float | None = None,
     pull: optax.ScalarOrSchedule = 0.7,
     topology: Topology | None = None,
     axis_name: str | None = None,
@@ -205,7 +207,7 @@ def noloco(
 
     Args:
       learning_rate: beta, a number or a schedule as in `nesterov_gossip`.
-      momentum: mu in [0, 1).
+      momentum: mu in [0, 1). None: 0.5, or less where the graph needs that to be stable.
       pull: k, a number or a schedule, for which `growth` is unknown. By default a round of random pairs (8 workers, no
         steps) reduces the squared disagreement to 0.67 of itself, and with k = 1 to 0.75. With momentum 0.9 and k = 0.7 it
         grows from 4 workers on, by 1.07 a round with 8: see `growth(num_workers)` of the optimizer, and its `describe`.
@@ -226,22 +228,30 @@ def noloco(
     check_momentum("momentum", momentum)
     mixer = make_mixer(topology, axis_name, payload_dtype, payload_block_size, island_axis, averages=False)
 
+    def recursion(mu: float, k: Any) -> Recursion:
+        # (theta, m) without local steps: m <- mu m - k (theta - mix(theta)), theta <- theta + m. The rate plays no part.
+        return [[1.0, mu], [0.0, mu]], [[-k, 0.0], [-k, 0.0]]
+
+    mu_of = momentum_by_workers(
+        mixer, momentum, lambda x: recursion(x, pull if isinstance(pull, Real) else 0.7), 0.5
+    )
+
     def init_velocity(params):
         return jax.tree.map(lambda p: jnp.zeros(jnp.shape(p), jnp.float32), params)
 
     def rule(step, velocity, params, extra_args):
         (delta, mean), residual = step.mix((step.local.delta, step.local.anchor))
-        rate, k = step.rate(learning_rate), step.rate(pull)
+        rate, k, mu = step.rate(learning_rate), step.rate(pull), mu_of(mixer.num_workers)
         velocity = jax.tree.map(
-            lambda m, d, z, a: momentum * m - rate * d + k * (z - a), velocity, delta, mean, step.local.anchor
+            lambda m, d, z, a: mu * m - rate * d + k * (z - a), velocity, delta, mean, step.local.anchor
         )
         velocity = materialize_on_cpu(velocity)
         return step.cast(velocity), velocity, residual
 
-    def recursion(mu: float, k: Any) -> Recursion:
-        # (theta, m) without local steps: m <- mu m - k (theta - mix(theta)), theta <- theta + m. The rate plays no part.
-        return [[1.0, mu], [0.0, mu]], [[-k, 0.0], [-k, 0.0]]
-
-    fixed = None if callable(pull) else recursion(momentum, pull)
-    stability = StabilityCheck(mixer, lambda: fixed, lambda x: (f"momentum={x}, pull=0.7", recursion(x, 0.7)))
-    return make_outer(NoLoCoState, mixer, init_velocity, rule, stability, trees_sent=2, recursion=fixed)
+    of_workers = None if callable(pull) else lambda workers: recursion(mu_of(workers), pull)
+    stability = StabilityCheck(
+        mixer,
+        lambda: of_workers(mixer.num_workers) if of_workers else None,
+        lambda x: (f"momentum={x}, pull=0.7", recursion(x, 0.7)),
+    )
+    return make_outer(NoLoCoState, mixer, init_velocity, rule, stability, trees_sent=2, recursion=of_workers)

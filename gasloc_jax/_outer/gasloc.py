@@ -26,6 +26,7 @@ from gasloc_jax._gossip.mix import Mixer, make_mixer
 from gasloc_jax._gossip.spice import Sparse
 from gasloc_jax._gossip.topology import Topology, random_pairs
 from gasloc_jax._outer.base import OuterOptimizer, make_outer
+from gasloc_jax._outer.defaults import momentum_by_workers, nesterov_sgd, rate_for
 from gasloc_jax._outer.stability import Recursion, StabilityCheck, chain_stability
 
 
@@ -98,10 +99,11 @@ def gasloc(
 
     A worker whose pseudo-gradient is not finite proposes theta_t for that round, so that nothing spreads.
 
-    If `outer` is SGD with a rate or momentum that drives this many workers apart, `init` warns and names a stable one.
+    If `outer` is SGD with a rate or momentum that drives this many workers apart, `init` refuses it and names a stable one.
 
     Args:
-      outer: the chain that takes the step. None: optax.sgd(0.7, momentum=0.9, nesterov=True).
+      outer: the chain that takes the step. None: optax.sgd(0.95, momentum=0.4, nesterov=True), with a rate of 0.75 on the
+        exponential graph, and with less momentum for SPICE or where the graph needs that to be stable.
       topology: who exchanges with whom in a round. None: random_pairs().
       axis_name: mesh axis of the workers; None: one worker.
       payload_dtype: jnp.float32 (None), jnp.bfloat16, jnp.int8 or jnp.int4, and on the complete graph, which averages
@@ -140,21 +142,20 @@ def gasloc(
       GASLoC, arXiv 2606.11081. SPICE, arXiv 2611.23053. DiLoCo, arXiv 2311.08105.
     """
     if outer is not None:
-        check_transformation("outer", outer, "optax.sgd(0.7, momentum=0.9, nesterov=True)")
-    chain = optax.sgd(0.7, momentum=0.9, nesterov=True) if outer is None else outer
+        check_transformation("outer", outer, "optax.sgd(0.95, momentum=0.4, nesterov=True)")
     exchange = topology, axis_name, payload_dtype, payload_block_size, island_axis
     mixer = make_mixer(*exchange, density=payload_density, decay=payload_decay)
     if group_size is not None:
         check_integer("group_size", group_size, 1, "Typical: 4.")
     if group_size not in (None, 1):
-        if isinstance(mixer.payload, Sparse):
+        if isinstance(mixer.payload, Sparse) or payload_block_size != 256:
             raise ValueError(
-                "groups send all parameters, so they take no payload_density. Leave out one of the two."
+                "groups take no payload_density or payload_block_size. Leave those out, or group_size."
             )
         mixer = make_group_mixer(
             topology or random_pairs(), axis_name, payload_dtype, island_axis, group_size
         )
-    return make_gossip_optimizer(chain, mixer)
+    return make_gossip_optimizer(nesterov_sgd(mixer) if outer is None else outer, mixer)
 
 
 def make_gossip_optimizer(chain: optax.GradientTransformation, mixer: Mixer) -> OuterOptimizer:
@@ -172,8 +173,8 @@ def make_gossip_optimizer(chain: optax.GradientTransformation, mixer: Mixer) -> 
 
 
 def nesterov_gossip(
-    learning_rate: optax.ScalarOrSchedule = 0.7,
-    gamma: float = 0.9,
+    learning_rate: optax.ScalarOrSchedule | None = None,
+    gamma: float | None = None,
     momentum: Literal["mixed", "local"] = "mixed",
     topology: Topology | None = None,
     axis_name: str | None = None,
@@ -195,8 +196,8 @@ def nesterov_gossip(
 
     Args:
       learning_rate: eta, a number or a schedule of the rounds done; with fragments, of the rounds in which the fragment was
-        exchanged.
-      gamma: momentum in [0, 1).
+        exchanged. None: 1.15 - gamma / 2, and at most 1.
+      gamma: momentum in [0, 1). None: 0.4, or less where the graph needs that to be stable.
       momentum: "mixed" or "local".
 
     Raises:
@@ -214,12 +215,23 @@ def nesterov_gossip(
         topology, axis_name, payload_dtype, payload_block_size, island_axis, averages=momentum == "mixed"
     )
 
+    def recursion(gamma: float) -> Recursion:
+        # (theta, z or y of the last round) without steps, where z = theta - L theta and y = theta. The rate plays no part.
+        mixed = [[-(1.0 + gamma), 0.0], [-1.0, 0.0]] if momentum == "mixed" else [[-1.0, 0.0], [0.0, 0.0]]
+        return [[1.0 + gamma, -gamma], [1.0, 0.0]], mixed
+
+    gamma_of = momentum_by_workers(mixer, gamma, recursion)
+
+    def of_workers(workers: int) -> Recursion:
+        return recursion(gamma_of(workers))
+
     def init_previous(params):
         # A copy, so that parameters and state can both be donated.
         return jax.tree.map(lambda p: jnp.array(p, jnp.float32, copy=True), params)
 
     def rule(step, previous, params, extra_args):
-        rate, local = step.rate(learning_rate), step.local
+        gamma, local = gamma_of(mixer.num_workers), step.local
+        rate = rate_for(gamma) if learning_rate is None else step.rate(learning_rate)
         proposal = jax.tree.map(lambda a, d: a - rate * d, local.anchor, local.delta)
         if momentum == "mixed" and mixer.keeps_workers_equal(mixer.pool()):
             mean, residual = mixer.mean(local.delta, local.residual)
@@ -232,10 +244,7 @@ def nesterov_gossip(
         )
         return step.cast(updates), current, residual
 
-    def recursion(gamma: float) -> Recursion:
-        # (theta, z or y of the last round) without steps, where z = theta - L theta and y = theta. The rate plays no part.
-        mixed = [[-(1.0 + gamma), 0.0], [-1.0, 0.0]] if momentum == "mixed" else [[-1.0, 0.0], [0.0, 0.0]]
-        return [[1.0 + gamma, -gamma], [1.0, 0.0]], mixed
-
-    stability = StabilityCheck(mixer, lambda: recursion(gamma), lambda x: (f"gamma={x}", recursion(x)))
-    return make_outer(NesterovGossipState, mixer, init_previous, rule, stability, recursion=recursion(gamma))
+    check = StabilityCheck(
+        mixer, lambda: of_workers(mixer.num_workers), lambda x: (f"gamma={x}", recursion(x))
+    )
+    return make_outer(NesterovGossipState, mixer, init_previous, rule, check, recursion=of_workers)

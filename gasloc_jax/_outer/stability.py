@@ -1,10 +1,11 @@
-"""Warns about an outer step that drives the workers apart by itself, and finds one that does not.
+"""Refuses an outer step that drives the workers apart by itself, and finds one that does not.
 
 `_gossip/consensus.py` derives the growth of the consensus distance from a rule's linear recursion.
 """
 
 import contextlib
 import dataclasses
+import math
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -20,6 +21,9 @@ from gasloc_jax._gossip.spice import Sparse
 
 Recursion = tuple[Any, Any]  # the arguments (carried, mixed) of `Pool.growth`
 _MARGIN = 0.1  # of the spectral gap, which an advised step keeps: one that is barely stable amplifies noise
+_UNSTABLE = 1.0005  # a growth above the rounding of its computation
+_MAX_GROWTH = 1e4  # of the squared distance in a run, so that the workers end a hundred times as far apart
+_ASSUMED_ROUNDS = 1000  # of a run whose length a library cannot know
 _IMPULSE = 1e-4  # too small to be clipped
 
 
@@ -38,34 +42,61 @@ class StabilityCheck:
     alternative: Callable[[float], tuple[str, Recursion]]
     checked: set[int] = dataclasses.field(default_factory=set)
 
-    def warn_if_unstable(self, pool: Pool) -> bool:
-        """Warns if the workers would diverge even without local steps, and returns whether it has warned."""
-        stay_equal = self.mixer.keeps_workers_equal(pool)
-        # SPICE's mixing depends on the data.
-        if stay_equal or pool.num_workers in self.checked or isinstance(self.mixer.payload, Sparse):
+    def check(self, pool: Pool, *, may_refuse: bool = True) -> bool:
+        """Warns if the workers would drift apart even without local steps, and returns whether it has warned.
+
+        Raises:
+          ValueError: they would diverge within a run of usual length.
+        """
+        if not _is_analysed(self.mixer, pool) or pool.num_workers in self.checked:
             return False
-        self.checked.add(pool.num_workers)
         recursion = self.recursion()
-        if recursion is None or any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(recursion)):
-            return False
-        if (growth := pool.growth(*recursion)) < 1.0005:
+        is_traced = any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(recursion))
+        if recursion is None or is_traced or (growth := pool.growth(*recursion)) < _UNSTABLE:
+            self.checked.add(pool.num_workers)
             return False
         momentum = np.trace(np.array(recursion[0], float)) - 1  # the eigenvalue besides the parameter's 1
-        warn(
+        advice, _ = self.alternative(self.stable_momentum(pool, momentum))
+        problem = (
             f"the outer step is unstable for {pool.num_workers} workers on the {pool.name} graph: their squared "
-            f"consensus distance grows by a factor of {growth:.3f} a round, so they will diverge. "
-            f"Use {self._stable_settings(pool, momentum)}."
+            f"consensus distance grows by a factor of {growth:.3f} a round, so they will diverge. Use {advice}."
         )
+        if may_refuse and must_diverge(growth, _ASSUMED_ROUNDS):
+            raise UnstableStep(problem)
+        self.checked.add(pool.num_workers)
+        warn(problem)
         return True
 
-    def _stable_settings(self, pool: Pool, momentum: float) -> str:
-        """Describes the stable alternative that keeps the most of this momentum."""
-        gap = 1 - pool.growth([[1]], [[-1]])  # that of mixing alone, without momentum
-        for tenths in range(min(9, round(10 * momentum)), 0, -1):
-            settings, recursion = self.alternative(tenths / 10)
-            if pool.growth(*recursion) < 1 - _MARGIN * gap:
-                return settings
-        return self.alternative(0.0)[0]
+    def stable_momentum(self, pool: Pool, wanted: float) -> float:
+        return stable_momentum(self.mixer, pool, lambda x: self.alternative(x)[1], wanted)
+
+
+class UnstableStep(ValueError):
+    """The outer step makes the workers diverge."""
+
+
+def must_diverge(growth: float, rounds: float) -> bool:
+    return growth > 1 and rounds * math.log(growth) > math.log(_MAX_GROWTH)
+
+
+def _is_analysed(mixer: Mixer, pool: Pool) -> bool:
+    """Returns False if the workers stay equal anyway, and for SPICE, whose mixing depends on the data."""
+    return not mixer.keeps_workers_equal(pool) and not isinstance(mixer.payload, Sparse)
+
+
+def is_stable(mixer: Mixer, pool: Pool, recursion: Recursion) -> bool:
+    """Returns whether a rule brings the workers together with a margin, which is relative to mixing alone."""
+    if not _is_analysed(mixer, pool):
+        return True
+    return pool.growth(*recursion) <= 1 - _MARGIN * (1 - pool.growth([[1]], [[-1]]))
+
+
+def stable_momentum(
+    mixer: Mixer, pool: Pool, recursion: Callable[[float], Recursion], wanted: float
+) -> float:
+    """Returns the highest momentum in tenths, up to `wanted`, for which a rule is stable."""
+    tenths = range(min(9, round(10 * wanted)), 0, -1)
+    return next((x / 10 for x in tenths if is_stable(mixer, pool, recursion(x / 10))), 0.0)
 
 
 def chain_stability(chain: optax.GradientTransformation, mixer: Mixer) -> StabilityCheck:
@@ -122,5 +153,9 @@ def check_wrapped(outer: optax.GradientTransformation, axis_sizes: dict[str, int
     init = lambda: outer.init(np.zeros(1, np.float32))  # noqa: E731
     for name, size in axis_sizes.items():
         init = jax.vmap(init, axis_name=name, axis_size=size)
-    with contextlib.suppress(TypeError, ValueError, LookupError, AttributeError):  # it needs the model's tree
+    try:
         init()
+    except UnstableStep:
+        raise
+    except (TypeError, ValueError, LookupError, AttributeError):
+        pass  # it needs the model's tree

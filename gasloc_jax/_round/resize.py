@@ -1,14 +1,14 @@
 """Converts a round's state to a different number of workers, preserving the mean model.
 
-That is what GASLoC's mixing preserves (arXiv 2606.11081). From W to W' workers, for parameters, anchors and residuals:
+That is what GASLoC's mixing preserves (arXiv 2606.11081). From W to W' workers, for parameters, anchors and the outer state:
 
     W' > W    x^i stays for i <= W; new workers start at mean_i x
     W' < W    x^i + (mean of all W - mean of the first W') for i <= W': the progress of the leaving workers is merged
 
 With drift="drop" the remaining workers keep their values, and the mean moves to theirs.
 
-A new worker i takes the mean of the outer state, and the inner optimizer's state and counters of worker i mod W: a second
-moment, or SCAPE's masks and residual, only make sense together and cannot be averaged.
+A new worker i takes the inner optimizer's state and counters of worker i mod W: a second moment, or SCAPE's masks and
+residual, only make sense together and cannot be averaged.
 """
 
 from typing import Any, Literal
@@ -66,8 +66,8 @@ def _resize_outer_state(state: OptState, like: PyTree, num_workers: int) -> Any:
 
     def convert(node: PyTree, like: PyTree) -> Any:
         if not has_residual(node):
-            joins = num_workers > node.shape[0] and jnp.issubdtype(node.dtype, jnp.floating)
-            return resize_worker_axis(node, num_workers) if joins else _tile_workers(node, num_workers)
+            is_float = jnp.issubdtype(node.dtype, jnp.floating)
+            return resize_worker_axis(node, num_workers) if is_float else _tile_workers(node, num_workers)
         fields = {}
         for name, value in node._asdict().items():
             convert_field = _resize_residuals if name in type(node).per_worker else _resize_outer_state

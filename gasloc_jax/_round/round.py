@@ -65,7 +65,7 @@ class Round:
     def init(self, params: Params) -> RoundState:
         """Checks the parameters and makes the state of all workers, each worker's on its own devices.
 
-        It warns if the outer step is unstable for this many workers. Communicates 4 bytes per leaf and device.
+        Communicates 4 bytes per leaf and device.
 
         Args:
           params: the model, the same on all processes; its trainable leaves must be floating-point arrays.
@@ -73,7 +73,7 @@ class Round:
         Raises:
           TypeError: a leaf is not floating-point.
           ValueError: workers start from different parameters, a parameter is not finite, the topology is for another
-            number of workers, or there are fewer layers than fragments.
+            number of workers, the outer step makes so many diverge, or there are fewer layers than fragments.
         """
         params, rest = partition_model(params, self.worker.local_step.wrt)
         self._check_params(params)
@@ -114,6 +114,9 @@ class Round:
             workers and islands. All before anything is compiled.
         """
         self._check_half(state, after_first=False)
+        if self._would_wait_in_collective(local_steps):
+            state, metrics = jax.block_until_ready(self.local(state, batches, local_steps))
+            return self.exchange(state), metrics
         batches, steps = self._prepare_inputs(batches, local_steps)
         state = self._edits.rebase(state)
         state, metrics = self._program("round", state)(copy_aliased_buffers(state, batches), batches, steps)
@@ -267,6 +270,14 @@ class Round:
         self._check_params(params)
         like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params)
         return self._build.abstract_state(like, rest)
+
+    def _would_wait_in_collective(self, local_steps: Any) -> bool:
+        """Returns whether a device might wait long for another of its process, which XLA ends by an abort after 60 s.
+
+        With a delay the exchange comes first, so that they reach it together.
+        """
+        is_uneven = np.ndim(local_steps) > 0 and np.unique(local_steps).size > 1
+        return is_uneven and not self.worker.delay and len(self.mesh.local_devices) > 1
 
     def _program(self, name: Literal["round", "local", "exchange"], state: RoundState) -> Callable:
         if self._one_at_a_time:

@@ -258,7 +258,7 @@ class SwarmRound(Round):
         return self._joined
 
     def _check_stability(self, members: int) -> None:
-        if self._stability is not None and self._stability.warn_if_unstable(self._pool(members)):
+        if self._stability is not None and self._stability.check(self._pool(members), may_refuse=False):
             self._stability = None  # not again for each member that joins
 
     def _current_graph(self, members: int) -> Graph:

@@ -38,8 +38,8 @@ class OuterConfig(Settings):
     local_steps: int | tuple[int, ...] = 10
     """Inner steps in a round (H), or a list with one number for each worker."""
     learning_rate: float = _RATE
-    """Outer learning rate of gasloc, diloco, noloco and local_dadam. If neither it nor the momentum is given, the command
-    line picks both for gasloc and diloco, from the length and number of the rounds."""
+    """Outer learning rate of gasloc, diloco, noloco and local_dadam. For gasloc and diloco, the command line picks it
+    and the momentum unless they are given, from the rounds and the graph."""
     momentum: float | None = None
     """Outer momentum. Unless given or picked, it is 0.9 for gasloc and diloco, 0.5 for noloco and 0 for local_dadam."""
     payload_dtype: Literal["float32", "bfloat16", "int8", "int4", "int2", "int1"] = "float32"

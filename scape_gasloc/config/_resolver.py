@@ -72,9 +72,9 @@ def _tune_preset(now: Resolution) -> Resolution:
         now = now.derive({_WARMUP: 0.0}, "the rule, which has its own default")
     if now.preset == "gasloc-demo":
         now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")
-    # Derive the outer step only if no preset has set a momentum, and the user gave neither its rate nor its momentum.
-    if now.config.outer.momentum is None and now.given.isdisjoint(step := tuning.outer_step(now.config)):
-        now = now.derive(step, "the length and number of the rounds")
+    # A preset that has a momentum keeps its step.
+    if not now.preset or preset(now.preset).outer.momentum is None:
+        now = now.derive(tuning.outer_step(now.config, now.given), "the length and number of the rounds")
     if now.preset in _UNTUNED:
         tuned = tuning.whitened_defaults(now.config, now.given)
         now = now.derive(tuned, "this optimizer, width, batch and length")

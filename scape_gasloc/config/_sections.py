@@ -25,8 +25,8 @@ class RunConfig(Settings):
     seed: int = 0
     """Seed of the parameters and of the order of the data."""
     compare_every: int = 1000
-    """Check every n steps that the devices' copies of the parameters are still equal, by a checksum of each array. 0
-    disables this."""
+    """Check every n steps that the devices' copies of the parameters are still equal, by a checksum of each array.
+    Several processes in rounds put that off until an evaluation or a checkpoint. 0 disables this."""
     most_skipped: int = 100
     """Largest number of steps or rounds in a row that may be skipped, for gradients that are not finite or by
     optimizer.skip_spike. After that the run rolls back (run.rollbacks), or saves and ends with exit code 1. 0 allows any

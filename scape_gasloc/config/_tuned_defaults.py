@@ -3,14 +3,19 @@
 from collections.abc import Collection
 from typing import Any
 
+from gasloc_jax._outer.base import stability_of
+from gasloc_jax._outer.defaults import complete_step
 from scape_gasloc.config._config import Config
+from scape_gasloc.config._outer_optimizer import make_outer
 
 _STEPS, _TOKENS = 1000, 2048  # of the runs that found the rates, and of one of their steps
 _SHORTEST = 500  # steps; nothing shorter was measured
 _WARMUP = 0.2  # of those runs; a longer one takes no fewer steps for it
 _EMBEDDING_RATE = 0.064
 _RATE_BY_WIDTH = {"onebit": 0.45, "scape": 0.9}  # the layers' learning rate, times the width
-_SHORT_ROUND = 4  # local steps; with int8 and one peer, about 1/25 of the bytes of dense training
+_SHORT_ROUND = 4  # local steps; with int4 and one peer, about 1/50 of the bytes of dense training
+OUTER_STEP = _RATE, _MOMENTUM = "outer.learning_rate", "outer.momentum"
+_MANY = 256  # workers or groups. More change the limit of stability little, and take long to analyse.
 PICKED_FOR = ("gasloc", "diloco")
 _PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
 # docs/benchmarks/gossip.md has the measurements behind the outer learning rate and momentum.
@@ -43,28 +48,35 @@ def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     if outer.name == "none":
         return {}
     values: dict[str, Any] = {_PEAK: 0.0028, "schedule.warmup_fraction": _WARMUP}
-    values["outer.payload_dtype"] = "int8"
+    # SPICE has no int4, and on the complete graph it would change DAdam's rule. int8 is too coarse for fine-tuning.
+    if outer.payload_density == 1 and not ("dadam" in outer.name and outer.topology == "complete"):
+        values["outer.payload_dtype"] = "int4"
     if config.optimizer.name == "adamw":
         values |= {"optimizer.whiten": True, "optimizer.b2": 0.999, "optimizer.weight_decay": 0.01}
     if outer.name != "dadam" and not outer.delay and outer.fewest_steps <= _SHORT_ROUND:
         values["outer.local_steps"] = _SHORT_ROUND
     # With more workers, or with a step that was meant for pairs, this graph may drive the workers apart.
-    is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in outer_step(config))
+    is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in OUTER_STEP)
     if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config.swarm.is_on:
         values["outer.topology"] = "exponential"
     return values
 
 
-def outer_step(config: Config, momentum: float | None = None) -> dict[str, float]:
-    """Returns the outer learning rate and momentum for GASLoC or DiLoCo, and {} for other methods."""
-    outer = config.outer
-    if outer.name not in PICKED_FOR:
+def outer_step(config: Config, chosen: Collection[str] = ()) -> dict[str, float]:
+    """Returns an outer step that suits the rounds, the graph and the half that the user has `chosen`, if one is needed."""
+    outer, size = config.outer, config.outer.group_size
+    if outer.name not in (*PICKED_FOR, "noloco"):
         return {}
-    if momentum is None:
-        momentum = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)
-        if outer.topology == "exponential" and config.mesh.worker > 16:
-            momentum = min(momentum, 0.7)  # more may drive them apart
-    return {"outer.learning_rate": rate_for(momentum, outer.topology), "outer.momentum": momentum}
+    optimizer = make_outer(config)
+    # All members of a swarm must pick the same, however many they are.
+    workers = _MANY if config.swarm.is_on else min(config.mesh.worker, _MANY * size)
+    if outer.name == "noloco" and (stability := stability_of(optimizer)):
+        momentum = stability.stable_momentum(optimizer.pool(workers), outer.momentum_in_use)
+        return {_MOMENTUM: momentum} if momentum < outer.momentum_in_use else {}
+    rate = outer.learning_rate if _RATE in chosen else None
+    given = outer.momentum if _MOMENTUM in chosen else None
+    wanted = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)
+    return dict(zip(OUTER_STEP, complete_step(optimizer.mixer, workers, rate, given, wanted), strict=True))
 
 
 def _ties_head(config: Config) -> bool:
@@ -120,11 +132,3 @@ def momentum_for(local_steps: int, steps: int) -> float:
     # The run must last 7 times the momentum's memory. Above 0.3, it must also have 200 steps for each round of that memory.
     limit = min(highest, 1 - 7 * local_steps / steps, max(0.3, 1 - 200 / steps))
     return max((momentum for momentum in MOMENTA if momentum <= round(limit, 6)), default=0.0)
-
-
-def rate_for(momentum: float, topology: str | None = None) -> float:
-    """Returns the outer learning rate for a momentum. A higher one would make pairs of workers diverge.
-
-    Nesterov's step moves a worker by rate x (1 + momentum) of its distance to the mix. On the exponential graph 1 is best.
-    """
-    return round(min(1.0, 1.05 / (1 + momentum) if topology == "exponential" else 1.15 - momentum / 2), 2)

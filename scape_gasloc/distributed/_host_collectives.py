@@ -12,6 +12,7 @@ import json
 import math
 import socket
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import jax
 import numpy as np
@@ -138,17 +139,36 @@ def _make_all_gather() -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]
     return NamedSharding(mesh, rows), jax.jit(mapped)
 
 
+class Gathering:
+    """Gathers a string from every process on rank 0. Creating it sends this process's string, and waits for nobody."""
+
+    def __init__(self, topic: str, text: str):
+        self._text, self._key = text, _next_topic_key(f"to-first/{topic}")
+        service: tuple[Any, int, int] = coordination() or (None, 0, 1)
+        self._client, self._index, self._count = service
+        if self._index:
+            self._client.key_value_set(f"{self._key}/{self._index}", text)
+
+    def is_complete(self) -> bool:
+        """Returns whether this is rank 0, and has all strings."""
+        if self._index or self._count == 1:
+            return not self._index
+        return len(self._client.key_value_dir_get(self._key)) == self._count - 1
+
+    def texts(self) -> list[str]:
+        """Waits for all strings on rank 0. The other ranks get [] at once."""
+        if self._index:
+            return []
+        keys = [f"{self._key}/{i}" for i in range(1, self._count)]
+        others = [self._client.blocking_key_value_get(key, _TIMEOUT_MS) for key in keys]
+        if others:
+            self._client.key_value_delete(self._key)
+        return [self._text, *others]
+
+
 def gather_text(topic: str, text: str) -> list[str]:
     """Gathers a string from every process on rank 0. The other ranks get [] at once."""
-    if (service := coordination()) is None:
-        return [text]
-    (client, index, count), key = service, _next_topic_key(f"to-first/{topic}")
-    if index:
-        client.key_value_set(f"{key}/{index}", text)
-        return []
-    others = [client.blocking_key_value_get(f"{key}/{i}", _TIMEOUT_MS) for i in range(1, count)]
-    client.key_value_delete(key)
-    return [text, *others]
+    return Gathering(topic, text).texts()
 
 
 def broadcast_text(topic: str, text: str) -> str:

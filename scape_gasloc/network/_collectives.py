@@ -6,7 +6,7 @@ everything. The links count the bytes.
 
 import numpy as np
 
-from gasloc_jax import Pool
+from gasloc_jax import Graph, Pool
 from scape_gasloc.network._links import Links
 
 
@@ -51,8 +51,24 @@ def gossip_round(
         if halves:
             return ring_all_gather(links, all_to_all(links, ready, shard_bytes), shard_bytes)
         return ring_all_reduce(links, ready, shard_bytes * links.workers)
-    messages = pool.graph(number).messages
-    for pairs in messages:  # Workers without a peer do not wait.
+    graph, size = pool.graph(number), pool.group_size
+    # A message between groups has as many bytes as a shard has on its two ways within a group.
+    message_bytes = sent_bytes / max(1, len(graph.messages) + size - 1)
+    ready = _within_groups(links, ready, size, message_bytes / 2)
+    return _within_groups(links, along_graph(links, ready, graph, message_bytes), size, message_bytes / 2)
+
+
+def along_graph(links: Links, ready: np.ndarray, graph: Graph, message_bytes: float) -> np.ndarray:
+    """Sends a graph's messages one after the other. Workers without a peer do not wait."""
+    for pairs in graph.messages:
         source, destination = np.array(list(pairs), np.int64).reshape(-1, 2).T
-        ready = links.phase(ready, source, destination, sent_bytes / len(messages))
+        ready = links.phase(ready, source, destination, message_bytes)
+    return ready
+
+
+def _within_groups(links: Links, ready: np.ndarray, size: int, shard_bytes: float) -> np.ndarray:
+    """Lets each worker send `shard_bytes` to each other one of its group of `size` consecutive workers."""
+    source = np.arange(links.workers)
+    for k in range(1, size):
+        ready = links.phase(ready, source, source - source % size + (source + k) % size, shard_bytes)
     return ready

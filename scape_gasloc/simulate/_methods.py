@@ -86,6 +86,7 @@ def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
         sent = jax.eval_shape(fragments.take, params, jax.ShapeDtypeStruct((), jnp.int32))
     sent_bytes, payload = optimizer.bytes_per_round(sent, workers), optimizer.mixer.payload
     pool, has_sample = optimizer.pool(workers), isinstance(payload, Modulo)
+    has_sample |= pool.group_size > 1
     return Exchange(sent_bytes, pool=pool, halves=not payload.lossless, _has_sample=has_sample)
 
 

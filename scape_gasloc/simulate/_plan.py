@@ -9,6 +9,7 @@ import numpy as np
 
 from scape_gasloc import models
 from scape_gasloc.config import Config
+from scape_gasloc.config._outer_optimizer import make_outer
 from scape_gasloc.network._links import Machine, Network
 from scape_gasloc.report._units import amount
 from scape_gasloc.simulate._methods import METHODS, Method, compressed_method, scape_method
@@ -17,7 +18,6 @@ from scape_gasloc.train import _hardware
 from scape_gasloc.train._hardware import Device, update_secs
 from scape_gasloc.train._overlap import exposed_despite_delay, hidden_secs
 from scape_gasloc.train.optimizers import make_optimizer
-from scape_gasloc.train.outer import make_outer
 from scape_jax._optax.node_traffic import node_bytes
 
 DENSE = METHODS["adams"]  # the others are compared with it

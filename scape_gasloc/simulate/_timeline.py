@@ -142,7 +142,7 @@ def run_rounds(
 
     def sampled(ready: np.ndarray, number: int) -> np.ndarray:
         """Adds the latency of int4's first message. Its bytes are counted with the second."""
-        return collectives.gossip_round(links, ready, pool, number, 0) if exchange._has_sample else ready
+        return collectives.along_graph(links, ready, pool.graph(number), 0) if exchange._has_sample else ready
 
     step_secs = machine.compute_secs(workers) + machine.secs("update", workers)
     outer, steps = machine.secs("outer", workers), np.asarray(local_steps, np.float64)

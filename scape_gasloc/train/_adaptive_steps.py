@@ -68,16 +68,11 @@ class Pace:
         fewer = np.rint(early_secs / np.array(self._step_secs)).astype(int)
         return np.maximum(np.array(self.local_steps) - fewer, self._outer.fewest_steps).tolist()
 
-    def line(self) -> dict[str, Any]:
-        """Returns the last round's timings as per-worker lists, or {} if no round was timed.
-
-        The first round of a process is not timed, since it includes the compilation. Communicates 8 bytes a process, so
-        every process calls it after the same round.
-        """
-        if self._last is None:
-            return {}
-        local, exchange = self._gather(np.array(self._last, np.float32)).T.tolist()
-        return {"local_secs": local, "exchange_secs": exchange}
+    def line(self) -> dict[str, dict[int, float]]:
+        """Returns the last round's timings by local worker, or {} in a process's first round, which has compiled."""
+        workers = range(self._workers)[self._local]
+        names = ("local_secs", "exchange_secs")
+        return {name: dict.fromkeys(workers, x) for name, x in zip(names, self._last or (), strict=False)}
 
     def choose(self, rounds: list[int], secs: np.ndarray) -> str | None:
         """Chooses local steps from secs (W, rounds, 2) of a step and of an exchange; returns a message if they change.

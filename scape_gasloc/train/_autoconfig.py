@@ -195,7 +195,7 @@ def _pick_end_rate(config: Config, given: _Inputs) -> dict[str, Any]:
 
 
 def _pick_outer_step(config: Config, given: _Inputs) -> dict[str, Any]:
-    return outer_step(config, config.outer.momentum_in_use if "outer.momentum" in given.chosen else None)
+    return outer_step(config, given.chosen)
 
 
 def _pick_accumulation(config: Config, given: _Inputs) -> dict[str, Any]:

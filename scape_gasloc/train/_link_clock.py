@@ -13,10 +13,10 @@ import numpy as np
 
 import gasloc_jax
 from scape_gasloc.config import Config
+from scape_gasloc.config._outer_optimizer import make_outer
 from scape_gasloc.network import _collectives as collectives
 from scape_gasloc.network._links import Links, Network
 from scape_gasloc.train._overlap import exposed_despite_delay, hidden_secs, overlap_start
-from scape_gasloc.train.outer import make_outer
 
 SIMULATED = "simulated_secs"  # in metrics.jsonl, summary.json and the totals of a checkpoint
 _RECENT = 9  # measurements of which the median counts: a few include a compilation or a checkpoint

@@ -27,7 +27,7 @@ from scape_gasloc.train.summary import BEFORE, resume_hint, startup_text
 
 
 class Loop:
-    """Trains from `state` onwards, in lockstep on all ranks. `began` is the attempt's start, by time.perf_counter()."""
+    """Trains from `state` onwards, deciding alike on all ranks. `began` is the attempt's start, by time.perf_counter()."""
 
     def __init__(
         self, run: Run, state: State, checkpoints: Checkpoints, writer: MetricsWriter | NoWriter, began: float
@@ -49,6 +49,7 @@ class Loop:
             skipped=self._method.skipped_steps(state.opt_state) if state.step else 0,
             in_flight=self._method.in_flight,
             collect=self._method.collect,
+            max_lead=self._method.max_lead,
             clock=self._make_link_clock(),
             communication=CommunicationShare(self._config, run.link),
             peak_share=mfu_per_token(run.setup.model, self._config.data.length, kind, mesh.size),
@@ -76,7 +77,7 @@ class Loop:
     def steps(self) -> SkipStreak | None:
         """Takes the remaining steps, until a signal arrives or too many steps in a row were skipped."""
         config, state = self._config, self._state
-        total, save_is_due = config.run.steps, False
+        total, save_is_due, comparison_is_due = config.run.steps, False, False
         if config.checkpoint.parameters_from and state.step == 0 and BEFORE not in state.totals:
             with self._log.pause():
                 start = self._validate(config.eval.final_batches)  # as at the end, to compare the two
@@ -85,19 +86,24 @@ class Loop:
         while state.step < total and not self._run.stop.should_stop():
             streak = self._skip_streak()
             if streak is not None:
+                self._log.synchronize()
                 return streak
             before = state.step
             self._write_line(before, self._advance())
-            if _is_due(config.eval.every, before, state.step) and state.step < total:
+            evaluates = _is_due(config.eval.every, before, state.step)
+            if evaluates and state.step < total:
                 with self._log.pause():
                     self._validate(config.eval.batches)
-            if _is_due(config.run.compare_every, before, state.step):
-                self._check_replicas()
             save_is_due |= _is_due(config.checkpoint.every, before, state.step)
+            comparison_is_due |= _is_due(config.run.compare_every, before, state.step)
+            all_meet = not self._method.max_lead or evaluates or save_is_due or state.step == total
+            if comparison_is_due and all_meet:
+                self._check_replicas()
+                comparison_is_due = False
             if save_is_due and state.step < total:
                 with self._log.pause():
                     # While steps are skipped, a new checkpoint would replace one from before the streak.
-                    if not self._log.skipped_in_row and self._skip_streak() is None:
+                    if not self._log.health.skipped_in_row and self._skip_streak() is None:
                         with announce_if_slow("saving", self._run.progress.note):
                             self._save_checkpoint()
                         save_is_due = False
@@ -179,7 +185,7 @@ class Loop:
         self._update_elapsed_secs()
         self._run.watchdog.begin_phase("checkpoint")
         state, saved = self._state, self._checkpoints.steps
-        if warning := _last_good.record_loss(state.totals, state.step, self._log.recent_loss, saved):
+        if warning := _last_good.record_loss(state.totals, state.step, self._log.health.recent_loss, saved):
             self._run.progress.note(warning)
         save(self._run.setup, self._state, self._checkpoints)
 
@@ -188,7 +194,7 @@ class Loop:
 
     def _skip_streak(self) -> SkipStreak | None:
         """Returns the streak of skipped steps if it has reached the limit, or None. All ranks get the same result."""
-        (skipped, good_step), limit = self._log.longest_skip, self._config.run.most_skipped
+        (skipped, good_step), limit = self._log.health.longest_skip, self._config.run.most_skipped
         if not 0 < limit <= skipped:
             return None
         text = (

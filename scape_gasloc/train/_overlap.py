@@ -1,7 +1,7 @@
 """Models what `optimizer.overlap` and `outer.delay` save, for `plan`, the simulated link and a run's advice."""
 
 from scape_gasloc.config import Config
-from scape_gasloc.train.outer import make_outer
+from scape_gasloc.config._outer_optimizer import make_outer
 from scape_gasloc.train.schedules import warmup_steps
 
 # To the same loss. They make up for 0.017 nats, about what scripts/bench/compress.py finds.

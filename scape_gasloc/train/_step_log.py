@@ -2,28 +2,55 @@
 
 At most two steps are in flight, and the host waits only for the oldest, so a line appears two steps late. Tokens/s is
 measured between completed steps, excluding evaluations and checkpoints.
+
+In rounds, no process waits for the others' metrics. Rank 0 writes a line when all have arrived, and publishes the run's
+`Health`. All processes act on that `max_lead` rounds after the line, so that they decide alike, whatever their timing.
 """
 
 import collections
 import contextlib
-import math
+import json
 import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 
+from scape_gasloc.distributed._host_collectives import broadcast_text
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
 from scape_gasloc.report.progress import Progress
 from scape_gasloc.train._communication_share import CommunicationShare
+from scape_gasloc.train._health import Health, mean_of_finite
 from scape_gasloc.train._link_clock import LinkClock
+from scape_gasloc.train.method import Collected
 from scape_gasloc.train.schedules import Schedule
 
-_RECENT_STEPS = 20
+
+class _Interval(NamedTuple):
+    """Holds what this process has measured since the line before. `sent` has the bytes of each exchange."""
+
+    steps: int
+    secs: float
+    tokens: int
+    sent: list[float]
+    simulated: dict[str, float]
+
+
+class _Window(NamedTuple):
+    """Holds the metrics of some steps, which were collected after so many `advances`, and end a line with an `interval`."""
+
+    advances: int
+    steps: tuple[int, ...]
+    metrics: Collected
+    interval: _Interval | None
 
 
 class RunLog:
-    """Turns the measurements of steps into lines of metrics.jsonl and of the progress display."""
+    """Turns the measurements of steps into lines of metrics.jsonl and of the progress display.
+
+    Attributes:
+      health: as of the last pause, or of the last line that is `max_lead` advances old. It is equal on all processes.
+    """
 
     def __init__(
         self,
@@ -35,7 +62,8 @@ class RunLog:
         start_step: int = 0,
         skipped: int = 0,
         in_flight: int = 2,  # enough to hide the host's work, few enough to stop quickly
-        collect: Callable[[list[dict[str, Any]]], list[dict[str, Any]]] = jax.device_get,
+        collect: Callable[[list[dict[str, Any]]], Collected],
+        max_lead: int = 0,
         peak_share: float | None = None,  # of one token a second
         clock: LinkClock | None = None,
         communication: CommunicationShare | None = None,
@@ -50,12 +78,14 @@ class RunLog:
         self._window: list[tuple[int, dict[str, Any]]] = []  # metrics not yet fetched
         self._fetched: list[dict[str, Any]] = []  # the same on the host, since the last line
         self._due: dict[int, dict[str, Any]] = {}  # extra metrics of steps whose line is not written yet
-        self._recent: list[tuple[int, float]] = []  # steps and their losses
+        self._on_the_way: collections.deque[_Window] = collections.deque()
+        self._advances, self._max_lead = 0, max_lead
         self._paused_secs = 0.0
         self._seen_done: dict[int, float] = {}  # when steps in flight were found complete
-        # As of the last line or pause: skipped steps, and the last step that was not skipped.
-        self.skipped_in_row, self._skipped, self._last_good_step = 0, skipped, start_step
-        self.longest_skip = 0, start_step  # how many steps in a row, and the good step before them
+        self.health = self._newest_health = Health(skipped, start_step)
+        self._health_ahead: collections.deque[tuple[int, Health]] = (
+            collections.deque()
+        )  # by its window's advances
         self._began = time.perf_counter()
         # Each of these is a completed step, the time of its end, and the tokens until then.
         self._start: tuple[int, float, int] = (start_step, self._began, 0)
@@ -65,6 +95,7 @@ class RunLog:
     def add(self, step: int, measured: dict[str, Any], sent_bytes: float = 0.0) -> None:
         """Queues a 1-based step's metrics, or a round's under its last step, and waits if too many are in flight."""
         self._in_flight.append((step, measured, sent_bytes))
+        self._advances += 1
         if self._mark is None:  # the first step of this process waits for the compiler
             self._await_oldest_step()
             self._mark = self._done
@@ -75,28 +106,30 @@ class RunLog:
         self._timestamp_completed()
         while len(self._in_flight) > self._max_in_flight:
             self._await_oldest_step()
+        self._receive(self._max_lead)
 
     def line(self, step: int, known: Mapping[str, Any]) -> None:
         """Requests a log line for the step just added, with the extra metrics `known`, which may be on the device."""
         self._due[step] = dict(known)
         if step <= self._done[0]:
-            self._write_record(step)
-
-    @property
-    def recent_loss(self) -> float | None:
-        """Returns the mean loss of the recent steps as of the last line or pause, or None if there were none."""
-        return _mean_of_finite([loss for _, loss in self._recent]) if self._recent else None
+            self._end_line(step)
 
     def flush(self) -> None:
         """Waits for all steps and writes their lines."""
         while self._in_flight:
             self._await_oldest_step()
+        self.synchronize()
+
+    def synchronize(self) -> None:
+        """Waits for the metrics that other processes still owe. All processes call it after the same step."""
+        self._receive(0)
 
     @contextlib.contextmanager
     def pause(self) -> Iterator[None]:
         """Drains the steps in flight, and excludes the time in the block from tokens/s."""
         self.flush()
-        self._fetch_metrics()
+        self._collect_window(None)
+        self.synchronize()
         began = time.perf_counter()
         yield
         self._paused_secs += time.perf_counter() - began
@@ -133,62 +166,65 @@ class RunLog:
         self._done = (step, now, self._done[2] + tokens)
         self._window.append((step, measured))
         if step in self._due:
-            self._write_record(step)
+            self._end_line(step)
 
-    def _fetch_metrics(self) -> None:
-        """Copies completed steps' metrics to the host and counts skips. It may communicate, so all ranks must call it."""
-        if not self._window:
-            return
-        numbers, measurements = zip(*self._window, strict=True)
-        self._window = []
-        window = self._collect(list(measurements))
-        for number, measured in zip(numbers, window, strict=True):
-            skipped = int(measured["skipped"])
-            # In rounds, single workers may skip steps while others train: `nothing_sound` says that all of them did.
-            if measured.pop("nothing_sound", skipped > self._skipped):
-                self.skipped_in_row += 1
-                self.longest_skip = max(self.longest_skip, (self.skipped_in_row, self._last_good_step))
-            else:
-                self.skipped_in_row, self._last_good_step = 0, number
-            self._skipped = skipped
-        self._fetched += window
-        losses = [*self._recent, *((n, float(x["loss"])) for n, x in zip(numbers, window, strict=True))]
-        self._recent = [(number, loss) for number, loss in losses if number > numbers[-1] - _RECENT_STEPS]
-
-    def _write_record(self, step: int) -> None:
-        """Writes the line of `step` from the metrics since the last line, and starts the next window."""
-        self._fetch_metrics()
-        known, window = jax.device_get(self._due.pop(step)), self._fetched
-        self._fetched = []
+    def _end_line(self, step: int) -> None:
+        """Collects the metrics for the line of `step`, and starts the next interval."""
+        self._window[-1] = step, self._window[-1][1] | self._due.pop(step)
         since = self._mark or self._start
         if since[0] == step:  # the first step has no other before it: its time includes the compilation
             since = self._start
-        last, secs = dict(window[-1]), max(self._done[1] - since[1], 1e-9)
-        last.pop("tokens", None)
+        secs, tokens = max(self._done[1] - since[1], 1e-9), self._done[2] - since[2]
+        self._collect_window(_Interval(step - since[0], secs, tokens, self._sent, self._simulated))
+        self._mark, self._sent = self._done, []
+        self._receive(self._max_lead)
+
+    def _collect_window(self, interval: _Interval | None) -> None:
+        if self._window:
+            steps, measurements = zip(*self._window, strict=True)
+            self._on_the_way.append(
+                _Window(self._advances, steps, self._collect(list(measurements)), interval)
+            )
+            self._window = []
+
+    def _receive(self, lead: int) -> None:
+        """Takes in the windows that have arrived, and waits for those that are `lead` advances old."""
+        due, windows = self._advances - lead, self._on_the_way
+        while windows and (windows[0].advances <= due or windows[0].metrics.has_arrived()):
+            window, health = windows.popleft(), self._newest_health
+            records = window.metrics.records()
+            for step, measured in zip(window.steps, records, strict=bool(records)):
+                health = health.after(step, measured)
+            if self._max_lead:
+                health = Health(*json.loads(broadcast_text("health", json.dumps(health))))
+            self._newest_health = health
+            self._health_ahead.append((window.advances, health))
+            self._fetched += records
+            if records and window.interval:
+                self._write_record(window.steps[-1], window.interval)
+        while self._health_ahead and self._health_ahead[0][0] <= due:
+            _, self.health = self._health_ahead.popleft()
+
+    def _write_record(self, step: int, interval: _Interval) -> None:
+        """Writes the line of `step` from the metrics since the last line."""
+        window, self._fetched = self._fetched, []
+        last = {name: x for name, x in window[-1].items() if name not in ("tokens", "nothing_sound")}
         record = {
             "step": step,
             "loss": last["loss"],
-            "loss_mean": _mean_of_finite([float(measured["loss"]) for measured in window]),
+            "loss_mean": mean_of_finite([float(measured["loss"]) for measured in window]),
             # The schedule goes by the optimizer's updates, and a skipped step makes none.
             "lr": self._schedule(int(last.pop("updates", step - int(last["skipped"]))) - 1),
-            "tokens_per_sec": (self._done[2] - since[2]) / secs,
-            **{name: value for name, value in last.items() if name != "loss"},
-            **known,
-            **self._simulated,
+            "tokens_per_sec": interval.tokens / interval.secs,
+            **last,
+            **interval.simulated,
         }
         if self._peak_share is not None:
             record["flops_utilisation"] = record["tokens_per_sec"] * self._peak_share
         record = {name: value.item() if hasattr(value, "item") else value for name, value in record.items()}
-        if self._communication and self._sent:
-            record |= self._communication.metrics(record, step - since[0], secs, self._sent)
-        self._mark, self._sent = self._done, []
+        if self._communication and interval.sent:
+            record |= self._communication.metrics(record, interval.steps, interval.secs, interval.sent)
         self._writer.write(record)
         self._progress.update(record)
         if self._communication and (advice := self._communication.advice(record)):
             self._progress.note(advice)
-
-
-def _mean_of_finite(losses: list[float]) -> float:
-    """Returns the mean of the finite losses, or NaN if there are none."""
-    finite = [loss for loss in losses if math.isfinite(loss)]
-    return math.fsum(finite) / len(finite) if finite else math.nan

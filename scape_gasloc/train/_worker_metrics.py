@@ -1,9 +1,11 @@
 """Collects each worker's metrics of a round, and reduces them to one log record.
 
-They are gathered only when a line is due, since an all-reduce per round would make everyone wait for the slowest worker.
+Each process sends its workers' to rank 0 when a line is due. A collective would make everyone wait for the slowest worker.
 """
 
-from collections.abc import Callable, Mapping
+import collections
+import json
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -11,8 +13,12 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from scape_gasloc.config import WORKER_AXIS
-from scape_gasloc.distributed._host_collectives import all_gather
+from scape_gasloc.distributed._host_collectives import Gathering
+from scape_gasloc.train.method import Collected
 from scape_jax._core.exchange import step_stats
+
+# The keys of a round's measurements that have a value for each worker. Only the last round of a line has the last two.
+FIGURES, TELEMETRY, TIMES = _PER_WORKER = "figures", "telemetry", "times"
 
 
 class WorkerFigures:
@@ -33,31 +39,40 @@ class WorkerFigures:
         per_worker["dropped"] = measured["skipped"]
         return self.program(per_worker, state.steps, state.skipped, skipped_steps(state))
 
-    def collect(self, window: list[dict[str, jax.Array]], note: Callable[[str], Any]) -> list[dict[str, Any]]:
-        """Gathers one record per round. `note` is called the first time that a worker drops a round or skips steps.
+    def collect(self, window: list[dict[str, Any]], note: Callable[[str], Any]) -> Collected:
+        """Sends the rounds' metrics to rank 0. `note` is called when a worker first drops a round or skips steps."""
+        local = [{key: jax.tree.map(_by_worker, x[key]) for key in _PER_WORKER if key in x} for x in window]
+        gathering = Gathering("metrics", json.dumps(local))
 
-        Communicates 28 bytes a worker and round.
-        """
-        names, dtypes = zip(*((name, x.dtype) for name, x in window[0].items()), strict=True)
-        local = np.array([[own_bits(metrics[name]) for name in names] for metrics in window], np.int32)
-        bits = all_gather(np.ascontiguousarray(local.transpose(2, 0, 1)))
-        # An island may span several processes, which all report it.
-        bits = bits[:: len(bits) // len(window[0]["loss"])]  # (W, rounds, metrics)
-        records: list[dict[str, Any]] = []
-        unhealthy: set[int] = set()
-        for i in range(len(window)):
-            metrics = {name: bits[:, i, k].view(dtypes[k]) for k, name in enumerate(names)}
-            healthy = _healthy_workers(metrics)
-            if self._updates is not None:
-                # A worker that skipped all its steps made no update.
-                healthy &= metrics["updates"] > self._updates
-            self._updates = metrics["updates"]
-            lost_now = np.flatnonzero(~healthy).tolist()
-            unhealthy |= set(lost_now)
-            self._warn_once(lost_now, metrics["dropped"], note)
-            workers = {"dropped_workers": sorted(unhealthy), "nothing_sound": not healthy.any()}
-            records.append(_reduce_metrics(metrics, healthy) | workers)
-        return records
+        def records() -> list[dict[str, Any]]:
+            unhealthy: set[int] = set()
+            by_round = zip(window, zip(*map(json.loads, gathering.texts()), strict=True), strict=False)
+            return [self._reduce_round(measured, parts, unhealthy, note) for measured, parts in by_round]
+
+        return Collected(records, gathering.is_complete)
+
+    def _reduce_round(
+        self, measured: dict[str, Any], parts: Sequence[Any], unhealthy: set[int], note: Callable[[str], Any]
+    ) -> dict[str, Any]:
+        """Returns a round's record from the `parts` of all processes, and adds to the window's `unhealthy` workers."""
+        metrics, telemetry, times = (_join_workers([x.get(key, {}) for x in parts]) for key in _PER_WORKER)
+        healthy = _healthy_workers(metrics)
+        if self._updates is not None:
+            healthy &= (
+                metrics["updates"] > self._updates
+            )  # A worker that skipped all its steps made no update.
+        self._updates = metrics["updates"]
+        lost_now = np.flatnonzero(~healthy).tolist()
+        unhealthy.update(lost_now)
+        self._warn_once(lost_now, metrics["dropped"], note)
+        return {
+            **_reduce_metrics(metrics, healthy),
+            "dropped_workers": sorted(unhealthy),
+            "nothing_sound": not healthy.any(),
+            **{name: x for name, x in measured.items() if name not in _PER_WORKER},
+            **{name: x.tolist() for name, x in times.items()},
+            **{name: x.max() if name == "max_age" else x.mean() for name, x in telemetry.items()},
+        }
 
     def _warn_once(self, lost: list[int], dropped: np.ndarray, note: Callable[[str], Any]) -> None:
         """Warns once per worker about a dropped round or skipped steps. metrics.jsonl records every occurrence."""
@@ -85,6 +100,20 @@ def own_bits(x: jax.Array) -> np.ndarray:
     return np.concatenate([np.asarray(shards[start]) for start in sorted(shards)]).view(np.int32)
 
 
+def _by_worker(x: Any) -> Any:
+    """Returns this process's entries of a (W,) array by their index. What is on the host is in that form already."""
+    if not isinstance(x, jax.Array):
+        return x
+    shards = ((shard.index[0].start or 0, np.asarray(shard.data).tolist()) for shard in x.addressable_shards)
+    return {worker: value for start, values in shards for worker, value in enumerate(values, start)}
+
+
+def _join_workers(parts: list[dict[str, dict[str, float]]]) -> dict[str, np.ndarray]:
+    """Returns each metric as (W,). Of an island that spans several processes, the first one counts."""
+    joined = {name: collections.ChainMap(*(x[name] for x in parts)) for name in parts[0]}
+    return {name: np.array([x[str(worker)] for worker in range(len(x))]) for name, x in joined.items()}
+
+
 def _healthy_workers(metrics: dict[str, np.ndarray]) -> np.ndarray:
     """Returns a (W,) mask of the workers that kept their round and have finite metrics."""
     return np.isfinite(metrics["loss"]) & np.isfinite(metrics["grad_norm"]) & (metrics["dropped"] == 0)
@@ -92,7 +121,10 @@ def _healthy_workers(metrics: dict[str, np.ndarray]) -> np.ndarray:
 
 def _reduce_metrics(metrics: dict[str, np.ndarray], healthy: np.ndarray) -> dict[str, Any]:
     """Averages metrics over the healthy workers, giving NaN if there are none, and counts over all workers."""
-    select = lambda name: metrics[name][healthy] if healthy.any() else np.full(1, np.nan, np.float32)  # noqa: E731
+
+    def select(name: str) -> np.ndarray:
+        return np.asarray(metrics[name][healthy] if healthy.any() else [np.nan], np.float32)
+
     return {
         **{name: select(name).mean() for name in ("loss", "grad_norm", "clip_factor")},
         "loss_worker_min": select("loss").min(),

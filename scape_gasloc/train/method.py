@@ -6,7 +6,7 @@ The loop asks how many steps come next, has their batches read and the steps tak
 
 import dataclasses
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import jax
 
@@ -37,6 +37,13 @@ class Sent:
     line: dict[str, Any]
 
 
+class Collected(NamedTuple):
+    """Holds measurements on their way to the host. `records` waits for them, unless they have arrived."""
+
+    records: Callable[[], list[dict[str, Any]]]
+    has_arrived: Callable[[], bool] = lambda: True
+
+
 class Method(Protocol):
     """Defines how workers train. One "advance" is a step, or a round of several steps."""
 
@@ -44,6 +51,8 @@ class Method(Protocol):
     """The name of an advance: step or round."""
     in_flight: int
     """How many advances the host may be ahead of the devices; 0 if each returns when it is done."""
+    max_lead: int = 0
+    """How many advances a process may be ahead of the log's slowest one; 0 if all meet in every advance anyway."""
     logs_first: bool = False
     """Whether the first advance gets a line of metrics, since it may be the only one."""
 
@@ -76,10 +85,11 @@ class Method(Protocol):
     def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
         """Tells the user what is compiled, and compiles programs for the `left` remaining steps that are needed later."""
 
-    def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def collect(self, window: list[dict[str, Any]]) -> Collected:
         """Copies the measurements of several advances to the host, with at least `loss` and `skipped`.
 
-        All processes call it for the same advances.
+        All processes call it for the same advances, of which the last may have the results of `telemetry` and `times` too.
+        With a `max_lead`, only rank 0 gets the records.
         """
 
     def bytes_sent(self, step: int, steps: int) -> Sent:
@@ -98,7 +108,7 @@ class Method(Protocol):
         """Returns metrics of the optimizer state for metrics.jsonl."""
 
     def times(self) -> dict[str, Any]:
-        """Returns the latest advance's timings for metrics.jsonl. All processes call it after the same step."""
+        """Returns the latest advance's timings for metrics.jsonl."""
 
     def model(self, params: Params, opt_state: OptState) -> Any:
         """Returns the parameters to evaluate, on every device."""
@@ -220,8 +230,8 @@ class DataParallel(Method):
         step = self._setup.step
         return step.compile_ahead(params, opt_state, batch, steps=left, on_wait=lambda: self._note(text))
 
-    def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        return jax.device_get(window)
+    def collect(self, window: list[dict[str, Any]]) -> Collected:
+        return Collected(lambda: jax.device_get(window))
 
     def bytes_sent(self, step: int, steps: int) -> Sent:
         wire = self._setup.step.wire_bytes(step)

@@ -13,26 +13,36 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax import lax
 from jax.sharding import NamedSharding, PartitionSpec
 
 import gasloc_jax
 import scape_jax
+from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.typing import Batch, OptState, Params
 from gasloc_jax.swarm._leader import Leader
 from scape_gasloc import models
 from scape_gasloc.checkpoint import Restored
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
+from scape_gasloc.config._outer_optimizer import check_stable, make_outer
 from scape_gasloc.data._loader import BatchLoader
 from scape_gasloc.distributed._host_collectives import all_gather
 from scape_gasloc.evaluate import evaluate_each
 from scape_gasloc.train._adaptive_steps import Pace
 from scape_gasloc.train._run_clock import CLOCK, spread_steps
 from scape_gasloc.train._setup import Setup
-from scape_gasloc.train._worker_metrics import WorkerFigures, own_bits, skipped_steps
-from scape_gasloc.train.method import Method, Sent, resize_workers
-from scape_gasloc.train.outer import make_outer
+from scape_gasloc.train._worker_metrics import (
+    FIGURES,
+    TELEMETRY,
+    TIMES,
+    WorkerFigures,
+    own_bits,
+    skipped_steps,
+)
+from scape_gasloc.train.method import Collected, Method, Sent, resize_workers
+
+# Gossip itself keeps a worker within a few rounds of all others, except on a long ring.
+_MAX_LEAD = 32
 
 
 class Rounds(Method):
@@ -68,6 +78,7 @@ class Rounds(Method):
         # On virtual CPU devices programs with collectives must not be in flight together: see gasloc_jax.Round.
         self._waits = setup.mesh.devices.flat[0].platform == "cpu"
         self.in_flight = 0 if self._waits or self._outer.measures else 2
+        self.max_lead = _MAX_LEAD if jax.process_count() > 1 else 0
         self._telemetry: Any = None  # compiled when the first line needs it
 
     @property
@@ -77,6 +88,7 @@ class Rounds(Method):
 
     def start_at(self, step: int, note: Callable[[str], Any]) -> None:
         self._check_workers_and_last_round(step)
+        check_stable(self._config, step)
         self._note, self._compiles = note, True
 
     def _check_workers_and_last_round(self, step: int) -> None:
@@ -144,7 +156,7 @@ class Rounds(Method):
             jax.block_until_ready(metrics)
         rows = self._config.data.global_batch // self._workers
         tokens = sum(counts) * rows * self._config.data.length
-        known = {"figures": metrics, "local_steps": counts, "tokens": tokens}
+        known = {FIGURES: metrics, "local_steps": counts, "tokens": tokens}
         if self._is_clocked:  # for the logged learning rate
             known["updates"] = self._step + steps
         return *split(state), known
@@ -176,10 +188,8 @@ class Rounds(Method):
             self._note(new_steps)
         return state, measured
 
-    def collect(self, window: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        records = self._metrics.collect([measured["figures"] for measured in window], self._note)
-        known = [{name: x for name, x in measured.items() if name != "figures"} for measured in window]
-        return [record | more for record, more in zip(records, known, strict=True)]
+    def collect(self, window: list[dict[str, Any]]) -> Collected:
+        return self._metrics.collect(window, self._note)
 
     def skipped_steps(self, opt_state: OptState) -> int:
         return 0  # Each worker keeps a local count, which `collect` adds up.
@@ -212,22 +222,22 @@ class Rounds(Method):
         return Sent(self._round_bytes / self._last_steps, self._dense_bytes, {})
 
     def telemetry(self, opt_state: OptState) -> dict[str, Any]:
-        """Returns SCAPE's metrics averaged over the islands, and the largest max_age. Communicates a few scalars."""
+        """Returns SCAPE's metrics of each island, which `collect` reduces."""
         if self._telemetry is None:
             replica = self._round.replica
-            reduce = shard_map_any_mesh(
-                functools.partial(_reduce_telemetry, None if replica is None else replica.parts),
+            measure = shard_map_any_mesh(
+                functools.partial(_island_telemetry, None if replica is None else replica.parts),
                 mesh=self._round.workers,
                 in_specs=(self._round.specs(opt_state).inner,),
-                out_specs=PartitionSpec(),
+                out_specs=PartitionSpec(WORKER_AXIS),
                 check_vma=False,
             )
-            self._telemetry = jax.jit(reduce)
+            self._telemetry = jax.jit(measure)
         metrics = self._telemetry(opt_state.inner)
-        return jax.block_until_ready(metrics) if self._waits else metrics
+        return {TELEMETRY: jax.block_until_ready(metrics) if self._waits else metrics}
 
     def times(self) -> dict[str, Any]:
-        return self._pace.line()
+        return {TIMES: self._pace.line()}
 
     def model(self, params: Params, opt_state: OptState) -> Any:
         """Returns the mean of the workers' parameters, using one all-reduce."""
@@ -284,11 +294,8 @@ def split(state: gasloc_jax.RoundState) -> tuple[Any, Any]:
     return state.params, state._replace(params=None)
 
 
-def _reduce_telemetry(parts: Any, inner: Any) -> dict[str, Any]:
-    """Computes the metrics of one device's inner optimizer state, and reduces them over the islands."""
-    metrics = scape_jax.telemetry(jax.tree.map(lambda x: x[0], inner), AXIS_NAME, parts)
-    combine = lambda name: lax.pmax if name == "max_age" else lax.pmean  # noqa: E731
-    return {name: combine(name)(x, WORKER_AXIS) for name, x in metrics.items()}
+def _island_telemetry(parts: Any, inner: Any) -> dict[str, Any]:
+    return add_leading_axis(scape_jax.telemetry(drop_leading_axis(inner), AXIS_NAME, parts))
 
 
 def sharding_of_batches(whole: gasloc_jax.Round) -> NamedSharding:

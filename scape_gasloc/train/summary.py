@@ -14,7 +14,8 @@ from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.config import Config, SwarmConfig
-from scape_gasloc.config._tuned_defaults import outer_step
+from scape_gasloc.config._outer_optimizer import growth_warning, make_outer
+from scape_gasloc.config._tuned_defaults import PICKED_FOR
 from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.distributed._join import how_to_rejoin
 from scape_gasloc.evaluate import Evaluation
@@ -26,7 +27,6 @@ from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._nodes import flat_mesh_warning
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._state import State
-from scape_gasloc.train.outer import growth_warning, make_outer
 
 BEFORE = "validation_loss_before"
 """In the totals and the summary of a run that starts from parameters: their loss."""
@@ -93,7 +93,7 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> l
         ("inner", f"{optimizer}, {sent} inside an island"),
         ("outer", f"{outer.name}, {length}{adapted}{graph}"),
     ]
-    if outer_step(config):
+    if outer.name in PICKED_FOR:
         rows.append(
             ("outer step", f"learning rate {outer.learning_rate:g}, momentum {outer.momentum_in_use:g}")
         )

@@ -12,9 +12,10 @@ from dataclasses import replace
 from typing import Literal
 
 from scape_gasloc.commands import _cli
+from scripts.bench._lib import stalls
 from scripts.bench._lib.english_run import Run
 from scripts.bench._lib.study import Study, climb
-from scripts.bench._lib.tables import Row
+from scripts.bench._lib.tables import Row, write_table
 from scripts.bench._lib.trainer import open_study
 from scripts.bench._whitening.budget import LADDERS, Choice
 
@@ -76,6 +77,8 @@ class Settings:
     """A prepared text with 1,024 token ids. Without it only the tables are written."""
     parts: tuple[Literal["groups", "stalls"], ...] = ("groups", "stalls")
     """groups compares losses. stalls takes times, and needs an idle machine."""
+    processes: tuple[int, ...] = (4, 8)
+    """Numbers of processes that stall."""
 
 
 def main(settings: Settings) -> None:
@@ -83,6 +86,8 @@ def main(settings: Settings) -> None:
     if "groups" in settings.parts:
         study.fill([groups])
         study.write({"groups": groups})
+    if "stalls" in settings.parts and settings.text:
+        write_table(settings.out, "stalls", [stalls.measure(workers) for workers in settings.processes])
 
 
 if __name__ == "__main__":

@@ -28,16 +28,16 @@ W, ROWS, ROUNDS, RATE = 4, 16, 4, 0.5
 # In gossip in int4 an entry that rounds the other way changes all. With this seed none is that near the edge of a level.
 SEED = 0
 FEW_BITS = ("int4", "int2", "int1")
-NESTEROV, COPY = functools.partial(ref.Sgd, 0.7, 0.9, nesterov=True), functools.partial(ref.Sgd, 1.0)
+NESTEROV, COPY = functools.partial(ref.Sgd, 0.95, 0.4, nesterov=True), functools.partial(ref.Sgd, 1.0)
 
 # name -> (factory, its arguments, the reference's rule)
 GOSSIP = {
     "gasloc": (gj.gasloc, {}, lambda: ref.Optax(NESTEROV, W)),
     "noloco": (gj.noloco, {}, lambda: ref.NoLoCo(0.7, 0.5, 0.7)),
-    "mixed": (gj.nesterov_gossip, {"topology": gj.exponential()}, lambda: ref.NesterovGossip(0.7, 0.9, "mixed")),
-    "local": (gj.nesterov_gossip, {"momentum": "local"}, lambda: ref.NesterovGossip(0.7, 0.9, "local")),
+    "mixed": (gj.nesterov_gossip, {"topology": gj.exponential()}, lambda: ref.NesterovGossip(0.95, 0.4, "mixed")),
+    "local": (gj.nesterov_gossip, {"momentum": "local"}, lambda: ref.NesterovGossip(0.95, 0.4, "local")),
     "local_gossip": (gj.local_gossip, {"topology": gj.ring()}, lambda: ref.Optax(COPY, W)),
-    "local_dadam": (gj.local_dadam, {"outer": optax.sgd(0.7, 0.9, True)}, lambda: ref.LocalDAdam(NESTEROV, W)),
+    "local_dadam": (gj.local_dadam, {"outer": optax.sgd(0.95, 0.4, True)}, lambda: ref.LocalDAdam(NESTEROV, W)),
     "dadam": (gj.dadam, {}, lambda: ref.LocalDAdam(COPY, W)),
 }  # fmt: skip
 MEANS = {
@@ -45,7 +45,13 @@ MEANS = {
     "local_sgd": (gj.local_sgd, {}, lambda: ref.Optax(COPY, W)),
     "mixed complete": (gj.nesterov_gossip, {"topology": gj.complete()}, GOSSIP["mixed"][2]),
 }
-SPARSE = {"spice": (gj.gasloc, {"payload_density": 64 / 4096}, lambda: ref.Spice(NESTEROV, W, keep=64))}
+SPARSE = {
+    "spice": (
+        gj.gasloc,
+        {"payload_density": 64 / 4096},
+        lambda: ref.Spice(lambda: ref.Sgd(1.0, 0.2, True), W, keep=64),
+    )
+}
 METHODS = GOSSIP | MEANS | SPARSE
 FAMILIES = (
     (GOSSIP, ("float32", "int8", "bfloat16", "int4")),

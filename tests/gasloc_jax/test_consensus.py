@@ -116,7 +116,7 @@ def test_growth_in_turn_matches_the_whole_cycle(topology, workers, momentum):
     pool = topology.build(workers)
     for one_round, recursion in (
         (nesterov_step, nesterov_recursion(momentum)),
-        (step, gj.noloco(0.7, momentum, PULL).recursion),
+        (step, gj.noloco(0.7, momentum, PULL).recursion(workers)),
     ):
         expected = growth_by_powers(one_round, pool, momentum)
         np.testing.assert_allclose(pool.growth(*recursion), expected, rtol=1e-4)
@@ -124,8 +124,8 @@ def test_growth_in_turn_matches_the_whole_cycle(topology, workers, momentum):
 
 def test_documented_growth_factors_hold():
     """Of 8 workers in random pairs, and of Algorithm 1 on exponential graphs."""
-    outers = [gj.noloco(), gj.noloco(pull=1.0), gj.noloco(momentum=0.9), gj.nesterov_gossip()]
-    figures = [outer.growth(8) for outer in (*outers, gj.nesterov_gossip(momentum="local"))]
+    outers = [gj.noloco(), gj.noloco(pull=1.0), gj.noloco(momentum=0.9), gj.nesterov_gossip(gamma=0.9)]
+    figures = [outer.growth(8) for outer in (*outers, gj.nesterov_gossip(0.7, 0.9, "local"))]
     np.testing.assert_allclose(figures, [0.67, 0.75, 1.07, 1.05, 1.17], atol=0.005)
     figures = [gj.exponential().build(n).growth(*nesterov_recursion(0.9)) for n in (8, 16, 32)]
     np.testing.assert_allclose(figures, [0.61, 1.008, 1.20], atol=0.005)

@@ -57,7 +57,6 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
     "pull must be a finite number >= 0, got -1.0. Typical: 0.7.": lambda: gj.noloco(pull=-1.0),
     "gamma must be in [0, 1), got 1.0. Use 0 for none; typical": lambda: gj.nesterov_gossip(gamma=1.0),
     "momentum must be in [0, 1), got -0.1": lambda: gj.noloco(momentum=-0.1),
-    "momentum must be in [0, 1), got None": lambda: gj.diloco(momentum=None),
     "momentum must be one of ('mixed', 'local'), got 'both'. Use 'mixed'": lambda: gj.nesterov_gossip(momentum="both"),
     "payload_dtype must be jnp.float32, jnp.bfloat16, jnp.int8, .. got dtype('float16'). Use one":
         lambda: gj.gasloc(payload_dtype="float16"),
@@ -116,7 +115,7 @@ def test_topology_of_another_type_is_refused(text, call):
     "got sgd, uncalled.": optax.sgd,
 })  # fmt: skip
 def test_outer_of_another_type_is_refused(text, call):
-    with raises(TypeError, f"outer must be an optax transformation, {text} Write outer=optax.sgd(0.7"):
+    with raises(TypeError, f"outer must be an optax transformation, {text} Write outer=optax.sgd(0.95"):
         gj.gasloc(call)
     with raises(TypeError, f"outer must be an optax transformation, {text} Write outer=gasloc_jax.gasloc("):
         round_of(call)

@@ -21,6 +21,8 @@ from tests.gasloc_jax.side_by_side import (
 from tests.helpers import assert_close
 from tests.reference import gossip as ref
 
+NESTEROV = optax.sgd(0.95, 0.4, nesterov=True)
+
 
 def masks(count: int) -> list[dict[str, np.ndarray]]:
     """Layers f, f + F, ..; of other leaves the f-th of F runs of rows."""
@@ -62,13 +64,13 @@ def test_fragments_have_near_equal_bytes():
 
 
 def nesterov() -> ref.Optax:
-    return ref.Optax(lambda: ref.Sgd(0.7, 0.9, True), 4)
+    return ref.Optax(lambda: ref.Sgd(0.95, 0.4, True), 4)
 
 
 # name -> (fragments, delay, local steps, outer). test_backends.py has the other methods, on a model of one leaf.
 STREAMS = {
     # As many graphs as fragments: counted by rounds, each fragment would always meet over the same graph.
-    "late, graphs in turn": (2, 1, [3, 2, 4, 3], lambda: gj.gasloc(topology=gj.exponential(), axis_name="worker")),
+    "late, graphs in turn": (2, 1, [3, 2, 4, 3], lambda: gj.gasloc(NESTEROV, gj.exponential(), "worker")),
     "fragments of one layer": (3, 0, [3, 1, 2, 3], lambda: gj.gasloc(axis_name="worker")),
     "delay": (1, 2, [3, 4, 3, 4], lambda: gj.gasloc(axis_name="worker")),
     "diloco": (3, 1, [3] * 4, lambda: gj.diloco(axis_name="worker")),

@@ -1,6 +1,8 @@
 """Real processes over loopback give the numbers of one process with as many virtual devices."""
 
+import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -10,6 +12,7 @@ import numpy as np
 import pytest
 
 from tests.gasloc_jax.gossip_process import CASES_OF, mixed_in_int4, run
+from tests.gasloc_jax.hosts_process import BATCH, metrics_of
 from tests.helpers import TOLERANCES
 from tests.quick_compile import ENVIRONMENT
 
@@ -18,11 +21,11 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def start(num_processes: int, folder: Path) -> list[subprocess.Popen]:
+def start(num_processes: int, folder: Path, module: str = "gossip_process") -> list[subprocess.Popen]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     environment = {k: v for k, v in os.environ.items() if k != "XLA_FLAGS"} | ENVIRONMENT
-    command = [sys.executable, "-m", "tests.gasloc_jax.gossip_process", str(port), str(num_processes)]
+    command = [sys.executable, "-m", f"tests.gasloc_jax.{module}", str(port), str(num_processes)]
     return [
         subprocess.Popen(
             [*command, str(index), str(folder)],
@@ -70,3 +73,43 @@ def test_processes_equal_virtual_devices(num_processes, tmp_path):
             ):
                 error = str(found[f"{name} of a {kind}"])
                 assert "all workers must start from the same parameters" in error and told in error
+
+
+def test_a_local_step_of_with_gossip_has_no_collective_between_hosts(tmp_path):
+    processes = start(2, tmp_path, "hosts_process")
+    try:
+        outputs = [process.communicate(timeout=180)[0] for process in processes]
+    finally:
+        for process in processes:
+            process.kill()
+    assert [process.returncode for process in processes] == [0, 0], outputs
+    for index, rows in enumerate(np.split(BATCH, 2)):
+        found = json.loads((tmp_path / f"{index}.json").read_text())
+        collectives = re.findall(
+            r" (?:all-\w+|all-to-all|collective-\w+|reduce-scatter)[\w-]*\(.*", found["hlo"]
+        )
+        assert collectives and all("replica_groups={{0,1},{2,3}}" in x for x in collectives), collectives
+        assert found["own"] == pytest.approx(metrics_of(rows), abs=1e-6)
+        assert found["all"] == pytest.approx(metrics_of(BATCH), abs=1e-6) and 0 < found["distance"] < 10
+
+
+UNEVEN = """
+import time, jax, jax.numpy as jnp, numpy as np, optax, gasloc_jax as gj
+
+def loss_fn(params, x):
+    jax.debug.callback(lambda _: time.sleep(0.5), x[0])
+    return jnp.sum(params * x)
+
+run = gj.make_round(gj.make_local_step(loss_fn, optax.sgd(0.1)), gj.gasloc(axis_name="worker"), gj.make_mesh(2))
+jax.block_until_ready(run(run.init(jnp.ones(4)), np.ones((2, 16, 4), np.float32), [16, 1]))
+"""
+
+
+def test_uneven_steps_may_differ_by_more_than_xla_lets_a_device_wait():
+    flags = "--xla_force_host_platform_device_count=2 --xla_cpu_collective_call_terminate_timeout_seconds=4"
+    flags += " --xla_cpu_collective_call_warn_stuck_timeout_seconds=1"
+    environment = os.environ | {"XLA_FLAGS": flags, "JAX_NUM_CPU_DEVICES": "2"}
+    ended = subprocess.run(
+        [sys.executable, "-c", UNEVEN], env=environment, capture_output=True, timeout=120, cwd=ROOT
+    )
+    assert ended.returncode == 0, ended.stderr[-1000:]

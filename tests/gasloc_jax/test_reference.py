@@ -27,7 +27,7 @@ RATE = 0.02
 
 def rule(kind: str, num_workers: int) -> ref.Optax:
     makers = {
-        "nesterov": lambda: ref.Sgd(0.7, 0.9, nesterov=True),
+        "nesterov": lambda: ref.Sgd(0.95, 0.4, nesterov=True),
         "sgd": lambda: ref.Sgd(0.5),
         # A large eps: Adam turns rounding errors of a vanishing gradient into whole steps.
         "adam": lambda: ref.Adam(0.05, eps=1e-3),
@@ -43,14 +43,15 @@ FORMS = {
     "gasloc random ring":
         (5, 2, lambda: gj.gasloc(optax.sgd(0.5), gj.random_ring(seed=2), **WORKER), lambda: rule("sgd", 5)),
     "gasloc ring adam": (4, 2, lambda: gj.gasloc(optax.adam(0.05, eps=1e-3), gj.ring(), **WORKER), lambda: rule("adam", 4)),
-    "gasloc exponential": (6, 3, lambda: gj.gasloc(topology=gj.exponential(), **WORKER), lambda: rule("nesterov", 6)),
-    "mixed": (4, [4, 3, 1, 2], lambda: gj.nesterov_gossip(**WORKER), lambda: ref.NesterovGossip(0.7, 0.9, "mixed")),
+    "gasloc exponential":
+        (6, 3, lambda: gj.gasloc(optax.sgd(0.95, 0.4, True), gj.exponential(), **WORKER), lambda: rule("nesterov", 6)),
+    "mixed": (4, [4, 3, 1, 2], lambda: gj.nesterov_gossip(**WORKER), lambda: ref.NesterovGossip(0.95, 0.4, "mixed")),
     "local":
         (4, [4, 3, 1, 2], lambda: gj.nesterov_gossip(0.6, 0.5, "local", gj.random_ring(), **WORKER),
          lambda: ref.NesterovGossip(0.6, 0.5, "local")),
     "local complete":
         (2, 3, lambda: gj.nesterov_gossip(momentum="local", topology=gj.complete(), **WORKER),
-         lambda: ref.NesterovGossip(0.7, 0.9, "local")),
+         lambda: ref.NesterovGossip(0.95, 0.4, "local")),
     "diloco": (3, [4, 1, 2], lambda: gj.diloco(**WORKER), lambda: rule("nesterov", 3)),
     "local_dadam":
         (3, 4, lambda: gj.local_dadam(gj.complete(), outer=optax.sgd(0.6, 0.3, nesterov=True), **WORKER),

@@ -61,7 +61,8 @@ def test_one_compile_for_fifty_rounds():
     """A weak type, a moved state, a number of steps or a graph known to Python would trace again."""
     r = long_run()
     assert r.traces == [r.traces[0]] * 50
-    assert {name: program._cache_size() for name, program in r.round._programs.items()} == {"round": 1}
+    # Its steps are uneven, and in one program a device would wait for the others of its process.
+    assert {name: x._cache_size() for name, x in r.round._programs.items()} == {"local": 1, "exchange": 1}
     graphs = {r.round.worker.outer.pool(WORKERS).index(t) for t in range(50)}
     assert graphs == {0, 1, 2}, "the graph did not change, so this tested nothing"
 

@@ -42,6 +42,12 @@ RUNS = {
         "--optimizer.name adamw --mesh.data 1 --mesh.worker 2 --mesh.fsdp 2",
         set(),
     ),
+    "GASLoC in groups": (
+        4,
+        "--outer.name gasloc --outer.local_steps 1 --outer.group_size 2 --optimizer.name adamw "
+        "--mesh.data 1 --mesh.worker 4",
+        set(),
+    ),
     "GASLoC with offload": (
         2,
         f"{GASLOC} --mesh.worker 2 --optimizer.offload on --outer.measure False",

@@ -6,6 +6,7 @@ to be read. Imports numpy only; nothing of the package imports it. Parameters ar
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -37,6 +38,36 @@ def _modulo_mix(matrix: np.ndarray, y: np.ndarray, rotation: np.ndarray, sampled
             levels = np.array([0, 1, 2, 3, 4, 5, 6, 7, 0, -7, -6, -5, -4, -3, -2, -1])[(received - own) % 16]
             z[i] += matrix[i, j] * step * (levels @ rotation)
     return z
+
+
+def _two_bits(x: np.ndarray) -> np.ndarray:
+    """Quantizes each Hadamard-rotated block of 512 to four levels, whose scale has the eight bits of bfloat16."""
+    rotation = functools.reduce(np.kron, [np.array([[1, 1], [1, -1]]) / 2**0.5] * 9)
+    blocks = x.reshape(-1, 512) @ rotation
+
+    def bfloat16(value: np.ndarray) -> np.ndarray:
+        mantissa, exponent = np.frexp(value)
+        return np.ldexp(np.round(256 * mantissa) / 256, exponent)
+
+    step = 1.248 * bfloat16(np.abs(blocks).mean(1, keepdims=True))
+    levels = step * (np.clip(np.floor(blocks / step), -2, 1) + 0.5)
+    levels[:, 0] = bfloat16(levels[:, 0])
+    return (levels @ rotation).reshape(x.shape)
+
+
+def mix_in_groups(
+    anchors: np.ndarray, x: np.ndarray, size: int, matrix: np.ndarray, *codec: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Returns each worker's outer gradient and residual, (W, N), from its pseudo-gradient plus residual `x`.
+
+    `matrix` mixes the groups, and `codec` is the rotation and the sample of `_modulo_mix` for one shard.
+    """
+    anchors, x = (a.reshape(len(matrix), size, size, -1) for a in (anchors, x))  # group, member, shard
+    sent = np.where(np.eye(size, dtype=bool)[None, :, :, None], x, _two_bits(x))  # an owner keeps its shard
+    proposals = anchors[:, 0] - sent.mean(1)
+    mixed = np.stack([_modulo_mix(matrix, proposals[:, s], *codec) for s in range(size)], axis=1)
+    gradients = _two_bits(anchors[:, 0] - mixed).reshape(len(matrix), -1).repeat(size, axis=0)
+    return gradients, ((x - sent) / 2).reshape(gradients.shape)
 
 
 def finite(tree: Tree) -> bool:

@@ -84,7 +84,7 @@ def advance(setup, state, steps):
         state.params, state.opt_state, measured = state.method.advance(
             state.params, state.opt_state, batch, ahead
         )
-        losses += [float(found["loss"]) for found in state.method.collect([measured])]
+        losses += [float(found["loss"]) for found in state.method.collect([measured]).records()]
         state.step += ahead
     return losses
 

@@ -4,7 +4,8 @@ import contextlib
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from scape_gasloc.config._tuned_defaults import MOMENTA, momentum_for, rate_for
+from gasloc_jax._outer.defaults import MOMENTUM, rate_for
+from scape_gasloc.config._tuned_defaults import MOMENTA, momentum_for
 from scripts.bench._lib.english import on_grid
 from scripts.bench._lib.english_run import SHORT, Run
 from scripts.bench._lib.study import Missing, Study, climb
@@ -12,9 +13,12 @@ from scripts.bench._lib.tables import Row, byte_share
 from scripts.bench._whitening import plan
 from scripts.bench._whitening.plan import DENSE, MUON, NAMES, SEEDS, SMALL, WHITENED
 
-# (local steps, steps) of the runs that judge the outer step.
-_LENGTHS = ((1, 300), (4, 300), (10, 300), (30, 300), (4, SHORT), (10, SHORT), (30, SHORT), (30, 3000))
-_LIBRARY_MOMENTUM = 0.9
+# (workers, local steps, steps) of the runs that judge the outer step.
+_ROUNDS = (
+    *((8, 1, 300), (8, 4, 300), (8, 10, 300), (8, 30, 300)),
+    *((8, 4, SHORT), (8, 10, SHORT), (8, 30, SHORT), (8, 30, 3000)),
+    *((32, 4, SHORT), (32, 30, SHORT)),
+)
 
 
 def tuning(study: Study[Run], names: Collection[str] = NAMES) -> Iterator[Row]:
@@ -86,31 +90,30 @@ def payload(study: Study[Run]) -> Iterator[Row]:
 
 
 def outer_step(study: Study[Run]) -> Iterator[Row]:
-    """Yields what the trainer's outer step costs, at dense AdamW's best rates and at a third of them."""
-    names = "best momentum", "loss with the pick", "loss with the library's default"
-    for local_steps, steps in _LENGTHS:
-        picked = momentum_for(local_steps, steps)
-        row = {"local steps": local_steps, "rounds": steps // local_steps, "picked momentum": f"{picked:g}"}
+    """Yields how far the library's default and the trainer's pick end above the best outer momentum."""
+    for workers, local_steps, steps in _ROUNDS:
         with contextlib.suppress(Missing):
-            full, third = (_judge_momentum(study, local_steps, steps, share) for share in (1, 1 / 3))
-            yield row | {name: f"{a} / {b}" for name, a, b in zip(names, full, third, strict=True)}
+            row = {"workers": workers, "local steps": local_steps, "rounds": steps // local_steps}
+            yield row | _judge_momentum(study, workers, local_steps, steps)
 
 
-def _judge_momentum(study: Study[Run], local_steps: int, steps: int, rate_share: float) -> list[str]:
-    """Returns the best outer momentum, and how far the trainer's and the library's end above it."""
+def _judge_momentum(study: Study[Run], workers: int, local_steps: int, steps: int) -> Row:
     factor = (SHORT / steps) ** (1 / 3)
     start = Run(size=0.1, steps=steps, rate=on_grid(0.0113 * factor), embedding_rate=round(0.064 * factor, 3))
     dense = study.tune(start, {"rate": plan.LADDERS["rate"]})
-    rate, embedding_rate = (float(f"{rate_share * x:.2g}") for x in (dense.rate, dense.embedding_rate))
     run = replace(dense, outer="gasloc", graph="random_pairs", payload="int8", local_steps=local_steps)
-    run = replace(run, rate=rate, embedding_rate=embedding_rate)
+    run = replace(run, rate=float(f"{dense.rate:.2g}"), workers=workers)
 
     def loss(momentum: float) -> float:
         return study.loss(replace(run, outer_rate=rate_for(momentum), outer_momentum=momentum))
 
     picked = momentum_for(local_steps, steps)
-    best = climb(picked, MOMENTA, loss)
-    return [f"{best:g}", *(f"{loss(x) - loss(best):+.2f}" for x in (picked, _LIBRARY_MOMENTUM))]
+    best = min(climb(picked, MOMENTA, loss), MOMENTUM, key=loss)
+    return {
+        "best momentum": f"{best:g}",
+        "the library's": f"{loss(MOMENTUM) - loss(best):+.3f}",
+        "the trainer's": f"{loss(picked) - loss(best):+.3f} ({picked:g})",
+    }
 
 
 TABLES = {table.__name__: table for table in (methods, rounds, limits, outer_step, payload)}

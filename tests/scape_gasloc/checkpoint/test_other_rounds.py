@@ -9,8 +9,8 @@ import pytest
 from gasloc_jax.swarm._access import free_address
 from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import Checkpoints
+from scape_gasloc.config._outer_optimizer import growth_warning
 from scape_gasloc.train import build, restore, save, start
-from scape_gasloc.train.outer import growth_warning
 from tests.helpers import assert_bit_equal, long
 from tests.scape_gasloc.checkpoint.test_resume_matrix import ISLANDS, ROUNDS, three_leaves
 from tests.scape_gasloc.runs_for_tests import advance, tiny, write_corpus
@@ -71,7 +71,10 @@ def test_adapted_workers_that_all_lag_follow_and_log_the_runs_step(runs):
     method._pace.local_steps = [2, 1]
     assert [moves(setup, state) for _ in range(3)] == [True, True, False]
     batch = method.read(state.loader, method.steps_ahead(12))
-    assert method.collect([method.advance(state.params, state.opt_state, batch, 4)[2]])[0]["updates"] == 16
+    assert (
+        method.collect([method.advance(state.params, state.opt_state, batch, 4)[2]]).records()[0]["updates"]
+        == 16
+    )
 
 
 @long

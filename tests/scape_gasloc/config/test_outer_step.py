@@ -6,10 +6,10 @@ import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc.commands import plan, pretrain
-from scape_gasloc.config._tuned_defaults import MOMENTA, momentum_for, rate_for
+from scape_gasloc.config._outer_optimizer import check_stable, growth_warning
+from scape_gasloc.config._tuned_defaults import MOMENTA, momentum_for, outer_step
 from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.train._memory import estimate_memory
-from scape_gasloc.train.outer import growth_warning
 
 BEST = "--config gasloc-demo"
 DEMO = f"{BEST} --outer.topology random_pairs --outer.local_steps 10"
@@ -46,14 +46,15 @@ def test_the_step_follows_the_length_and_number_of_rounds(line, expected):
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        (f"{DEMO} --outer.learning_rate 0.7", (0.7, None)),
-        (f"{DEMO} --outer.momentum=0.5", (0.7, 0.5)),
+        (f"{DEMO} --outer.learning_rate 0.7", (0.7, 0.8)),
+        (f"{DEMO} --outer.learning_rate 1.0", (1.0, 0.7)),
+        (f"{DEMO} --outer.momentum=0.5", (0.9, 0.5)),
         (f"{DEMO} --outer.name noloco", (0.7, None)),
         (f"{BEST} --outer.name local_sgd", (0.7, None)),
         ("--config gasloc134m --run.steps 60", (0.8, 0.7)),
     ],
 )
-def test_the_users_step_the_papers_and_other_methods_stay(line, expected):
+def test_half_a_step_is_completed_and_the_papers_and_other_methods_stay(line, expected):
     assert step(line) == expected
 
 
@@ -86,9 +87,9 @@ def test_a_longer_run_never_gets_less_momentum():
 def test_no_pick_for_pairs_is_warned_of(topology):
     assert parsed(f"{DEMO} --outer.local_steps 1 --run.steps 100000").outer.step_warning() is None
     many = parsed(f"{DEMO} --mesh.worker 32 --data.global_batch 32 --outer.topology {topology}")
-    for momentum in MOMENTA:
-        picked = {"outer.learning_rate": rate_for(momentum, topology), "outer.momentum": momentum}
-        assert growth_warning(settings.update(many, picked)) is None
+    for momentum in MOMENTA[:-1]:
+        picked = outer_step(settings.update(many, {"outer.momentum": momentum}), ["outer.momentum"])
+        assert picked["outer.momentum"] == momentum and growth_warning(settings.update(many, picked)) is None
 
 
 @pytest.mark.parametrize("workers", [17, 256])
@@ -105,14 +106,14 @@ def test_a_momentum_of_0_takes_the_memory_of_any_other():
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("", (4, "exponential", "int8")),
+        ("", (4, "exponential", "int4")),
         ("--outer.local_steps 30 --outer.payload_dtype float32", (30, "exponential", "float32")),
-        ("--outer.delay 5", (10, "exponential", "int8")),
-        ("--outer.adapt True --outer.fewest_steps 6", (10, "exponential", "int8")),
-        ("--outer.momentum 0.9", (4, None, "int8")),
-        ("--outer.payload_density 0.1", (4, None, "int8")),
-        ("--mesh.worker 100 --data.global_batch 100", (4, None, "int8")),
-        ("--outer.name diloco", (4, None, "int8")),
+        ("--outer.delay 5", (10, "exponential", "int4")),
+        ("--outer.adapt True --outer.fewest_steps 6", (10, "exponential", "int4")),
+        ("--outer.momentum 0.9", (4, None, "int4")),
+        ("--outer.payload_density 0.1", (4, None, "float32")),
+        ("--mesh.worker 100 --data.global_batch 100", (4, None, "int4")),
+        ("--outer.name diloco", (4, None, "int4")),
         ("--outer.name none --mesh.worker 1", (10, None, "float32")),
     ],
 )
@@ -136,3 +137,18 @@ def test_the_demo_is_stable_with_any_number_of_workers():
     for workers in (2, 3, 5, 9, 16, 17):
         line = f"{BEST} --mesh.worker {workers} --data.global_batch {workers} --outer.local_steps 30 --run.steps 9000"
         assert growth_warning(parsed(line)) is None
+
+
+def test_groups_take_int4_unless_another_payload_is_typed():
+    line = "--config gasloc134m --outer.group_size"
+    assert parsed(f"{line} 4").outer.payload_dtype == "int4"
+    for flags, told in (("4 --outer.payload_dtype int8", "must be int4"), ("3", "must divide mesh.worker")):
+        with pytest.raises(ValueError, match=told):
+            parsed(f"{line} {flags}")
+
+
+def test_a_step_is_refused_if_it_must_diverge_within_the_run():
+    config = parsed(f"{DEMO} --outer.learning_rate 1 --outer.momentum 0.9 --run.steps 10000")
+    with pytest.raises(ValueError, match=r"unstable.*Use outer.momentum 0.\d"):
+        check_stable(config, 0)
+    check_stable(config, 9900)

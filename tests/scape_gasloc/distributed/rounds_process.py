@@ -18,8 +18,9 @@ from jax.experimental import io_callback
 import gasloc_jax
 from scape_gasloc import models
 from scape_gasloc.config import WORKER_AXIS
+from scape_gasloc.config._outer_optimizer import make_outer
 from scape_gasloc.train import build, start
-from scape_gasloc.train.outer import local_step, make_outer
+from scape_gasloc.train.outer import local_step
 from tests.scape_gasloc.runs_for_tests import tiny
 
 # A step itself takes milliseconds: next to the nap it is fast on any machine, however loaded.
@@ -67,12 +68,14 @@ def main(port: str, index: int, corpus: str, out: str) -> None:
         steps = method.steps_ahead(state.step)
         batch = method.read(state.loader, steps)
         (shard,) = batch["tokens"].addressable_shards
-        read[str(len(rounds))] = np.asarray(shard.data)[0]
+        read[str(len(read))] = np.asarray(shard.data)[0]
         state.params, state.opt_state, measured = method.advance(state.params, state.opt_state, batch, steps)
         state.step += steps
-        (measured,) = method.collect([measured])
-        found = {name: float(measured[name]) for name in ("loss", "loss_worker_max", "skipped")}
-        rounds.append({"step": state.step, "local_steps": measured["local_steps"], **found, **method.times()})
+        collected = method.collect([measured | method.times()])
+        for measured in collected.records():  # in process 0
+            found = {name: float(measured[name]) for name in ("loss", "loss_worker_max", "skipped")}
+            found |= {name: measured[name] for name in ("local_secs", "exchange_secs") if name in measured}
+            rounds.append({"step": state.step, "local_steps": measured["local_steps"], **found})
     mean = method.model(state.params, state.opt_state)
     finite = all(bool(np.isfinite(x.addressable_data(0)).all()) for x in jax.tree.leaves(mean))
     found = {

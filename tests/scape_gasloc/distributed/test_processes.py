@@ -49,7 +49,7 @@ def ended(corpus, tmp_path_factory):
 def test_slow_process_takes_fewer_steps(ended):
     """Both choose the same from what both measured; a process that asked its own clock alone would wait forever."""
     (one, _), (two, _) = ended
-    assert one == two
+    assert one | {"rounds": []} == two
     fast, slow = one["state"]["local_steps"]
     assert BOUNDS["outer.fewest_steps"] <= slow < fast <= BOUNDS["outer.local_steps"]
     assert any(text.startswith("local steps of the workers: [3, 3] -> ") for text in one["told"])
@@ -147,3 +147,27 @@ def test_batch_script_without_srun_is_one_process(corpus):
     )
     with pytest.raises(ValueError, match=r"mesh.worker must be divisible by the processes, 2, got 3\. Use 4"):
         prepare_devices(1, "cpu", islands=3, processes=2)
+
+
+@long
+def test_a_late_worker_holds_back_only_its_peer_and_the_log_stays_complete(corpus, tmp_path):
+    changes = {"mesh.worker": 3, "data.global_batch": 3, "outer.adapt": False, "outer.fewest_steps": 1}
+    changes |= {
+        "run.steps": 18,
+        "run.compare_every": 3,
+        "log.every": 3,
+        "eval.every": 0,
+        "checkpoint.every": 0,
+    }
+    command = [
+        "tests.scape_gasloc.distributed.late_process",
+        "train",
+        *options(update(settings_of(corpus), changes)),
+    ]
+    ended = together(*[command] * 3, variables=group(3), cwd=tmp_path)
+    assert [code for code, _, _ in ended] == [0] * 3, ended
+    logged = [r for r in metrics.read(tmp_path / "runs" / "tiny-1") if "loss" in r]
+    assert [r["step"] for r in logged] == list(range(3, 19, 3))
+    assert all(
+        len(r["exchange_secs"]) == 3 and r["loss_worker_min"] < r["loss_worker_max"] for r in logged[1:]
+    )

@@ -93,5 +93,5 @@ def round_of(setup, state):
     batch = state.method.read(state.loader, 2)
     state.params, state.opt_state, measured = state.method.advance(state.params, state.opt_state, batch, 2)
     state.step += 2
-    (told,) = state.method.collect([measured])
+    (told,) = state.method.collect([measured]).records()
     return [float(told[name]) for name in ("loss", "grad_norm", "loss_worker_max")]

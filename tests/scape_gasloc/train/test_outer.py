@@ -8,7 +8,7 @@ import pytest
 
 from gasloc_jax import make_payload
 from scape_gasloc import config as settings
-from scape_gasloc.train.outer import disagreement_growth, growth_warning, make_outer
+from scape_gasloc.config._outer_optimizer import disagreement_growth, growth_warning, make_outer
 from tests.gasloc_jax.test_consensus import expected_growth, nesterov_step
 
 
