@@ -56,10 +56,15 @@ class Track:
         return {"loss": curve[-1][1], "curve": curve, "bytes": round(sent[-1][1] / sent[-1][0])}
 
     def time(self, run: Run, mbits: Sequence[float], most_secs: float) -> dict[str, Any]:
-        """Over these links, for up to about `most_secs`: the `clock` as (step, seconds), and the loss if the run ended."""
+        """Over these links, for up to about `most_secs`: the `clock` as (step, seconds), and the loss if the run ended.
+
+        Its `bytes` are those of a step before the last line of the log.
+        """
         records = self._records(run, mbits, most_secs, evaluates=False)
         final = _series(records, "validation_loss")
-        return {"clock": clock_of(run, records), "loss": final[-1][1] if final else None}
+        steps, sent = np.diff([(0, 0), *_series(records, "bytes_sent_total")], axis=0)[-1]
+        loss = final[-1][1] if final else None
+        return {"clock": clock_of(run, records), "loss": loss, "bytes": round(sent / steps)}
 
     def _records(
         self, run: Run, mbits: Sequence[float], most_secs: float, evaluates: bool
@@ -68,7 +73,7 @@ class Track:
         latency = self.round_trip_secs / 2 if links else None
         said: collections.deque[str] = collections.deque(maxlen=40)
         is_torch = CONTESTANTS[run.contestant].is_torch
-        # Where no clock runs, our workers are devices of one process, which compiles the same program only once.
+        # Where no clock runs, our workers share one process, which compiles the same program only once.
         hosts = 1 if evaluates and not is_torch else run.workers
         with (
             tempfile.TemporaryDirectory() as name,
@@ -114,12 +119,9 @@ class Track:
         }
         flags = [f"--{part}.{name}={value}" for part, of in settings.items() for name, value in of.items()]
         train = [sys.executable, "-m", "scape_gasloc", "train", "--config", "demo"]
-        devices = (
-            {"JAX_NUM_CPU_DEVICES": str(run.workers)}
-            if evaluates
-            else {"PJRT_NPROC": str(threads(run.workers) + (run.contestant == OVERLAP))}
-        )
-        environment = {"JAX_PLATFORMS": "cpu"} | devices
+        environment = {"JAX_PLATFORMS": "cpu"}
+        if not evaluates:
+            environment["PJRT_NPROC"] = str(threads(run.workers) + (run.contestant == OVERLAP))
         form = CONTESTANTS[run.contestant].form.format(workers=run.workers)
         return [*train, *flags, *form.split()], environment
 
