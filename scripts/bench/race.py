@@ -26,8 +26,8 @@ from scripts.bench._lib.common import require_among
 from scripts.bench._lib.english import SHAPES, bind_to_text
 from scripts.bench._lib.study import Missing, Study
 from scripts.bench._lib.tables import write_table
-from scripts.bench._race import curves, plan, report
-from scripts.bench._race.contestants import BASELINE, CONTESTANTS, DEFAULT_CONTESTANTS
+from scripts.bench._race import curves, long, plan, report
+from scripts.bench._race.contestants import BASELINE, CHOICES, DEFAULT_CONTESTANTS
 from scripts.bench._race.run import Track
 from scripts.bench._race.task import LINE, Run
 from scripts.bench._race.timings import Field, Timings
@@ -44,7 +44,7 @@ class Settings:
     peer_python: pathlib.Path | None = None
     """Python of an environment that has the packages of scripts/bench/_race/torchft.txt."""
     contestants: tuple[str, ...] = dataclasses.field(
-        default=DEFAULT_CONTESTANTS, metadata={"choices": CONTESTANTS}
+        default=DEFAULT_CONTESTANTS, metadata={"choices": CHOICES}
     )
     """Methods to train and time, beside DDP. The last four choices are not among the defaults."""
     optimizers: tuple[str, ...] = tuple(plan.OPTIMIZERS)
@@ -65,12 +65,16 @@ class Settings:
     """Whether the peers use torch.compile, which needs a C++ compiler."""
     curves: bool = False
     """Race only two workers, with AdamW and 1 ms of round trip, and plot their times against all speeds."""
+    long: bool = False
+    """Estimate the times to the loss of 8,010 steps of dense AdamS at the last speed. Contestants and model are fixed."""
 
 
 def _check(settings: Settings) -> None:
-    require_among("contestants", settings.contestants, CONTESTANTS)
+    require_among("contestants", settings.contestants, CHOICES)
     require_among("optimizers", settings.optimizers, plan.OPTIMIZERS)
     require_among("size", [settings.size], SHAPES)
+    if settings.curves and settings.long:
+        raise ValueError("curves and long are different races. Give one of them.")
     if settings.steps < 2 * LINE or settings.steps % LINE:
         raise ValueError(f"steps must be a multiple of {LINE} from {2 * LINE} on, got {settings.steps}.")
     if min(settings.speeds, default=0) <= 0 or settings.rows < 1:
@@ -115,7 +119,7 @@ def _at_speed(settings: Settings, timings: Timings, track: Track | None) -> None
     if track:
         for optimizer in settings.optimizers:
             _race(settings, track, Study(study.journal, track.train), timings, bases[optimizer])
-    found = {optimizer: _field(study, base, tuple(CONTESTANTS)) for optimizer, base in bases.items()}
+    found = {optimizer: _field(study, base, CHOICES) for optimizer, base in bases.items()}
     if not (fields := {x: field for x, field in found.items() if BASELINE in field}):
         raise ValueError(f"{settings.out} lacks runs of {BASELINE}. Give --text to train them.")
     fields = {x: field for x, field in fields.items() if timings.has_any(x)} or fields
@@ -145,6 +149,18 @@ def _over_speeds(settings: Settings, track: Track | None) -> None:
         curves.picture(field, path, settings.speeds).savefig(settings.out / "curves.png", dpi=110)
 
 
+def _long(settings: Settings, track: Track | None) -> None:
+    """Trains and times the runs of the long race if there is a track, and writes the table."""
+    mbit, most_secs = settings.speeds[-1], settings.most_secs[0]
+    time = (lambda run: track.time(run, [mbit] * run.workers, most_secs)) if track else None
+    timed = Study[Run](settings.out / f"timings_{mbit:g}.jsonl", time)
+    study = Study(settings.out / "runs.jsonl", track.train if track else None)
+    try:
+        write_table(settings.out, "long", list(long.table(study, timed, mbit)))
+    except Missing:
+        raise ValueError(f"{settings.out} lacks runs. Give --text to train them.") from None
+
+
 def main(settings: Settings) -> None:
     """Trains and times what the folder lacks, and writes the tables and the picture."""
     _check(settings)
@@ -153,8 +169,8 @@ def main(settings: Settings) -> None:
         bind_to_text(settings.out, settings.text)
         round_trip_secs = curves.ROUND_TRIP_SECS if settings.curves else Track.round_trip_secs
         track = Track(settings.text.absolute(), settings.peer_python, settings.compiled, round_trip_secs)
-    if settings.curves:
-        _over_speeds(settings, track)
+    if settings.curves or settings.long:
+        (_long if settings.long else _over_speeds)(settings, track)
         return
     for mbit in settings.speeds:
         _at_speed(settings, Timings(settings.out / "timings.jsonl", mbit), track)

@@ -15,7 +15,8 @@ from scape_gasloc.simulate._time_to_loss import _ALL_REDUCE_ROUNDS, _GOSSIP_ROUN
 from scripts.bench import race
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Study
-from scripts.bench._race import curves, plan
+from scripts.bench._lib.tables import markdown
+from scripts.bench._race import curves, long, plan
 from scripts.bench._race.contestants import (
     BASELINE,
     BFLOAT16,
@@ -23,6 +24,8 @@ from scripts.bench._race.contestants import (
     CONTESTANTS,
     DOUBLED,
     OVERLAP,
+    STEADY,
+    UNTUNED,
     Contestant,
 )
 from scripts.bench._race.plan import EVEN, FREE, UNEVEN
@@ -116,7 +119,10 @@ def test_a_race_times_each_run_once_and_shows_the_fastest_variant_for_each_link(
         ({"contestants": ("x",)}, "must be among"),
         ({"optimizers": ("sgd",)}, "must be among"),
         ({"steps": 100}, "multiple of 30"),
+        ({"contestants": (STEADY,)}, "must be among"),
+        ({"curves": True, "long": True}, "one of them"),
         ({}, "Give --text"),
+        ({"long": True}, "Give --text"),
     ],
 )
 def test_invalid_settings_are_refused(tmp_path, settings, said):
@@ -193,3 +199,26 @@ def test_the_curves_take_the_best_variant_at_each_speed_and_end_one_run_each(tmp
     curves.time_all(track, field, path, settings.speeds, 15, turns=2)
     repeated = {run.contestant for run, _, _ in track.timed[5 * 3 + 4 :]}
     assert DILOCO in repeated and COMPRESS not in repeated
+
+
+def test_a_variant_with_one_run_gets_the_slope_of_those_with_two():
+    losses = [{1000: 3.1, 4000: 2.9}, {1000: 3.2}, {1000: 2.9}]
+    assert long.steps_to(3.0, losses) == pytest.approx([2000, 4000, 500])
+
+
+@pytest.mark.parametrize(("name", "secs"), [(UNTUNED, 120 + 16), (DILOCO, 120)])
+def test_only_the_warm_up_adds_its_bytes_to_the_time_of_steady_steps(tmp_path, name, secs):
+    steady = {"clock": [(x, 5 + 0.1 * x) for x in (30, 120, 150)], "bytes": 1000}
+    timed = Study[Run](tmp_path / "timings.jsonl", lambda run: steady)
+    study = Study[Run](tmp_path / "runs.jsonl", lambda run: {"bytes": 5000})
+    assert long._secs(study, timed, 2, Run(name, steps=1000), 1200) == pytest.approx(secs)
+
+
+def test_the_page_shows_the_long_race_that_follows_from_its_runs(tmp_path):
+    stored = RESULTS / "race_long"
+    for path in stored.glob("*.jsonl"):
+        shutil.copy(path, tmp_path)
+    race.main(race.Settings(tmp_path, speeds=(1,), long=True))
+    assert (table := (tmp_path / "tables.json").read_text()) == (stored / "tables.json").read_text()
+    page = (RESULTS.parent / "benchmarks/systems.md").read_text(encoding="utf-8")
+    assert markdown(json.loads(table)["long"]) in page

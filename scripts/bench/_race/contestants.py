@@ -107,3 +107,21 @@ CONTESTANTS["DiLoCo, plain rotation"] = CONTESTANTS["DiLoCo"]._replace(
     label="our DiLoCo in `int4`, plain rotation",
     form=f"{CONTESTANTS['DiLoCo'].form} --outer.random_signs False",
 )
+CHOICES = tuple(CONTESTANTS)
+# The others stand only in the long race.
+ADAMS, UNTUNED = "AdamS", "SCAPE, compensated"
+CONTESTANTS[ADAMS] = Contestant("dense AdamS", _STEPS)
+CONTESTANTS[UNTUNED] = Contestant(
+    "untuned SCAPE", f"{_STEPS} --optimizer.rule compensated --optimizer.density {1 / 128}"
+)
+# It is only timed. Its warm-up ends with the first step of a run of `long.PROBE_LINES` lines.
+STEADY = "SCAPE, compensated, steady"
+CONTESTANTS[STEADY] = Contestant(
+    "SCAPE after its warm-up", f"{CONTESTANTS[UNTUNED].form} --optimizer.density_warmup_fraction 0.002"
+)
+CONTESTANTS["DiLoCo, int2"] = CONTESTANTS["DiLoCo"]._replace(
+    label="our DiLoCo in `int2`", form=CONTESTANTS["DiLoCo"].form.replace("int4", "int2")
+)
+CONTESTANTS["onebit, sparse"] = CONTESTANTS["onebit"]._replace(
+    label="whitened `onebit` at density 0.25", form=f"{CONTESTANTS['onebit'].form} --optimizer.density 0.25"
+)
