@@ -56,7 +56,7 @@ class LocalProgram:
         value_specs: Sequence[PartitionSpec],
     ):
         self._step, self._mesh, self._axis_name = step.without_jit(), mesh, axis_name
-        self._state_specs, self.value_specs = list(state_specs), list(value_specs)
+        self._state_specs, self._value_specs = list(state_specs), list(value_specs)
         self._rows: Rows | None = None
         self.jaxpr: tuple[Jaxpr, int]
         self.how: list[Combination]
@@ -103,10 +103,9 @@ class LocalProgram:
     def _analyze(self, leaves: Sequence[Any], values: Sequence[Any]) -> Rows:
         name, workers = self._axis_name, self._mesh.shape[self._axis_name]
         state = [_struct_like(x, x.shape[1:], s[1:]) for x, s in zip(leaves, self._state_specs, strict=True)]
-        values = [_struct_like(x, x.shape, s) for x, s in zip(values, self.value_specs, strict=True)]
-        row_axes = [None] * len(state) + [
-            batch_axis(s, name) if name in axes_in(s) else None for s in self.value_specs
-        ]
+        values = [_struct_like(x, x.shape, s) for x, s in zip(values, self._value_specs, strict=True)]
+        of_values = [batch_axis(s, name) if name in axes_in(s) else None for s in self._value_specs]
+        row_axes = [None] * len(state) + of_values
         tracing = Tracing(self._step, (state, values), row_axes, {name: workers}, self._mesh.abstract_mesh)
         return Rows(tracing, row_axes, len(state), workers)
 
@@ -121,7 +120,7 @@ class LocalProgram:
             worker, leaves = lax.axis_index(name), drop_leading_axis(leaves)
             values = [
                 x if spec else per_worker_key(x, worker)
-                for x, spec in zip(values, self.value_specs, strict=True)
+                for x, spec in zip(values, self._value_specs, strict=True)
             ]
             self.jaxpr = _trace_alone(traced_once, name, consts, leaves, values), len(consts)
             leaves, result = traced_once(consts, leaves, values)
@@ -139,7 +138,7 @@ class LocalProgram:
             )
             return add_leading_axis(leaves), steps + 1, (statistics, others)
 
-        in_specs = (constant_specs(consts, (name,)), self._state_specs, per_worker, self.value_specs)
+        in_specs = (constant_specs(consts, (name,)), self._state_specs, per_worker, self._value_specs)
         mapped = shard_map_workers(
             on_worker, (name,), in_specs, (per_worker, per_worker, (PartitionSpec(), per_worker))
         )

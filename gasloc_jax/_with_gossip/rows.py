@@ -45,9 +45,8 @@ class Rows:
         def choose(x: Any, kind: Combination | None) -> Combination:
             if is_raw_key(x) or (is_key(x) and not x.shape):
                 return "first"
-            if x.shape == (1,) and not isinstance(
-                kind, int
-            ):  # loss[None] is the way to get each worker's value
+            # loss[None] is the way to get each worker's value.
+            if x.shape == (1,) and not isinstance(kind, int):
                 return 0
             return kind or (0 if x.shape else "mean")
 
@@ -64,7 +63,10 @@ class Rows:
         )
 
         def kind_of(x: Value, kind: Combination) -> Combination | None:
-            if x.axis is not None or (x in reduced and x not in gradients and kind != "first"):
+            is_statistic = kind == "sum" or (
+                x in reduced and kind != "first"
+            )  # the number of rows is a sum too
+            if x.axis is not None or (is_statistic and x not in gradients):
                 return kind
             return "first" if not x.aval.shape and not is_float(x) and x not in reduced else None
 

@@ -27,7 +27,8 @@ from scape_gasloc.train._overlap import EXTRA_STEPS
 
 ALONE = "alone"
 _FEWEST_ROUNDS = 10
-_DENSITIES = (0.1, 0.01)  # at which SCAPE's steps to the dense loss are measured
+_DENSITIES = (0.1, 0.01)
+_GROUP = 4  # workers, as in scripts/bench/gossip.py
 _TOO_LARGE = "does not fit"
 _DEFAULTS = dotted(Config())
 # What `finetune` would pick differently for another mesh or machine.
@@ -98,10 +99,15 @@ class Search:
         most = self.plan.config.run.steps // _FEWEST_ROUNDS
         lengths = [self.local_steps] if self.local_steps else [x for x in ROUND_LENGTHS if x <= most]
         # Between two workers, gossip is an all-reduce.
-        for outer in ("diloco", "gasloc")[: 1 + (nodes > 2)]:
+        outers: dict[str, Changes] = {
+            f"{x}_int4": {"outer.name": x} for x in ("diloco", "gasloc")[: 1 + (nodes > 2)]
+        }
+        if nodes >= 4 * _GROUP and nodes % _GROUP == 0:
+            outers["gasloc_groups"] = {"outer.name": "gasloc", "outer.group_size": _GROUP}
+        for label, outer in outers.items():
             for length in lengths:
-                rounds = {"outer.name": outer, "outer.payload_dtype": "int4", "outer.local_steps": length}
-                if not (runs := self._with_method(f"{outer}_int4", nodes, dense | rounds)):
+                rounds = outer | {"outer.payload_dtype": "int4", "outer.local_steps": length}
+                if not (runs := self._with_method(label, nodes, dense | rounds)):
                     break
                 yield from runs
 
@@ -155,6 +161,7 @@ def _method_name(config: Config, taken: Collection[str]) -> str:
     optimizer, outer = config.optimizer, config.outer
     if outer.name != "none":
         name = outer.name + f"_{outer.payload_dtype}" * (outer.payload_dtype != "float32")
+        name = "gasloc_groups" if outer.group_size > 1 else name
     else:
         name = optimizer.name + f"_d{optimizer.density:g}" * (optimizer.has_density and optimizer.density < 1)
         name += f"_{optimizer.bits}bit" * bool(optimizer.bits) + "_overlap" * optimizer.overlap

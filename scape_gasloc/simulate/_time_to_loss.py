@@ -72,6 +72,8 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
         measured = _TWO_WORKER_ROUNDS
     elif outer.name in _ALL_TO_ALL or outer.topology == "complete":
         measured = _ALL_REDUCE_ROUNDS
+    elif outer.group_size > 1:  # which end nearer to DiLoCo than to gossip, so this is cautious
+        measured = {n: (x + _GOSSIP_ROUNDS[n]) / 2 for n, x in _ALL_REDUCE_ROUNDS.items()}
     else:
         measured = _GOSSIP_ROUNDS
     lengths, factors = np.log(list(measured)), list(measured.values())

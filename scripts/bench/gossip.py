@@ -47,7 +47,7 @@ def _tuned(study: Study[Run], name: str) -> GroupRun:
         return GroupRun(**dataclasses.asdict(replace(choice, form=form).run()) | shape)
 
     choice = _START
-    for setting in ("outer_momentum", "rate", "outer_rate"):
+    for setting in ("outer_momentum", "rate"):
         ladder = [replace(choice, **{setting: x}) for x in LADDERS[setting]]
         choice = climb(choice, ladder, lambda x: study.loss(run(x)))
     return run(choice)

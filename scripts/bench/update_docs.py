@@ -134,6 +134,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "nodes_bytes": _stored_table("nodes", "bytes"),
     "curves": _stored_table("curves", "curves"),
     "race_adamw": _race_with_adamw,
+    "race_long": _stored_table("race_long", "long"),
     "torch_hook": _torch_hook,
     "memory": _memory,
     "largest": _stored_table(".", "largest", "memory.json"),

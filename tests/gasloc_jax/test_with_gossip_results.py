@@ -40,6 +40,7 @@ def with_metrics(state, x):
     metrics = {
         "mean": y.mean(),
         "count": (y > 0).sum(),
+        "rows": len(x),
         "sum": jnp.abs(y).sum() / 3,
         "max": jnp.stack([y.max(), 2 * x.max()]),
         "min": y.min().astype(jnp.bfloat16),

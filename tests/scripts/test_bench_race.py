@@ -15,7 +15,6 @@ from scape_gasloc.simulate._time_to_loss import _ALL_REDUCE_ROUNDS, _GOSSIP_ROUN
 from scripts.bench import race
 from scripts.bench._lib import journal
 from scripts.bench._lib.study import Study
-from scripts.bench._lib.tables import markdown
 from scripts.bench._race import curves, long, plan
 from scripts.bench._race.contestants import (
     BASELINE,
@@ -214,11 +213,9 @@ def test_only_the_warm_up_adds_its_bytes_to_the_time_of_steady_steps(tmp_path, n
     assert long._secs(study, timed, 2, Run(name, steps=1000), 1200) == pytest.approx(secs)
 
 
-def test_the_page_shows_the_long_race_that_follows_from_its_runs(tmp_path):
+def test_the_table_of_the_long_race_follows_from_its_runs(tmp_path):
     stored = RESULTS / "race_long"
     for path in stored.glob("*.jsonl"):
         shutil.copy(path, tmp_path)
     race.main(race.Settings(tmp_path, speeds=(1,), long=True))
-    assert (table := (tmp_path / "tables.json").read_text()) == (stored / "tables.json").read_text()
-    page = (RESULTS.parent / "benchmarks/systems.md").read_text(encoding="utf-8")
-    assert markdown(json.loads(table)["long"]) in page
+    assert (tmp_path / "tables.json").read_text() == (stored / "tables.json").read_text()

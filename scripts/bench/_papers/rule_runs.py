@@ -3,13 +3,14 @@
 The learning rate is tuned for dense AdamS, and SCAPE takes it unchanged. Each rival's is tuned for that rival.
 """
 
+import contextlib
 import dataclasses
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
 from scripts.bench._lib.english import on_grid, shrink_flags
-from scripts.bench._lib.study import Study, Table
+from scripts.bench._lib.study import Missing, Study, Table
 from scripts.bench._lib.tables import Row, byte_share
 from scripts.bench._lib.trainer import Command
 
@@ -130,11 +131,10 @@ def settings(study: Study[RuleRun]) -> Iterator[Row]:
         return {"setting": name, "learning rate": f"{dense.rate:g}", "gap": _gap(study, run, dense)}
 
     for name, (flags, workers, rate) in _SETTINGS.items():
-        dense = _dense(
-            study, setting=f"{flags} --mesh.data 1", rate=rate
-        )  # one worker gets the same loss sooner
-        on_workers = _dense_run(_STEPS, f"{flags} --mesh.data {workers}", dense.rate)
-        yield row(name, on_workers.but(_scape(_SPARSE)), dense)
+        with contextlib.suppress(Missing):
+            dense = _dense(study, setting=f"{flags} --mesh.data 1", rate=rate)  # the same loss, but sooner
+            on_workers = _dense_run(_STEPS, f"{flags} --mesh.data {workers}", dense.rate)
+            yield row(name, on_workers.but(_scape(_SPARSE)), dense)
     # The workers' mean gradient is still that of the whole text, so the best rate stays.
     dense = _dense_run(_STEPS, f"{_LLAMA} --bench.text_parts 8", _dense(study).rate)
     yield row("a kind of text for each worker", dense.but(_scape(_SPARSE)), dense)
