@@ -39,18 +39,15 @@ class GroupRun(Run):
 
 
 def _tuned(study: Study[Run], name: str) -> GroupRun:
-    """Returns a method's best run with the first seed."""
+    """Returns a method's run with its best outer momentum for the first seed. The inner rate falls as that rises."""
     form, size = _METHODS[name]
 
     def run(choice: Choice) -> GroupRun:
         shape = {"workers": _WORKERS, "local_steps": _LOCAL_STEPS, "steps": _STEPS, "group_size": size}
         return GroupRun(**dataclasses.asdict(replace(choice, form=form).run()) | shape)
 
-    choice = _START
-    for setting in ("outer_momentum", "rate"):
-        ladder = [replace(choice, **{setting: x}) for x in LADDERS[setting]]
-        choice = climb(choice, ladder, lambda x: study.loss(run(x)))
-    return run(choice)
+    ladder = [replace(_START, outer_momentum=x) for x in LADDERS["outer_momentum"]]
+    return run(climb(_START, ladder, lambda x: study.loss(run(x))))
 
 
 def groups(study: Study[Run]) -> Iterator[Row]:
@@ -77,7 +74,7 @@ class Settings:
     """A prepared text with 1,024 token ids. Without it only the tables are written."""
     parts: tuple[Literal["groups", "stalls"], ...] = ("groups", "stalls")
     """groups compares losses. stalls takes times, and needs an idle machine."""
-    processes: tuple[int, ...] = (4, 8)
+    processes: tuple[int, ...] = (4,)
     """Numbers of processes that stall."""
 
 

@@ -82,6 +82,9 @@ def _in_rounds(
 
 
 _gossip = functools.partial(_in_rounds, topology=gasloc_jax.random_pairs())
+# With the DiLoCo paper's step, since the studies name theirs, and a default may change.
+_gasloc = functools.partial(gasloc_jax.gasloc, optax.sgd(0.7, 0.9, nesterov=True))
+_diloco = functools.partial(gasloc_jax.diloco, 0.7, 0.9)
 _PAYLOADS: dict[str, Any] = {f"int{bits}": f"int{bits}" for bits in (8, 4, 2, 1)}
 _PAYLOADS[PLAIN_INT4] = gasloc_jax.make_payload("int4", random_signs=False)
 METHODS: dict[str, Callable[..., list[list[float]]]] = {
@@ -97,19 +100,17 @@ METHODS: dict[str, Callable[..., list[list[float]]]] = {
     "whiten": functools.partial(_in_steps, name="adamw", whiten=True),
     "compress": functools.partial(_in_steps, name="adamw", bits=2),
     "overlap": functools.partial(_in_steps, name="adamw", overlap=True),
-    "diloco": functools.partial(_in_rounds, gasloc_jax.diloco),
+    "diloco": functools.partial(_in_rounds, _diloco),
     **{
         name: functools.partial(_gossip, getattr(gasloc_jax, name))
-        for name in ("gasloc", "local_dadam", "local_gossip", "noloco")
+        for name in ("local_dadam", "local_gossip", "noloco")
     },
-    "groups": functools.partial(_gossip, gasloc_jax.gasloc, group_size=2),
-    "spice": functools.partial(_gossip, gasloc_jax.gasloc, payload_density=0.25),
+    "gasloc": functools.partial(_gossip, _gasloc),
+    "groups": functools.partial(_gossip, _gasloc, group_size=2),
+    "spice": functools.partial(_gossip, _gasloc, payload_density=0.25),
+    **{f"gossip in {x}": functools.partial(_gossip, _gasloc, payload_dtype=x) for x in ("int8", "int4")},
     **{
-        f"gossip in {x}": functools.partial(_gossip, gasloc_jax.gasloc, payload_dtype=x)
-        for x in ("int8", "int4")
-    },
-    **{
-        f"all-reduce in {name}": functools.partial(_in_rounds, gasloc_jax.diloco, payload_dtype=payload)
+        f"all-reduce in {name}": functools.partial(_in_rounds, _diloco, payload_dtype=payload)
         for name, payload in _PAYLOADS.items()
     },
     "uneven steps": lambda: spread_steps(6, 6, [6, 3, 2])[:2].tolist(),

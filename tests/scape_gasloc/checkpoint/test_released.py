@@ -107,6 +107,8 @@ def test_a_run_of_each_format_opens_whole(commit, name, tmp_path, monkeypatch):
     same_meaning = {"run.folder": str(folder), "optimizer.payload_dtype": "auto"}
     if config.optimizer.name != "scape":
         same_meaning["optimizer.rule"] = "compensated"
+    if config.optimizer.name == "onebit":  # whose limit was each worker's
+        same_meaning["optimizer.clip_norm"] = 1 / config.mesh.data**0.5
     assert {key: loaded[key] for key in settings} == settings | same_meaning
     with Checkpoints(folder) as checkpoints:
         state = restore(build(config), checkpoints)

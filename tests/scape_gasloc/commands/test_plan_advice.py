@@ -135,3 +135,12 @@ def test_the_compensated_rule_has_its_measured_factors(steps, density, factor):
         f"--config tiny --optimizer.rule compensated --optimizer.density {density}".split()
     )[0]
     assert steps_to_loss(config, steps) == round(factor * steps)
+
+
+@long
+def test_many_nodes_get_groups_as_a_candidate_which_sends_what_int4_does():
+    run = "--config llama134m --workers 16 --nodes 16 --device h100 --bandwidth 100mbit --local-steps 30"
+    by_name = {x.name: x for x in candidates_of(run)[1]}
+    groups, pairs = by_name["gasloc_groups"], by_name["gasloc_int4"]
+    assert groups.config.outer.group_size == 4 and groups.config.run.steps < pairs.config.run.steps
+    assert groups.step.step_secs == pytest.approx(pairs.step.step_secs, rel=0.05)

@@ -100,7 +100,7 @@ def test_times_since_the_last_choice_go_through_a_checkpoint():
         assert pace.add(number, counts, 0.4, 0.1 + number) is None
     resumed.set_state(pace.get_state())
     assert resumed.get_state() == pace.get_state() and len(pace.get_state()["timed_rounds"]) == 3
-    assert resumed.line() == {} and pace.line()["exchange_secs"] == dict.fromkeys(range(4), 3.1)
+    assert resumed.line() == {} and pace.line()["exchange_secs"] == {0: 3.1}
     measured = []
     resumed.choose = lambda rounds, secs: measured.append((rounds, secs[0, :, 1].tolist()))
     for number in range(4, 7):
