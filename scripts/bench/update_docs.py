@@ -130,6 +130,8 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "compress_overlap": _stored_table("compress", "overlap"),
     "whitening": _stored_table("whitening", "methods"),
     "rounds": _stored_table("whitening", "rounds"),
+    "outer_step": _stored_table("whitening", "outer_step"),
+    "groups": _stored_table("gossip", "groups"),
     "finetune": _stored_table("finetune", "methods"),
     "nodes_bytes": _stored_table("nodes", "bytes"),
     "curves": _stored_table("curves", "curves"),

@@ -98,7 +98,7 @@ def test_streaming_matches_reference(name):
         workers.round(gradient_of(batches), matrix, steps)
         for got, want in ((state.params, workers.params), (state.anchor, workers.anchors)):
             assert_close(on_host(got), stacked(want), "params", terms=t + 1, dtype=jnp.float32)
-    assert round._programs["round"]._cache_size() == 1
+    assert {x._cache_size() for x in round._programs.values()} == {1}
     assert np.asarray(state.outer.round).reshape(4, count).sum(1).tolist() == [10] * 4
 
 

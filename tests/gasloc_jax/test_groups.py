@@ -79,7 +79,7 @@ def test_groups_send_no_more_than_int4(size):
 def test_the_bytes_are_those_of_the_compiled_round_which_connects_two_groups_at_most():
     run, params = round_of(gj.make_mesh(8), 4), {"w": draw(300, 300), "b": draw(7)}
     lowered = run.lower(run.init(params), run.place(draw(8, 1, 1, 300, 300)))
-    assert gj.traffic(lowered).total == run.wire_bytes(params)
+    assert gj.traffic(lowered.compile())["worker"] == run.wire_bytes(params)
     assert np.count_nonzero(gj.gasloc(group_size=4).pool(32).matrix(0), axis=1).max() == 8
 
 

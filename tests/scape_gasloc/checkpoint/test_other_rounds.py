@@ -43,7 +43,7 @@ def runs(tmp_path):
 
 
 def test_the_library_does_not_repeat_the_trainers_warning(runs, recwarn):
-    setup, _ = runs({"outer.learning_rate": 1.35})
+    setup, _ = runs({"outer.learning_rate": 1.43})
     assert growth_warning(setup.config) and not recwarn
 
 
