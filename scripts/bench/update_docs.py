@@ -132,6 +132,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "rounds": _stored_table("whitening", "rounds"),
     "outer_step": _stored_table("whitening", "outer_step"),
     "groups": _stored_table("gossip", "groups"),
+    "stalls": _stored_table("gossip", "stalls"),
     "finetune": _stored_table("finetune", "methods"),
     "nodes_bytes": _stored_table("nodes", "bytes"),
     "curves": _stored_table("curves", "curves"),
