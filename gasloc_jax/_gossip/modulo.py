@@ -116,7 +116,7 @@ def rotate(tree: PyTree, round: Scalar) -> Rotated:
 
     def chunks_of(x: jax.Array) -> jax.Array:
         shape = chunk_shape(x.size)
-        return lax.pad(x, 0.0, [(0, math.prod(shape) - x.size, 0)]).reshape(shape)
+        return lax.pad(x, np.float32(0), [(0, math.prod(shape) - x.size, 0)]).reshape(shape)
 
     bundles = [_concatenate([chunks_of(leaves[i]) for i in bundle]) for bundle in _bundles(leaves)]
     chunks = [_transform(x * signs[None, : x.shape[1]]) for x in bundles]
