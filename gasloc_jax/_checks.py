@@ -18,8 +18,8 @@ _DECAYS = ("momentum", "gamma", "decay", "payload_decay", "b1", "b2", "b3")
 
 
 def check_rate(name: str, value: Any, hint: str) -> None:
-    """Raises ValueError unless `value` is a finite number >= 0, a schedule or None."""
-    if value is not None and not callable(value):
+    """Raises ValueError unless `value` is a finite number >= 0 or a schedule."""
+    if not callable(value):
         check_number(name, value, "a finite number >= 0", lambda x: 0 <= x < math.inf, hint)
 
 
@@ -31,9 +31,7 @@ def check_transformation(name: str, value: object, example: str) -> None:
 
 
 def check_momentum(name: str, value: Any) -> None:
-    """Raises ValueError unless `value` is in [0, 1) or None."""
-    if value is None:
-        return
+    """Raises ValueError unless `value` is in [0, 1)."""
     if isinstance(value, jax.Array) and not isinstance(value, jax.core.Tracer):
         _check_not_rounded(name, value.addressable_data(0))
     check_number(name, value, "in [0, 1)", lambda x: 0 <= x < 1, "Use 0 for none; typical: 0.5.")

@@ -102,9 +102,8 @@ def _defaults_that_format_3_implied(stored: Mapping[str, Any]) -> dict[str, Any]
         and isinstance(limit, int | float)
         and isinstance(workers, int)
     ):
-        implied["optimizer.clip_norm"] = (
-            limit / max(workers, 1) ** 0.5
-        )  # it was each worker's, and is now their mean's
+        # The limit was each worker's, and is now their mean's.
+        implied["optimizer.clip_norm"] = limit / max(workers, 1) ** 0.5
     return implied | ({"optimizer.payload_dtype": "auto"} if is_default else {})
 
 

@@ -47,8 +47,10 @@ def diloco(
       >>> import jax.numpy as jnp, gasloc_jax
       >>> state = gasloc_jax.diloco().init({"w": jnp.ones(3)})
     """
-    check_rate("learning_rate", learning_rate, "Typical: 0.7.")
-    check_momentum("momentum", momentum)
+    if learning_rate is not None:
+        check_rate("learning_rate", learning_rate, "Typical: 0.7.")
+    if momentum is not None:
+        check_momentum("momentum", momentum)
     mixer = make_mixer(complete(), axis_name, payload_dtype, payload_block_size, island_axis)
     return make_gossip_optimizer(nesterov_sgd(mixer, learning_rate, momentum), mixer)
 
@@ -225,7 +227,8 @@ def noloco(
     """
     for name, value in (("learning_rate", learning_rate), ("pull", pull)):
         check_rate(name, value, "Typical: 0.7.")
-    check_momentum("momentum", momentum)
+    if momentum is not None:
+        check_momentum("momentum", momentum)
     mixer = make_mixer(topology, axis_name, payload_dtype, payload_block_size, island_axis, averages=False)
 
     def recursion(mu: float, k: Any) -> Recursion:

@@ -208,8 +208,10 @@ def nesterov_gossip(
       >>> tx = gasloc_jax.nesterov_gossip(momentum="local")
       >>> state = tx.init({"w": jnp.ones(3)})
     """
-    check_rate("learning_rate", learning_rate, "Typical: 0.7.")
-    check_momentum("gamma", gamma)
+    if learning_rate is not None:
+        check_rate("learning_rate", learning_rate, "Typical: 0.7.")
+    if gamma is not None:
+        check_momentum("gamma", gamma)
     check_one_of("momentum", momentum, ("mixed", "local"))
     mixer = make_mixer(
         topology, axis_name, payload_dtype, payload_block_size, island_axis, averages=momentum == "mixed"

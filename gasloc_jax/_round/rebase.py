@@ -61,7 +61,8 @@ def rebase(worker: WorkerRound, state: RoundState, before: Params) -> RoundState
     # DiLoCo averages only pseudo-gradients, so its anchors must stay equal. Behind optax's wrappers only they can tell.
     outer, workers = worker.outer, len(state.round)
     may_average = not isinstance(outer, OuterOptimizer) or outer.pool(workers).all_reduce
-    if may_average and not _differ(state.params, before):  # which would make gossiping workers wait for all
+    # Gossip skips the comparison, which is a collective over all workers.
+    if may_average and not _differ(state.params, before):
         return state
     new_anchor = _shift(anchor, before, state.params)
     if state.anchor is not None and may_average and _is_replicated(anchor) and not _is_replicated(new_anchor):

@@ -78,6 +78,7 @@ class LocalProgram:
     def _run(self, *args: Any) -> Any:
         """Runs the step as it is, or else its trace without the workers' axis and with each worker's random numbers."""
         rows = self._rows = self._rows or self._analyze(args[0], args[2])
+        draws = rows.shared_draws()
         direct = jax.jit(lambda: self._map(lambda _, *args: self._step(*args), [], *args), inline=True)
         try:
             _check_annotations(direct.trace().jaxpr.jaxpr, self._axis_name)
@@ -87,11 +88,11 @@ class LocalProgram:
             # A shard_map that was given the global mesh has the right body only for the global batch.
             program = rows.part or _whole_program(rows, error)
         else:
-            if not rows.shared_draws() or rows.part is None:
+            if not draws or rows.part is None:
                 return direct()
             program = rows.part
         _check_no_outer_references(program.trace.written)
-        results, draws = jax.tree.structure(program.trace.like), rows.shared_draws()
+        results = jax.tree.structure(program.trace.like)
 
         def take(*args: Any) -> Any:
             return results.unflatten(

@@ -63,9 +63,8 @@ class Rows:
         )
 
         def kind_of(x: Value, kind: Combination) -> Combination | None:
-            is_statistic = kind == "sum" or (
-                x in reduced and kind != "first"
-            )  # the number of rows is a sum too
+            # The number of rows is a sum too.
+            is_statistic = kind == "sum" or (x in reduced and kind != "first")
             if x.axis is not None or (is_statistic and x not in gradients):
                 return kind
             return "first" if not x.aval.shape and not is_float(x) and x not in reduced else None

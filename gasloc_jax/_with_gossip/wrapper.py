@@ -94,7 +94,7 @@ class _Program(NamedTuple):
     jitted: Any
     shardings: list[NamedSharding]
     constant: set[int]
-    how: Sequence[Combination] = ()
+    how: Sequence[Combination] = ()  # for each leaf of the results
 
     def arguments(self, leaves: list[Any], steps: jax.Array, values: list[Any]) -> tuple[Any, ...]:
         donated = {i: x for i, x in enumerate(leaves) if i not in self.constant}
@@ -184,8 +184,7 @@ class GossipStep:
         if (count + 1) % self._local_steps == 0:
             leaves, gossip = manager.exchange(leaves, gossip)
         manager.remember(leaves, gossip, count + 1)
-        kinds = sorted(program.how, key=lambda x: isinstance(x, int))  # the statistics come first
-        self._statistics.remember(jax.tree.leaves(results), kinds)
+        self._statistics.remember(jax.tree.leaves(results), program.how)
         return assemble_result(results, manager.write_back(args[: manager.count], structure, leaves, gossip))
 
     def all_reduce(self, results: PyTree) -> Any:
@@ -314,4 +313,5 @@ class GossipStep:
         local, program, results = trace_first_that_fits(trace, choices, names)
         if constant := unreturned_arrays(step.structure, results):
             program = program._replace(jitted=local.jit(constant), constant=constant)
-        return program._replace(how=local.how), manager.find_roles(*local.jaxpr)
+        how = sorted(local.how, key=lambda x: isinstance(x, int))  # the statistics come first
+        return program._replace(how=how), manager.find_roles(*local.jaxpr)

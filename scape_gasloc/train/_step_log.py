@@ -83,9 +83,8 @@ class RunLog:
         self._paused_secs = 0.0
         self._seen_done: dict[int, float] = {}  # when steps in flight were found complete
         self.health = self._newest_health = Health(skipped, start_step)
-        self._health_ahead: collections.deque[tuple[int, Health]] = (
-            collections.deque()
-        )  # by its window's advances
+        # Each entry has the number of its window's advances.
+        self._health_ahead: collections.deque[tuple[int, Health]] = collections.deque()
         self._began = time.perf_counter()
         # Each of these is a completed step, the time of its end, and the tokens until then.
         self._start: tuple[int, float, int] = (start_step, self._began, 0)

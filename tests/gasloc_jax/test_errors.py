@@ -55,6 +55,7 @@ def run(steps: Any = 2, change: Any = lambda batches: batches, **options: Any) -
     "learning_rate must be a finite number >= 0, got '0.7'": lambda: gj.diloco("0.7"),
     "learning_rate must be a finite number >= 0, got True": lambda: gj.diloco(True),
     "pull must be a finite number >= 0, got -1.0. Typical: 0.7.": lambda: gj.noloco(pull=-1.0),
+    "pull must be a finite number >= 0, got None. Typical: 0.7.": lambda: gj.noloco(pull=None),
     "gamma must be in [0, 1), got 1.0. Use 0 for none; typical": lambda: gj.nesterov_gossip(gamma=1.0),
     "momentum must be in [0, 1), got -0.1": lambda: gj.noloco(momentum=-0.1),
     "momentum must be one of ('mixed', 'local'), got 'both'. Use 'mixed'": lambda: gj.nesterov_gossip(momentum="both"),

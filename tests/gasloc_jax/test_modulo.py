@@ -12,6 +12,7 @@ import pytest
 import gasloc_jax as gj
 from gasloc_jax import plain
 from gasloc_jax._gossip import modulo
+from gasloc_jax._outer.base import stability_of
 from tests.gasloc_jax.side_by_side import hadamard, make_mesh
 from tests.gasloc_jax.test_mix import TOPOLOGIES, by_matrix, sent_bytes
 from tests.helpers import assert_bit_equal
@@ -158,8 +159,10 @@ def test_the_stability_check_includes_the_quantization_noise():
     """This outer step is stable with exact messages, but not in four bits."""
     outer = gj.gasloc(optax.sgd(1.975), axis_name="worker", payload_dtype="int4")
     params = workers_apart(4, shapes={"w": (16384,)})["w"]
-    with pytest.warns(UserWarning, match="unstable"):
-        state = jax.vmap(outer.init, axis_name="worker")(params)
+    with pytest.raises(ValueError, match="unstable"):
+        jax.vmap(outer.init, axis_name="worker")(params)
+    stability_of(outer).checked.add(4)  # to see that it does diverge
+    state = jax.vmap(outer.init, axis_name="worker")(params)
     update, first = jax.jit(jax.vmap(outer.update, axis_name="worker")), params.var(0).sum()
     for _ in range(60):
         updates, state = update(np.zeros_like(params), state, params)

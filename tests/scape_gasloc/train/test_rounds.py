@@ -265,7 +265,8 @@ def test_resume_with_another_outer_optimizer_is_refused(whole, changes, message)
 def test_scape_trains_inside_islands(corpus, tmp_path):
     """Two islands of two devices: SCAPE over `data`, GASLoC over `worker`, by the settings alone."""
     config = in_rounds(
-        corpus, optimizer__name="scape", mesh__worker=2, mesh__data=2, run__steps=4, data__accumulate=2,
+        corpus, optimizer__name="scape", optimizer__rule="paper", mesh__worker=2, mesh__data=2, run__steps=4,
+        data__accumulate=2,
     )  # fmt: skip
     setup = build(config)
     outcome, records, told = train_in(setup, tmp_path / "run")
