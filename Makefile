@@ -1,5 +1,5 @@
 # Every target sets up what it needs, a virtual environment of its own with the pinned versions.
-# Needs make and Python >= 3.11.
+# Needs make and Python 3.14.
 
 VENV ?= .venv
 PY = $(VENV)/bin/python
@@ -18,41 +18,13 @@ SITE ?= build/docs
 CHOICE = -m "not long"
 IS_QUICK = $(findstring not long,$(CHOICE))
 
-# The first Python >= 3.11 that can make a virtual environment. Another one: make PYTHON=/path/to/python3
-CAN_USE = import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))
-ifndef PYTHON
-PYTHON := $(shell for p in python3 python3.11 python3.12 python3.13 python3.14 python; do \
-	"$$p" -c '$(CAN_USE)' >/dev/null 2>&1 && { command -v "$$p"; break; }; done)
-endif
-
-# The second supported JAX line, where the first Python has the older one. A pyenv shim can be on PATH and refuse to run.
-NEXT_PYTHON = $(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info >= (3, 12))' && \
-	for p in python3.13 python3.12 python3.14 "$$HOME"/.pyenv/versions/3.13*/bin/python \
-	"$$HOME"/.pyenv/versions/3.1[24]*/bin/python; do \
-	"$$p" -c 'import sys, venv, ensurepip; sys.exit(not (3, 12) <= sys.version_info[:2] <= (3, 14))' >/dev/null 2>&1 && \
-	{ command -v "$$p"; break; }; done)
-# What its API could break: the optimizers' contract, types under shard_map, the kernels, the code of the README, and
-# the private names that hosts and the checks of a user's step need.
-NEXT_TESTS = tests/scape_jax/test_check_vma.py tests/pallas_kernels/test_dispatch.py tests/pallas_kernels/test_verify.py \
-	tests/test_project.py tests/test_readme.py::test_first_script_trains tests/scape_jax/test_meshes.py \
-	tests/scape_jax/test_global_loss.py::test_references_are_read_and_written \
-	tests/scape_jax/test_global_loss.py::test_random_losses_equal_jax \
-	tests/scape_jax/test_shared_devices.py::test_shared_devices_match_separate_devices \
-	tests/scape_jax/test_gradient_audit.py::test_reading_gradients_is_refused_even_after_the_update \
-	tests/pallas_kernels/test_decoder_kernels.py::test_kernels_work_under_jax_transformations \
-	tests/scape_jax/test_diagnostics.py::test_unsupported_use_is_refused_with_advice \
-	tests/scape_jax/test_diagnostics.py::test_out_shardings_that_replicate_the_state_are_refused \
-	tests/gasloc_jax/test_with_gossip_selection.py::test_an_array_is_trained_only_by_a_gradient_of_its_own \
-	$(if $(IS_QUICK),,$(NEXT_LONG_TESTS))
-NEXT_LONG_TESTS = tests/test_examples.py::test_the_mixture_of_experts_trains_and_sends_little \
-	tests/scape_jax/test_contract.py tests/scape_jax/test_backends.py \
-	tests/scape_jax/test_whiten_workers.py tests/scape_jax/test_check.py tests/scape_jax/test_global_loss.py tests/scape_jax/test_loss_shard_map.py tests/scape_jax/test_overlap.py \
-	tests/scape_jax/test_gradient_audit.py tests/scape_jax/test_compat.py tests/scape_jax/test_diagnostics.py::test_a_state_that_pmap_does_not_map_is_refused \
-	tests/gasloc_jax/test_with_gossip_selection.py tests/gasloc_jax/test_recovery.py \
-	tests/scape_gasloc/distributed/test_hosts.py::test_scape_trains_and_resumes_on_hosts_with_their_own_homes
+# Makes the environments. Another one: make PYTHON=/path/to/python3
+PYTHON ?= python$(shell cat .python-version)
+# The libraries need no Grain, so `make test-libraries` takes the newest Python.
+NEWEST_PYTHON ?= $(firstword $(shell env -u PYENV_VERSION sh -c 'cd / && python3.15 -c "import sys; print(sys.executable)"' 2>/dev/null) $(PYTHON))
 
 .NOTPARALLEL:
-.PHONY: help demo dev test test-all test-weekly test-faults test-next test-gpu-stub test-newest test-oldest test-libraries test-torch test-notebooks lint format docs sphinx ecosystem gpu-compile triton s3-server tunix \
+.PHONY: help demo dev test test-all test-weekly test-faults test-gpu-stub test-newest test-oldest test-libraries test-torch test-notebooks lint format docs sphinx ecosystem gpu-compile triton s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
@@ -73,7 +45,7 @@ help:
 	@echo "make ecosystem    install transformers, torch and lm-eval for the tests that compare with them"
 	@echo "make gpu-compile  fetch the GPU compiler and Triton for the tests of kernels (1 GB, no GPU needed)"
 	@echo "make s3-server    fetch SeaweedFS for the tests of buckets (needs micromamba, mamba or conda)"
-	@echo "make example-tunix  train with Tunix's trainer and compress, in an environment of its own (1.5 GB, Python >= 3.12)"
+	@echo "make example-tunix  train with Tunix's trainer and compress, in an environment of its own (1.5 GB)"
 	@echo "make example-maxtext  the same with MaxText, after examples/maxtext.patch"
 	@echo "make clean   remove environments and caches; runs/ is kept"
 
@@ -105,19 +77,19 @@ test: $(VENV)/.installed-test $(if $(filter Linux,$(shell uname)),triton)
 	$(PYTEST) $(CHOICE) $(PYTEST_FLAGS) $(TESTS)
 
 # Each job is one environment. make goes on after a failure, and names the failed jobs at its end.
-JOBS ?= main $(if $(filter tests,$(TESTS)),next next-stub oldest libraries torch notebooks)
+JOBS ?= main $(if $(filter tests,$(TESTS)),stub oldest libraries torch notebooks)
 WHOLE = CHOICE='-m "not weekly"'
 REPORT = PYTEST_FLAGS='--junitxml=$(CURDIR)/.test-all/$@.xml --durations=20 $(subst ','\'',$(PYTEST_FLAGS))'
-# The long files come first, so that all cores are busy to the end. Other jobs have the notebooks and the rest of the stub.
-MAIN_TESTS = tests/gpu_compile tests/gpu_stub/test_first_run.py tests/gpu_stub/test_kernels.py tests/scripts \
-	$(wildcard tests/test_*.py) tests/scape_gasloc tests/scape_jax tests/gasloc_jax tests/pallas_kernels tests/common
+# The long files come first, so that all cores are busy to the end. Other jobs have the notebooks and the stub.
+MAIN_TESTS = tests/gpu_compile tests/scripts $(wildcard tests/test_*.py) \
+	tests/scape_gasloc tests/scape_jax tests/gasloc_jax tests/pallas_kernels tests/common
 test-all:
 	@$(MAKE) --keep-going $(addprefix job-,$(JOBS))
 job-main: dev ecosystem gpu-compile s3-server sphinx
 	$(MAKE) test $(WHOLE) $(REPORT) TESTS="$(if $(filter tests,$(TESTS)),$(MAIN_TESTS),$(TESTS))"
-job-next job-notebooks:
-	$(MAKE) $(@:job-%=test-%) $(WHOLE) $(REPORT)
-job-next-stub:
+job-notebooks:
+	$(MAKE) test-notebooks $(WHOLE) $(REPORT)
+job-stub:
 	$(MAKE) test-gpu-stub $(WHOLE) $(REPORT)
 job-oldest job-torch:
 	$(MAKE) $(@:job-%=test-%) $(REPORT)
@@ -134,20 +106,16 @@ test-faults: gpu-compile s3-server
 
 dev: $(VENV)/.installed-dev
 
-test-next:
-	@test -n "$(NEXT_PYTHON)" || echo "The second JAX line is not tested: $(PYTHON) has it, or no Python >= 3.12 was found."
-	$(if $(NEXT_PYTHON),$(MAKE) test VENV=.venv-next PYTHON="$(NEXT_PYTHON)" TESTS="$(NEXT_TESTS)")
-
-# On JAX 0.12 wherever there is a Python for it. With another CHOICE it takes all files of the stub.
+# With another CHOICE it takes all files of the stub.
 STUB_TESTS = $(if $(IS_QUICK),TESTS=tests/gpu_stub/test_first_run.py CHOICE=,TESTS=tests/gpu_stub)
 test-gpu-stub:
-	$(MAKE) gpu-compile test $(if $(NEXT_PYTHON),VENV=.venv-next PYTHON="$(NEXT_PYTHON)") $(STUB_TESTS)
+	$(MAKE) gpu-compile test $(STUB_TESTS)
 
 # What a user gets today: the newest versions that pyproject.toml admits, not the pinned ones. It runs in the environment's
 # folder, so that the installed package is imported. The two processes start twice, to load their programs from the cache.
 TWO_PROCESSES = timeout -k 10 900 bin/scape-gasloc launch --workers 2 -- bin/scape-gasloc train
 test-newest:
-	"$(or $(NEXT_PYTHON),$(PYTHON))" -m venv --clear .venv-newest
+	"$(PYTHON)" -m venv --clear .venv-newest
 	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check --no-input .
 	cd .venv-newest && bin/python -m pip list --disable-pip-version-check | grep -E '^(jax|flax|optax|orbax)' && \
 		bin/scape-gasloc train --config tiny --run.steps 2 --data.cache data && \
@@ -201,7 +169,7 @@ test-libraries: .venv-libraries/.has-$(shell echo '$(JAX)' | tr -cd 'a-z0-9.')
 		$(subst $(PY),bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(LIBRARY_TESTS)
 	$(subst $(PY),.venv-libraries/bin/python,$(PYTEST)) $(PYTEST_FLAGS) $(LIBRARY_WHOLE_TESTS)
 .venv-libraries/.has-%: libraries/pyproject.toml constraints.txt
-	"$(or $(NEXT_PYTHON),$(PYTHON))" -m venv --clear $(@D)
+	"$(NEWEST_PYTHON)" -m venv --clear $(@D)
 	$(LIBRARY_PIP) install --quiet "$(JAX)"
 	$(LIBRARY_PIP) freeze > $(@D)/before.txt
 	$(LIBRARY_PIP) install --quiet ./libraries
@@ -280,24 +248,19 @@ s3-server:
 	@[ -x .s3-server/bin/weed ] || command -v weed >/dev/null || echo "Buckets are not tested: that needs micromamba, mamba or conda."
 
 # Other people's trainers, each beside this package in an environment of its own: they need other versions than ours.
-TRAINER_PYTHON = $(or $(NEXT_PYTHON),$(shell "$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 12))' && echo "$(PYTHON)"))
 TRAINER_INSTALL = $(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-input --no-compile
 tunix: .venv-tunix/.complete
 .venv-tunix/.complete: pyproject.toml examples/tunix-constraints.txt
-	@python="$(TRAINER_PYTHON)"; [ -n "$$python" ] || { echo "Tunix is not installed: no Python >= 3.12 was found."; exit 0; }; \
-	echo "Installing google-tunix and scape-gasloc into $(@D)" && \
-	{ [ -x $(@D)/bin/pip ] || "$$python" -m venv --clear $(@D); } && \
-	$(TRAINER_INSTALL) -c examples/tunix-constraints.txt pip setuptools wheel && \
-	$(TRAINER_INSTALL) -c examples/tunix-constraints.txt --no-build-isolation google-tunix -e . && \
-	touch "$@"
+	"$(PYTHON)" -m venv --clear $(@D)
+	$(TRAINER_INSTALL) -c examples/tunix-constraints.txt pip setuptools wheel
+	$(TRAINER_INSTALL) -c examples/tunix-constraints.txt --no-build-isolation google-tunix -e .
+	@touch "$@"
 
 example-tunix: tunix
-	@test -e .venv-tunix/.complete
 	.venv-tunix/bin/python examples/tunix_trainer.py
 
 .venv-maxtext/.complete: examples/maxtext-requirements.txt examples/maxtext.patch
-	@test -n "$(TRAINER_PYTHON)" || { echo "MaxText needs Python >= 3.12, and none was found." >&2; exit 1; }
-	"$(TRAINER_PYTHON)" -m venv --clear $(@D)
+	"$(PYTHON)" -m venv --clear $(@D)
 	$(TRAINER_INSTALL) --no-deps -r examples/maxtext-requirements.txt
 	$(TRAINER_INSTALL) --no-deps --no-build-isolation -e .
 	patch -p1 -d $(@D)/lib/python3*/site-packages < examples/maxtext.patch
@@ -319,11 +282,9 @@ example-maxtext: .venv-maxtext/.complete
 # The stamp is younger than what it was made from, so the install runs again only when a dependency changes.
 # Without build isolation the pinned setuptools builds the package; an isolated build would fetch any version.
 $(VENV)/.installed-%: pyproject.toml constraints.txt
-	@test -n "$(PYTHON)" || { echo "No Python 3.11 to 3.14 with venv was found on PATH." \
-		"Install one (Debian: python3 and python3-venv) or name it: make PYTHON=/path/to/python3" >&2; exit 1; }
-	@"$(PYTHON)" -c '$(CAN_USE)' || \
-		{ echo "PYTHON=$(PYTHON) must be Python 3.11 to 3.14 and have venv." >&2; exit 1; }
-	@$(PY) -m pip --version >/dev/null 2>&1 || \
+	@"$(PYTHON)" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 14))' || \
+		{ echo "$(PYTHON) must be Python 3.14, with venv. Install it, or name it: make PYTHON=/path/to/python3" >&2; exit 1; }
+	@$(PY) -c 'import sys, pip; sys.exit(sys.version_info < (3, 14))' 2>/dev/null || \
 		{ echo "Making $(VENV) with $(PYTHON)"; "$(PYTHON)" -m venv --clear "$(VENV)"; }
 	@echo "Installing scape-gasloc[$*] into $(VENV)"
 	@$(PIP_INSTALL) pip setuptools wheel
@@ -331,6 +292,6 @@ $(VENV)/.installed-%: pyproject.toml constraints.txt
 	@touch "$@"
 
 clean:
-	rm -rf .venv .venv-docs .venv-next .venv-newest .venv-oldest .venv-libraries .venv-tunix .venv-maxtext .gpu-compile \
+	rm -rf .venv .venv-docs .venv-newest .venv-oldest .venv-libraries .venv-tunix .venv-maxtext .gpu-compile \
 		.venv-torch .venv-notebook .s3-server build libraries/build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .test-all .test-cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,14 +1,12 @@
 """Walks a jaxpr with a custom rule for its equations, to analyze it or to evaluate it with changes."""
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
-Value = TypeVar("Value")
 
-
-def interpret(
+def interpret[Value](
     jaxpr: Jaxpr,
     inputs: Sequence[Value],
     evaluate: Callable[[int, JaxprEqn, list[Value]], Sequence[Value]],

@@ -33,7 +33,7 @@ class Unpickler(pickle.Unpickler):
         """Returns the stored class, or else the class of that name in the same package."""
         try:
             return super().find_class(module, name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             for package in _PACKAGES.get(module.partition(".")[0], ()):
                 importlib.import_module(package)
                 for path, loaded in list(sys.modules.items()):

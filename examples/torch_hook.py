@@ -264,7 +264,7 @@ def _timeout(group: Any, device: torch.device) -> Any:
     known: Any = group or dist.group.WORLD  # the types of torch lack these attributes
     try:
         return known._get_backend(device).options._timeout
-    except (AttributeError, RuntimeError):  # not every backend has options
+    except AttributeError, RuntimeError:  # not every backend has options
         return known.get_group_store().timeout  # the same, unless the program made its own store
 
 

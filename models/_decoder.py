@@ -4,8 +4,6 @@ Sources: Radford et al. 2019 (GPT-2); Touvron et al. 2023 (Llama). Stacking one 
 leading axis keeps compile time independent of depth.
 """
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 from flax import nnx

@@ -1,7 +1,5 @@
 """Exposes the nnx decoders as pure functions of a parameter pytree, which is all that optimizers and checkpoints see."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

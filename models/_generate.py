@@ -3,8 +3,6 @@
 The cache has a fixed shape (Pope et al. 2022).
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Computes the log-likelihoods of token spans for evaluation, with chunked logits."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

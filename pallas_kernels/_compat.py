@@ -9,13 +9,12 @@ import inspect
 import linecache
 import operator
 import re
-from collections.abc import Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.interpreters import mlir, partial_eval
+from jax.interpreters import partial_eval
 
 _SM_90 = 90
 
@@ -58,41 +57,15 @@ def patch_dce_rule(library: Any) -> None:
         rules[primitive] = lambda *args: ([True] * len(args[-1].invars), args[-1])
 
 
-def assumed_capability(library: Any, may_start_devices: bool = False) -> int | None:
+def assumed_capability(library: Any) -> int | None:
     """Returns Hopper's compute capability if jax-triton cannot determine one without a GPU, and None otherwise.
 
     Asking a driver that is not there can end the process.
     """
-    may_ask = may_start_devices or may_ask_devices()
-    has_no_card = jax.default_backend() != "gpu" if may_ask else jax.config.values["jax_platforms"] == "cpu"
-    return _SM_90 if has_no_card and getattr(library, "gpu_info", None) is None else None
-
-
-def patch_lowering(library: Any, options: Mapping[str, Any]) -> None:
-    """Replaces jax-triton 0.3.1's lowering rule, which needs a GPU and accepts neither `options` nor `maxnreg`.
-
-    For kernels without `maxnreg`, which are not ours, the new rule does the same as the old one.
-    """
-    _require_attributes("jax-triton", library, "triton_kernel_call_p", "get_cuda_backend")
-    _require_attributes(
-        "jax-triton", library, "triton_kernel_call_lowering", "cb.CUDABackend", "cb.GPUTarget"
+    has_no_card = (
+        jax.default_backend() != "gpu" if may_ask_devices() else jax.config.values["jax_platforms"] == "cpu"
     )
-    lower = library.triton_kernel_call_lowering
-
-    def rule(ctx: Any, *args: Any, **params: Any) -> Any:
-        registers = params.pop("maxnreg", None)
-        if registers is None:
-            return lower(library.get_cuda_backend, ctx, *args, **params)
-        params["compute_capability"] = params["compute_capability"] or assumed_capability(library, True)
-
-        class Backend(library.cb.CUDABackend):
-            def parse_options(self, opts: dict[str, Any]) -> Any:
-                return super().parse_options({**opts, **options, "maxnreg": registers})
-
-        backend = lambda _, capability: Backend(library.cb.GPUTarget("cuda", capability, 32))  # noqa: E731
-        return lower(backend, ctx, *args, **params)
-
-    mlir.register_lowering(library.triton_kernel_call_p, rule, platform="cuda")
+    return _SM_90 if has_no_card and getattr(library, "gpu_info", None) is None else None
 
 
 @functools.cache

@@ -23,7 +23,7 @@ def version() -> tuple[int, ...] | None:
     """Returns the version of that ptxas, or None if there is none that tells it."""
     try:
         result = subprocess.run([find() or "ptxas", "--version"], capture_output=True, text=True, timeout=60)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     match = re.search(r"V(\d+)\.(\d+)\.(\d+)", result.stdout)
     return tuple(map(int, match.groups())) if match else None

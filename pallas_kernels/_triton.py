@@ -19,9 +19,7 @@ from pallas_kernels import _compat, _ptxas
 from pallas_kernels._pallas import as_varying_as
 from pallas_kernels._triton_interpreter import interpret as interpret_kernel
 
-# jax-triton 0.3.1 goes with JAX 0.10, 0.4.1 with JAX 0.12.
-_OLD_LINE = jax.__version_info__ < (0, 11)
-_WANTED = f"jax-triton=={'0.3.1' if _OLD_LINE else '0.4.1'}"
+_WANTED = "jax-triton==0.4.1"
 _OPTIONS = {
     # Triton would write the version of its own ptxas, which an older one, such as CUDA 13.0's, refuses. It uses nothing
     # newer than this version.
@@ -86,7 +84,6 @@ def unavailable_reason() -> str | None:
 def _import_or_raise(module: str) -> Any:
     try:
         return importlib.import_module(module)
-    # jax-triton 0.3.1 raises ImportError itself where JAX has no CUDA plugin.
     except ImportError as error:
         raise NotImplementedError(
             f"implementation='triton' needs {module.partition('.')[0].replace('_', '-')}, which cannot be imported here "
@@ -173,28 +170,16 @@ def _call_with_jax_triton(
     arguments: Mapping[str, Any],
     registers: int,
 ) -> Sequence[jax.Array]:
-    """Launches a kernel by either line of jax-triton. `old` maps outputs to the arrays that they overwrite."""
+    """Launches a kernel by jax-triton. `old` maps outputs to the arrays that they overwrite."""
     jax_triton = _import_patched_jax_triton()
-    if _OLD_LINE:
-        # It gives a kernel the replaced arrays in addition to the outputs that take their places.
-        unused = [*unused, *old.values()]
     kernel = _compat.add_unused_pointers(kernel, len(operands), len(unused))
     operands = [*operands, *unused]
-    if _OLD_LINE:
-        return jax_triton.triton_call(
-            *operands,
-            kernel=kernel,
-            out_shape=list(shapes),
-            input_output_aliases={len(operands) - len(old) + j: i for j, i in enumerate(old)},
-            maxnreg=registers,  # `patch_lowering` takes it out again
-            **arguments,
-        )
     names = [p.name for p in kernel.params if not p.is_constexpr][len(operands) :]
     # jaxlib's launcher hands out the operands and then all results in order, but jax-triton declares no pointer for an
     # aliased result. So those come last, or they would take the pointers of the others.
     fresh = len(shapes) - len(old)
     with warnings.catch_warnings():
-        # Its successor, jax.new_ref, does not exist in the older line.
+        # Its successor, jax.new_ref, would need another order of pointers in every kernel.
         warnings.filterwarnings("ignore", "input_output_aliases is deprecated", DeprecationWarning)
         results = jax_triton.triton_call(
             *operands,
@@ -213,10 +198,7 @@ def _call_with_jax_triton(
 def _import_patched_jax_triton() -> Any:
     jax_triton = _import_or_raise("jax_triton")
     library = _import_or_raise("jax_triton.triton_lib")
-    if _OLD_LINE:
-        _compat.patch_lowering(library, _OPTIONS)
-    else:
-        _compat.patch_dce_rule(library)
+    _compat.patch_dce_rule(library)
     _ptxas.check_version()
     _ptxas.prefer_wheel()
     return jax_triton

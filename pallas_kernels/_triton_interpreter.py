@@ -65,16 +65,16 @@ class _Buffer:
     def data_ptr(self) -> int:
         return self.array.ctypes.data
 
-    def untyped_storage(self) -> "_Buffer":
+    def untyped_storage(self) -> _Buffer:
         return self
 
-    def cpu(self) -> "_Buffer":
+    def cpu(self) -> _Buffer:
         return self
 
-    def new_empty(self, *_: Any, **__: Any) -> "_Buffer":
+    def new_empty(self, *_: Any, **__: Any) -> _Buffer:
         return _Buffer(self.array[:0])
 
-    def set_(self, storage: "_Buffer", *_: Any) -> None:
+    def set_(self, storage: _Buffer, *_: Any) -> None:
         self.array, self.shape = storage.array, storage.shape
 
     def storage_offset(self) -> int:
@@ -86,5 +86,5 @@ class _Buffer:
     def stride(self) -> tuple[int, ...]:
         return (1,)
 
-    def copy_(self, other: "_Buffer") -> None:
+    def copy_(self, other: _Buffer) -> None:
         """Does nothing, since `cpu` has returned the array itself."""

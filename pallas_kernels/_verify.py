@@ -52,7 +52,7 @@ def _cached_fault(name: str, kernel: Function, reference: Function, sample: Samp
     file = cache_folder() / "gpu-kernels" / f"{hashlib.sha256(key.encode()).hexdigest()[:24]}.json"
     try:
         fault = json.loads(file.read_text())["fault"]
-    except (OSError, ValueError, LookupError, TypeError):  # no verdict yet, or a damaged one
+    except OSError, ValueError, LookupError, TypeError:  # no verdict yet, or a damaged one
         try:
             fault = _mismatch(_run(kernel, sample, card), _run(reference, sample, _host_or(card)))
         except Exception as error:

@@ -71,5 +71,5 @@ def _cgroup_free_bytes(group: Path, files: _CgroupFiles) -> int | None:
             return None
         counts = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
         return max(0, int(limit) - int(used) + sum(int(counts.get(name, 0)) for name in files.cached))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

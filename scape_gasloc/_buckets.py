@@ -4,8 +4,6 @@ A bucket has no folders, renames or locks: writes are atomic, and a folder is a 
 outage of up to `PATIENCE_SECS`.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import errno
@@ -16,7 +14,7 @@ import re
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 SCHEMES = ("s3", "gs")
 PATIENCE_SECS = 300.0
@@ -31,8 +29,6 @@ _OTHER_REGION = re.compile(
 )
 _unreachable: set[str] = set()  # buckets whose outage has been reported
 _other_region: set[str] = set()  # those that are not in AWS_REGION, which is only a client's default
-
-T = TypeVar("T")
 
 
 class BucketError(OSError):
@@ -180,7 +176,7 @@ class BucketPath:
     def _kvstore(self) -> Any:
         return _open_kvstore(json.dumps(self.spec() | {"path": ""}))
 
-    def call_with_retries(self, call: Callable[[], T]) -> T:
+    def call_with_retries[T](self, call: Callable[[], T]) -> T:
         """Runs a TensorStore call, retrying throughout an outage and once after a rejection.
 
         Raises:

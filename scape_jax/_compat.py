@@ -128,7 +128,7 @@ def program_results(ctx: Any) -> list[tuple[Any, str]]:
             )
             for result_type, attributes in zip(main.type.results, main.attributes["res_attrs"], strict=True)
         ]
-    except (AttributeError, KeyError, StopIteration):
+    except AttributeError, KeyError, StopIteration:
         return []
 
 

@@ -7,8 +7,6 @@ scripts/evaluate.py found. Needs transformers, torch and lm-eval (make ecosystem
 --smaller="--model.n_layers 1 --model.width 64 --data.global_batch 8", in one word.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib.util
 import json

@@ -41,7 +41,7 @@ def cached(compute, *key):
     file = GPU_FOLDER / "results" / digest(*key)
     try:
         return pickle.loads(zlib.decompress(file.read_bytes()))
-    except (FileNotFoundError, zlib.error):  # the checksum also rejects a file that is still being written
+    except FileNotFoundError, zlib.error:  # the checksum also rejects a file that is still being written
         result = compute()
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_bytes(zlib.compress(pickle.dumps(result), 1))

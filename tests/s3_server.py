@@ -52,6 +52,10 @@ def variables(port):
         "TENSORSTORE_GCS_HTTP_URL": endpoint,
         "GOOGLE_AUTH_TOKEN_FOR_TESTING": SECRET,
         "GCE_METADATA_ROOT": f"127.0.0.1:{port}",
+        # gcsfs and google-auth, which come with Orbax
+        "GCE_METADATA_HOST": f"127.0.0.1:{port}",
+        "NO_GCE_CHECK": "true",
+        "STORAGE_EMULATOR_HOST": endpoint,
         **({"no_proxy": "127.0.0.1"} if "http_proxy" in os.environ else {}),
     }
 

@@ -47,8 +47,6 @@ LAYERS = {
 
 # Import name -> name of the distribution, where the two differ by more than case, "-" and "_".
 DISTRIBUTION_OF = {
-    "backports": "backports.zstd",
-    "compression": "backports.zstd",  # in the standard library from Python 3.14 on
     "orbax": "orbax-checkpoint",
     "yaml": "PyYAML",
     "zenoh": "eclipse-zenoh",

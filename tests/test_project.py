@@ -3,7 +3,6 @@
 import importlib.metadata
 import re
 import subprocess
-import sys
 import tomllib
 from pathlib import Path
 
@@ -26,8 +25,6 @@ PACKAGES = setuptools.find_packages(
     ROOT, include=PYPROJECT["tool"]["setuptools"]["packages"]["find"]["include"]
 )
 EXTRAS = PYPROJECT["project"]["optional-dependencies"]
-# The two Pythons that stand for the two supported JAX lines.
-LINES = ("3.11", "3.13")
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 
 
@@ -36,13 +33,9 @@ def constraints(file: str = "constraints.txt") -> list[Requirement]:
     return [Requirement(line) for line in lines if line.strip() and not line.startswith("#")]
 
 
-def pins(python_version: str, file: str = "constraints.txt") -> dict[str, list[str]]:
-    """Canonical name -> the versions that the file pins it to on this Python."""
-    found: dict[str, list[str]] = {}
-    for pin in constraints(file):
-        if pin.marker is None or pin.marker.evaluate({"python_version": python_version}):
-            found.setdefault(canonicalize_name(pin.name), []).append(str(pin.specifier))
-    return found
+def pins(file: str = "constraints.txt") -> dict[str, str]:
+    """Canonical name -> the version that the file pins it to."""
+    return {canonicalize_name(x.name): str(x.specifier).removeprefix("==") for x in constraints(file)}
 
 
 def tracked_files() -> list[Path]:
@@ -51,7 +44,7 @@ def tracked_files() -> list[Path]:
         done = subprocess.run(
             ["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True, timeout=60
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         skipped = re.compile(
             r"(^|/)(\.venv[^/]*|\.git|runs|build|dist|__pycache__|\.\w+_cache|[^/]*\.egg-info)(/|$)"
         )
@@ -117,40 +110,29 @@ def test_pins_are_exact_and_single():
     for pin in constraints():
         assert pin.url is None and not pin.extras, f"{pin}: a name and a version only"
         assert re.fullmatch(r"==[\w.+]+", str(pin.specifier)), f"{pin}: must be pinned by =="
-    for line in LINES:
-        assert not {name: found for name, found in pins(line).items() if len(found) != 1}
+    assert len(pins()) == len(constraints())
 
 
-@pytest.mark.parametrize("line", LINES)
-def test_pins_meet_the_declared_ranges(line):
-    pinned = pins(line)
+def assert_admitted(declared, pinned):
+    for requirement in map(Requirement, declared):
+        if requirement.name != PYPROJECT["project"]["name"]:
+            version = pinned[canonicalize_name(requirement.name)]
+            assert requirement.specifier.contains(version), f"{requirement}: pin is {version}"
+
+
+def test_pins_meet_the_declared_ranges():
     declared = PYPROJECT["project"]["dependencies"] + PYPROJECT["build-system"]["requires"]
-    for text in declared + [text for extra in EXTRAS.values() for text in extra]:
-        requirement = Requirement(text)
-        if requirement.name == PYPROJECT["project"]["name"]:
-            continue
-        if requirement.marker is None or requirement.marker.evaluate({"python_version": line}):
-            name = canonicalize_name(requirement.name)
-            assert name in pinned, f"{text} has no pin for Python {line}"
-            assert requirement.specifier.contains(pinned[name][0].removeprefix("==")), (
-                f"{text}: pin is {pinned[name][0]}"
-            )
+    assert_admitted(declared + [text for extra in EXTRAS.values() for text in extra], pins())
 
 
 def test_we_can_be_installed_beside_tunix():
     """A new dependency or a raised bound would otherwise show only in `make test-all`."""
-    pinned = pins(LINES[1], "examples/tunix-constraints.txt")
-    for requirement in map(Requirement, PYPROJECT["project"]["dependencies"]):
-        if requirement.marker is None or requirement.marker.evaluate({"python_version": LINES[1]}):
-            (version,) = pinned[canonicalize_name(requirement.name)]
-            assert requirement.specifier.contains(version.removeprefix("==")), (
-                f"{requirement}: pin is {version}"
-            )
+    assert_admitted(PYPROJECT["project"]["dependencies"], pins("examples/tunix-constraints.txt"))
 
 
 def test_everything_installed_for_us_is_pinned():
     """Walks the installed distributions from our dependencies down: one without a pin changes with time."""
-    pinned = pins(f"{sys.version_info.major}.{sys.version_info.minor}")
+    pinned = pins()
     extras = EXTRAS["data"] + EXTRAS["test"] + EXTRAS["dev"]
     queue = [Requirement(text) for text in PYPROJECT["project"]["dependencies"] + extras]
     seen: set[tuple[str, frozenset[str]]] = set()

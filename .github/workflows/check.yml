@@ -14,12 +14,9 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
-      # One Python for each supported JAX line. The last one becomes python3.
       - uses: actions/setup-python@v5
         with:
-          python-version: |
-            3.13
-            3.11
+          python-version-file: .python-version
       # The runner sets CONDA to a folder, and the Makefile expects the program.
       - run: CONDA="$CONDA/bin/conda" .ci/run
       - run: make docs

@@ -20,12 +20,9 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      # One Python for each supported JAX line. The last one becomes python3.
       - uses: actions/setup-python@v5
         with:
-          python-version: |
-            3.13
-            3.11
+          python-version-file: .python-version
       - name: Free disk space for torch, Tunix and the GPU compiler
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - name: Allow the user namespaces in which the tests simulate hosts and links

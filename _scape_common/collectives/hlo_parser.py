@@ -38,14 +38,14 @@ class Exchange(NamedTuple):
 class Loop(NamedTuple):
     """Describes a loop whose body runs `times` times, which is None if the trip count is dynamic."""
 
-    body: "list[Node]"
+    body: list[Node]
     times: int | None
 
 
 class Choice(NamedTuple):
     """Describes a conditional by its branches in the order of `lax.switch`, so False comes before True."""
 
-    branches: "list[list[Node]]"
+    branches: list[list[Node]]
 
 
 Node = Exchange | Loop | Choice

@@ -76,7 +76,7 @@ def unused_axes(specs: Specs, sizes: Mapping[str, int]) -> tuple[str, ...]:
     return tuple(a for a, size in sizes.items() if size > 1 and a not in used)
 
 
-def count_messages(replica: "Replica") -> int:
+def count_messages(replica: Replica) -> int:
     """Returns how many different messages a worker's devices compute. Those with the same shards send one together."""
     return replica.devices // math.prod(replica.sizes[a] for a in unused_axes(replica.specs, replica.sizes))
 
@@ -224,7 +224,7 @@ def _mirrors_params(node: PyTree, params: PyTreeDef) -> bool:
     """Returns whether `node` has the parameters' tree structure, with an array, None or a MaskedNode at each leaf."""
     try:
         found = params.flatten_up_to(node)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
     return all(jax.tree.structure(x).num_nodes == 1 for x in found)
 

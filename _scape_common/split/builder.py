@@ -74,7 +74,7 @@ class Builder:
         self.is_per_device = self.is_backward = self.in_while = False
         self.worker_sizes: dict[str, int] | None = None
 
-    def enter(self, **changes: Any) -> "Builder":
+    def enter(self, **changes: Any) -> Builder:
         """Returns a builder with other attributes, for the body of an operation."""
         inner = copy.copy(self)
         vars(inner).update(changes)
@@ -90,7 +90,7 @@ class Builder:
         """Adds the equations of an open or closed jaxpr, and returns its outputs."""
         (jaxpr, consts), (twin, twin_consts) = open_jaxpr(program), open_jaxpr(twin)
         _check_correspondence(jaxpr, twin)
-        constants = map(self._constant, jaxpr.constvars, twin.constvars, consts, twin_consts)
+        constants = map(self._constant, jaxpr.constvars, twin.constvars, consts, twin_consts, strict=True)
         values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *arguments], strict=True))
 
         def read(atoms: Sequence[Any], twins: Sequence[Any]) -> list[Value]:

@@ -120,7 +120,7 @@ class Evaluator:
 
     def _enter(
         self, totals: ById, keys: Iterable[Key] = (), arrays: Iterable[Any] = (), **changes: Any
-    ) -> "Evaluator":
+    ) -> Evaluator:
         """Returns an evaluator for a body, which reads this one's arrays and keeps its own to itself."""
         inner = dataclasses.replace(self, arrays=ChainMap({}, self.arrays), totals=totals, **changes)
         inner._write(keys, arrays)

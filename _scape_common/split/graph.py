@@ -42,7 +42,7 @@ class Sizes(NamedTuple):
     def of_part(self, base: Any, twin: Any) -> Any:
         """Extrapolates a number, an array or nested tuples of them from the two traces to a part."""
         if isinstance(base, tuple):
-            return tuple(map(self.of_part, base, twin))
+            return tuple(map(self.of_part, base, twin, strict=True))
         if np.array_equal(base, twin):
             return base
         return base + (twin - base) * (self.part - self.base) // (self.twin - self.base)
@@ -85,7 +85,7 @@ class Value:
 
     aval: Any
     name: str = "copy"
-    inputs: list["Value"] = dataclasses.field(default_factory=list, repr=False)
+    inputs: list[Value] = dataclasses.field(default_factory=list, repr=False)
     forms: dict[int, Form] = dataclasses.field(default_factory=dict)
     axis: int | None = None
     layout: Layout = dataclasses.field(default_factory=Layout)

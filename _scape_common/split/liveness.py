@@ -17,7 +17,7 @@ Key = tuple[Value, Form]
 class Pass(NamedTuple):
     """Holds all that is computed for `outputs`, and for the part's own results of the reductions `collected`."""
 
-    liveness: "Liveness"
+    liveness: Liveness
     live: set[Key]
     outputs: list[Value]
     collected: set[Value]
@@ -36,7 +36,7 @@ class Liveness:
         self._with_form = {Form.LOCAL: reachable([*sized, *graph.reductions], self._readers_of_local_form)}
         self.estimates: set[Value] = set()
 
-    def with_estimates(self, statistics: Iterable[Value], counts: Iterable[Value]) -> "Liveness":
+    def with_estimates(self, statistics: Iterable[Value], counts: Iterable[Value]) -> Liveness:
         """Returns the liveness for passes in which `statistics` are those of a part, but `counts` those of the batch."""
         other = copy.copy(self)
         other.estimates = self.followers(statistics)

@@ -108,7 +108,7 @@ def _acts_as_optimizer(update_fns: tuple[Any, ...], treedef: PyTreeDef, leaf_typ
         for update_fn, state in zip(update_fns, states, strict=True):
             try:
                 updates, _ = update_fn(updates, state, params, value=jnp.ones(()))
-            except (NameError, TypeError, ValueError):
+            except NameError, TypeError, ValueError:
                 # It needs its workers, or its real shapes, as SCAPE does. One that keeps moments counts as an optimizer.
                 if any(x.ndim for x in jax.tree.leaves(state)):
                     updates = jax.tree.map(lambda x: -0.5 * x, updates)

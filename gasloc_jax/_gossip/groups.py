@@ -58,7 +58,7 @@ class GroupPool(Pool):
 
 def make_group_mixer(
     topology: Topology, axis_name: str | None, dtype: DTypeLike | None, island_axis: str | None, size: int
-) -> "GroupMixer":
+) -> GroupMixer:
     """Builds the mixer for groups of `size` workers, which gossip over `topology`."""
     if dtype is not None and make_payload(dtype).dtype != jnp.int4:
         raise ValueError(

@@ -75,7 +75,7 @@ def make_mixer(
     averages: bool = True,
     density: float | None = None,
     decay: float | None = None,
-) -> "Mixer":
+) -> Mixer:
     """Builds the `Mixer` for an outer optimizer's arguments."""
     payload = make_sparse_payload(make_payload(payload_dtype, payload_block_size), density, decay)
     averages = averages and not isinstance(payload, Sparse)

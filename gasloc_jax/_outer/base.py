@@ -42,7 +42,7 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
     _stability: StabilityCheck | None = None
 
     @classmethod
-    def build(cls, init: Callable, update: Callable, mixer: Mixer, **attributes: Any) -> "OuterOptimizer":
+    def build(cls, init: Callable, update: Callable, mixer: Mixer, **attributes: Any) -> OuterOptimizer:
         """Builds an outer optimizer whose `init` refuses an unstable step, and `update` a foreign state."""
 
         def init_with_checks(params: Params) -> OptState:

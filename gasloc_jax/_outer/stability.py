@@ -157,5 +157,5 @@ def check_wrapped(outer: optax.GradientTransformation, axis_sizes: dict[str, int
         init()
     except UnstableStep:
         raise
-    except (TypeError, ValueError, LookupError, AttributeError):
+    except TypeError, ValueError, LookupError, AttributeError:
         pass  # it needs the model's tree

@@ -202,7 +202,7 @@ class WorkerRound:
         loss = self.local_step.step(params, inner, batch)[2]["loss"].astype(jnp.float32)
         return (lax.pmean(loss, self.inner_axes) if self.inner_axes else loss)[None]
 
-    def _target_weights(self, batches: Batch) -> "Weights | None":
+    def _target_weights(self, batches: Batch) -> Weights | None:
         """Returns the target weights of each local step, or None if batches are unweighted.
 
         Communicates 4 bytes a step among the devices of an island, all at once.
@@ -216,7 +216,7 @@ class WorkerRound:
         return Weights(total, relative_weight(weights, total / devices))
 
     def _run_steps(
-        self, carry: PyTree, batches: Batch, weights: "Weights | None", start: Scalar, stop: Scalar
+        self, carry: PyTree, batches: Batch, weights: Weights | None, start: Scalar, stop: Scalar
     ) -> Any:
         """Runs the local steps `start` to `stop` - 1 on the carry (parameters, inner state, metric sums)."""
 

@@ -110,7 +110,7 @@ def trace_first_that_fits(
     for specs in choices[:-1]:
         try:
             traced = trace(specs)
-        except (TypeError, ValueError):  # if the shapes are not the cause, the last choice raises it again
+        except TypeError, ValueError:  # if the shapes are not the cause, the last choice raises it again
             continue
         with contextlib.suppress(TypeError, ValueError):
             trace(choices[-1])

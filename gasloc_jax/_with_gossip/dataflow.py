@@ -73,7 +73,7 @@ class _Value:
     sources: Indices = frozenset()
     trains: Indices = frozenset()
     conditions: frozenset[int] = frozenset()
-    difference: "tuple[_Value, _Value] | None" = None
+    difference: tuple[_Value, _Value] | None = None
     is_magnitude: bool = False
 
 

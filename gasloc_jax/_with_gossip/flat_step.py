@@ -89,7 +89,7 @@ class FlatStep:
                         specs[positions[id(x)]] = sharding.spec
         return specs
 
-    def without_jit(self) -> "FlatStep":
+    def without_jit(self) -> FlatStep:
         """Unwraps the step's own `jit`, whose shardings may name the worker axis, which a worker does not see."""
         if not isinstance(self.step, jax.stages.Wrapped):
             return self

@@ -51,7 +51,7 @@ def combine(xs: Sequence[Any], how: Sequence[Combination], axis_name: str, group
             else total.astype(x.dtype)
         )
 
-    return list(map(reduce, xs, how))
+    return list(map(reduce, xs, how, strict=True))
 
 
 class Statistics:

@@ -50,7 +50,7 @@ class Rows:
                 return 0
             return kind or (0 if x.shape else "mean")
 
-        return list(map(choose, results, self._kinds(len(results))))
+        return list(map(choose, results, self._kinds(len(results)), strict=True))
 
     def _kinds(self, count: int) -> list[Combination | None]:
         """Returns the axis of each result that has rows, the kind of each statistic of the batch, and else None."""
@@ -69,7 +69,7 @@ class Rows:
                 return kind
             return "first" if not x.aval.shape and not is_float(x) and x not in reduced else None
 
-        return list(map(kind_of, graph.outputs, classify_results(self.whole)))[self._num_state :]
+        return list(map(kind_of, graph.outputs, classify_results(self.whole), strict=True))[self._num_state :]
 
     def _guess_kinds(self) -> list[Combination | None]:
         """Takes the integer scalars that follow from the batch for counts."""

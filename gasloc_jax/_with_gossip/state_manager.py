@@ -53,7 +53,7 @@ class StateManager:
     def __init__(self, state: Sequence[Any], outer: optax.GradientTransformation, wrt: Filter):
         self.count, (self.structure, leaves) = len(state), state_args.split(state)
         self._names = self.structure.names()
-        leaves = list(map(as_array, self._names, leaves))
+        leaves = list(map(as_array, self._names, leaves, strict=True))
         _check_inner_optimizer(state)
         check_hyperparams(self.structure.trees(leaves))
         self.holder = state_args.find_holder(state, wrt)
@@ -91,7 +91,10 @@ class StateManager:
 
     def start(self, state: Sequence[Any]) -> tuple[list[Any], GossipState]:
         """Broadcasts the initial state, and returns the arrays of all workers and the gossip state."""
-        leaves, dtypes = list(map(as_array, self._names, state_args.split(state)[1])), self._slots.dtypes()
+        leaves, dtypes = (
+            list(map(as_array, self._names, state_args.split(state)[1], strict=True)),
+            self._slots.dtypes(),
+        )
         params = jax.tree.map(lambda i: leaves[i].astype(dtypes[i]), self._slots.tree)
         first = self._make_round(self._slots.tree).init(params)
         gossip = GossipState(None, first.params, first.outer, first.round, first.steps, first.skipped)

@@ -35,7 +35,7 @@ from gasloc_jax._with_gossip.state_manager import StateManager
 
 def with_gossip(
     step: Callable[..., Any], outer: optax.GradientTransformation, local_steps: int, *, wrt: Filter = None
-) -> "GossipStep":
+) -> GossipStep:
     """Runs your training step on independent workers, which exchange their parameters in every `local_steps`-th call.
 
     The workers lie along the outer optimizer's `axis_name`, on the mesh of `jax.set_mesh`, else on that of the state, else
@@ -102,7 +102,7 @@ class _Program(NamedTuple):
             donated,
             steps,
             {i: leaves[i] for i in self.constant},
-            list(map(place_value, values, self.shardings)),
+            list(map(place_value, values, self.shardings, strict=True)),
         )
 
 
@@ -301,7 +301,7 @@ class GossipStep:
         manager = self._require_manager()
         mesh, jit_specs = manager.ops.mesh, step.jit_specs(manager.like, values)
         manager.check_specs(jit_specs[: len(leaves)])
-        placed = list(map(placement, values, jit_specs[len(leaves) :]))
+        placed = list(map(placement, values, jit_specs[len(leaves) :], strict=True))
         names = argument_names(step.batch_structure, manager.count)
 
         def trace(specs: list[Any]) -> tuple[LocalProgram, _Program, Any]:

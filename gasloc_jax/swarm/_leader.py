@@ -5,7 +5,7 @@ Only this leader process is connected to the swarm.
 
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -16,7 +16,6 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from _scape_common.adapters.initial_params import place_host_array
 from _scape_common.typing import Params, PyTree
 
-T = TypeVar("T")
 _DECISION_BYTES = 4096
 
 
@@ -30,7 +29,7 @@ class Leader:
         self._drift = jax.jit(_drift_statistics, out_shardings=self._replicated)
         self._programs: dict[Any, Callable] = {}
 
-    def broadcast_result(self, decide: Callable[[], T]) -> T:
+    def broadcast_result[T](self, decide: Callable[[], T]) -> T:
         """Runs `decide` in the first process, and returns its JSON result or raises its error in all processes."""
         if not self._is_multi_process:
             return decide()
@@ -112,7 +111,10 @@ def _drift_statistics(before: Params, after: Params) -> jax.Array:
     shares = np.array([x.size for x in xs], np.float32)
     shrunk = jnp.where(new_norms < old_norms, 1 - new_norms / old_norms, 0.0) @ (shares / shares.sum())
     return jnp.nan_to_num(
-        jnp.stack([global_norm(list(map(jnp.subtract, ys, xs))), global_norm(new_norms), shrunk]), nan=1e30
+        jnp.stack(
+            [global_norm(list(map(jnp.subtract, ys, xs, strict=True))), global_norm(new_norms), shrunk]
+        ),
+        nan=1e30,
     )
 
 

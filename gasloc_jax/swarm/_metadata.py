@@ -26,16 +26,16 @@ class Metadata(NamedTuple):
         return Message([np.frombuffer(json.dumps(self._asdict()).encode(), np.uint8)])
 
     @classmethod
-    def read(cls, parcel: Message | None) -> "Metadata | None":
+    def read(cls, parcel: Message | None) -> Metadata | None:
         """Parses a peer's metadata, or returns None if the reply is missing or malformed."""
         try:
             fields = {} if parcel is None else json.loads(parcel.arrays[0].tobytes())
             terms = dict(fields["terms"])
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             return None
         return cls(terms, fields.get("user")) if all(map(is_text, [*terms, *terms.values()])) else None
 
-    def differences(self, other: "Metadata | None") -> str:
+    def differences(self, other: Metadata | None) -> str:
         """Names the terms that differ, with both values."""
         if other is None:
             return "its terms differ, and it did not tell them"

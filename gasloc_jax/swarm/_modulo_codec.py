@@ -20,7 +20,7 @@ from gasloc_jax.swarm._leader import global_norm
 from gasloc_jax.swarm._transfers import MessageSpec
 
 
-def make_codec(params: Params, payload: Payload, fragments: Fragments) -> "Codec | ModuloCodec":
+def make_codec(params: Params, payload: Payload, fragments: Fragments) -> Codec | ModuloCodec:
     """Returns the codec for a payload. Members exchange parameters on every graph, including the complete one."""
     is_modulo = isinstance(modulo.for_parameters(payload), modulo.Modulo)
     return ModuloCodec(params, fragments) if is_modulo else Codec(params, payload, fragments)

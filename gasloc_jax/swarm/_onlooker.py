@@ -97,7 +97,7 @@ class Onlooker(Closing):
         sums, senders = [np.zeros(x.shape, np.float32) for x in leaves], []
         for request in [self._query_member(member, "params", form) for member in members]:
             if (reply := request.after_rounds(2)) is not None:
-                sums = list(map(np.add, sums, reply.arrays))
+                sums = list(map(np.add, sums, reply.arrays, strict=True))
                 senders.append(request.peer)
         if not senders:
             raise ConnectionError(

@@ -19,7 +19,7 @@ def _probe_address(address: Address) -> str:
     """Tries a TCP connection, and returns advice if it fails, or else ""."""
     try:
         socket.create_connection((address.host.strip("[]"), address.port), _CONNECT_SECS).close()
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return f"The name {address.host} is unknown. Check its spelling, or give the machine's IP address."
     except ConnectionRefusedError:
         return (

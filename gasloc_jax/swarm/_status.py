@@ -96,7 +96,7 @@ class Status:
         return json.dumps(_relative_to_now(fields), separators=(",", ":")).encode()
 
     @classmethod
-    def decode(cls, data: bytes) -> "Status":
+    def decode(cls, data: bytes) -> Status:
         """Parses a status. It ignores unknown fields, so that members of another protocol are still seen and refused.
 
         Raises:

@@ -38,7 +38,7 @@ class MessageSpec:
     bfloat16: bool = False  # whether uint16 holds its bits
 
     @classmethod
-    def of(cls, leaves: Sequence[Any], bfloat16: bool = False) -> "MessageSpec":
+    def of(cls, leaves: Sequence[Any], bfloat16: bool = False) -> MessageSpec:
         return cls(tuple((tuple(x.shape), np.dtype(x.dtype)) for x in leaves), bfloat16)
 
     @property
@@ -219,6 +219,6 @@ def parse_json_object(text: bytes) -> dict[str, Any]:
     """Parses a short JSON object, or returns {} if the text is too long or malformed."""
     try:
         found = json.loads(text) if len(text) <= 1024 else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         found = None
     return found if isinstance(found, dict) else {}

@@ -56,7 +56,7 @@ def random_inputs(call: Call, key: jax.Array) -> tuple[jax.Array, ...]:
         low, high = next(byte_ranges) if like.dtype == jnp.uint8 else (-1, 2)
         return jax.random.randint(key, like.shape, low, high).astype(like.dtype)
 
-    return tuple(map(draw, jax.random.split(key, len(call.arrays)), call.arrays))
+    return tuple(map(draw, jax.random.split(key, len(call.arrays)), call.arrays, strict=True))
 
 
 def random_gram(call: Call, key: jax.Array) -> tuple[jax.Array]:

@@ -5,8 +5,6 @@ index over all of them, ITEM/manifest.ocdbt. TensorStore is called directly here
 and listings, which fail for a path with brackets, on a file system that shows a file late, and in S3.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools
@@ -15,7 +13,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import tensorstore as ts
@@ -30,7 +28,6 @@ _CONFIG = {"manifest_kind": "single", "max_inline_value_bytes": 1024, "max_decod
 # Orbax mistakes the first pattern for a bucket. TensorStore rejects backslashes and invalid UTF-8.
 _UNSUPPORTED_PATH = re.compile(r"^/(gs|s3|az|hf)/|[\\\udc80-\udcff]|\.__lock")
 
-T = TypeVar("T")
 Block = tuple[tuple[int, int], ...]  # start and stop along each axis
 
 
@@ -147,6 +144,6 @@ def safe_path(folder: Path) -> Iterator[Path]:
         os.close(descriptor)
 
 
-def _retry(item: Place, call: Callable[[], T]) -> T:
+def _retry[T](item: Place, call: Callable[[], T]) -> T:
     """Calls `call`, retrying through outages if `item` is in a bucket."""
     return item.call_with_retries(call) if isinstance(item, BucketPath) else call()

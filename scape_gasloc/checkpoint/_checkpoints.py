@@ -4,8 +4,6 @@ Orbax writes each array under a readable path ("layers/attention/query/kernel"),
 validates the metadata (`_load_metadata`), so an incompatible checkpoint is rejected before anything is loaded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

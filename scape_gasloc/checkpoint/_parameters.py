@@ -4,8 +4,6 @@ With optimizer.sharded the parameters are a bfloat16 copy, so the float32 master
 sharded by rows in the optimizer state (scape_jax._scape.sharded). Only those leaves are read.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Iterable, Mapping

@@ -75,7 +75,7 @@ def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Cal
 def _data_has_bos(source: Path) -> bool:
     try:
         return bool(json.loads((source / "manifest.json").read_bytes())["settings"]["first_token"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return False
 
 

@@ -36,7 +36,7 @@ class FolderStore:
     def committed_steps(self) -> list[int]:
         try:  # a glob would find nothing in a folder that may not be read
             return sorted(int(name) for name in os.listdir(self.folder) if name.isdecimal())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
     def remove_unfinished(self) -> None:

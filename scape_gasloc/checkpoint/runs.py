@@ -106,7 +106,7 @@ def cpu_devices(folder: Place) -> int | None:
     """Returns a run's number of virtual CPU devices, or None if it had none or did not record it."""
     try:
         return max(1, int(json.loads((folder / CONFIG_FILE).read_bytes())[ABOUT][CPU_DEVICES]))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 
@@ -184,7 +184,7 @@ def _locate_data_source(folder: Path, source: str, checksums: set[str]) -> str:
 def _read_checksum(source: Path) -> str:
     try:
         return open_tokens(source / "train.tokens", verify=False).header.checksum
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return ""
 
 
@@ -221,7 +221,7 @@ def _git_commit() -> str:
         git = ["git", "-C", str(folder), "describe", "--always", "--abbrev=12", "--exclude=*", "--dirty=+"]
         try:
             return subprocess.run(git, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             return ""
     try:  # pip notes it where it installed from a repository
         source = importlib.metadata.distribution(_PACKAGES[0]).read_text("direct_url.json")

@@ -390,7 +390,7 @@ def measured_rows(path: pathlib.Path) -> list[tuple[str, ...]]:
         cells, task = content["cells"], content["settings"]
         million, workers = task["million"], task["workers"]
         known = 0 < million < 1e9 and workers > 1 and cells and all(isinstance(cell, dict) for cell in cells)
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         known = False
     if not known:
         raise ValueError(

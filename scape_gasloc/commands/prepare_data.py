@@ -15,8 +15,6 @@ reported with file and line. The folder then holds train.tokens and validation.t
 everything that is needed to make the same files again.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -7,8 +7,6 @@
 The command line spells the same names with dots: --optimizer.density 0.01 --mesh.data 4.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -3,8 +3,6 @@
 Every value passes through `coerce`, so YAML's string "3e-4" becomes a float, and "False" never becomes a true flag.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import dataclasses
@@ -16,12 +14,10 @@ import os
 import types
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, Literal, TypeVar, Union
+from typing import Any, ClassVar, Literal, Union
 
 from scape_gasloc import _json
 from scape_gasloc._files import ABOUT
-
-T = TypeVar("T")
 
 _NEAR = 0.5  # similarity from which a name is offered: "sparisty" has 0.53 to "density"
 _SHOWN_CHARACTERS = 200
@@ -239,7 +235,7 @@ def dotted(settings: Settings, prefix: str = "") -> dict[str, Any]:
     return flat
 
 
-def update(settings: T, values: Mapping[str, Any], *, prefix: str = "", known: Sequence[str] = ()) -> T:
+def update[T](settings: T, values: Mapping[str, Any], *, prefix: str = "", known: Sequence[str] = ()) -> T:
     """Returns `settings` with the nested or dotted `values` in place of its own.
 
     Raises:

@@ -1,7 +1,5 @@
 """Defines the `link` settings, which describe a simulated network."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Defines the `model` settings: a preset and its overrides."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from typing import Any, ClassVar, Literal
@@ -117,7 +115,7 @@ class ModelConfig(Settings):
         """Returns the result of `build`, or None on an error, which `check` reports."""
         try:
             return self.build() if self.sound else None
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None
 
     def _lookup_preset(self) -> models.Config | None:

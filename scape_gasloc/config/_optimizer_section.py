@@ -1,7 +1,5 @@
 """Defines the `optimizer` settings."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

@@ -1,7 +1,5 @@
 """Defines the `outer` settings: rounds of local steps, and the outer optimizer that synchronizes the islands."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import ClassVar, Literal
 

@@ -55,13 +55,13 @@ class Resolution:
     def picks_batch(self) -> bool:
         return self.preset == "finetune" and "data.global_batch" not in self.given
 
-    def set(self, values: Mapping[str, Any], origin: Origin, why: str = "") -> "Resolution":
+    def set(self, values: Mapping[str, Any], origin: Origin, why: str = "") -> Resolution:
         origins = {**self.origins, **dict.fromkeys(values, (origin, why))}
         if not values:
             return self
         return dataclasses.replace(self, values={**self.values, **values}, origins=origins)
 
-    def derive(self, values: Mapping[str, Any], why: str) -> "Resolution":
+    def derive(self, values: Mapping[str, Any], why: str) -> Resolution:
         """Sets those values that the user did not give."""
         return self.set({key: x for key, x in values.items() if key not in self.given}, "derived", why)
 
@@ -71,7 +71,7 @@ class Resolution:
             yield f"Picked for {why}: {as_flags({k: x for k, x in self.values.items() if self.origins[k][1] == why})}"
 
     def side_effects(
-        self, without: Callable[[Collection[str]], "Resolution"], keys: Collection[str]
+        self, without: Callable[[Collection[str]], Resolution], keys: Collection[str]
     ) -> Iterator[str]:
         """Warns of each of `keys` that changes other settings, although the run would have its value anyway.
 

@@ -33,7 +33,7 @@ class Request(NamedTuple):
     flags: Mapping[str, Any]
     with_model: Callable[[Config, str, bool], Config]
 
-    def without(self, keys: Collection[str]) -> "Request":
+    def without(self, keys: Collection[str]) -> Request:
         """Returns the request as if the user had not typed these settings. A run's own config.json stays whole."""
         values, flags = ({k: x[k] for k in x if k not in keys} for x in (self.file.values, self.flags))
         file = self.file if self.file.is_whole else self.file._replace(values=values)

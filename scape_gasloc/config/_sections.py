@@ -1,7 +1,5 @@
 """Defines the run, data, schedule, mesh, eval, checkpoint and log settings."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from typing import ClassVar, Literal

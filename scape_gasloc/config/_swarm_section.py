@@ -1,7 +1,5 @@
 """Defines the `swarm` settings, which make a run a member of a swarm."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the words in `optimizer.no_decay` and `optimizer.dense` that match no parameter of the model."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

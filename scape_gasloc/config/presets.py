@@ -4,8 +4,6 @@ gpt345m, llama500m and llama1p8b are the runs of SCAPE (arXiv 2607.01678), gaslo
 2606.11081). docs/reproduce.md says which of their settings the papers leave open.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from scape_gasloc.config._config import Config

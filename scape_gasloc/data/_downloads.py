@@ -51,7 +51,7 @@ def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "
     with lock_folder(copy):
         try:
             versions = json.loads((copy / _VERSIONS).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             versions = {}
         for old in copy.iterdir():
             is_gone = old.name in versions and is_wanted(old.name) and old.name not in names

@@ -109,7 +109,7 @@ class SandboxedTemplate:
         try:
             self._characters_left = _CHARACTERS + _COPIES_OF_A_TURN * (turns + 1) * size_of(values)
             return self._template.render(values)
-        except (_LimitExceeded, MemoryError):
+        except _LimitExceeded, MemoryError:
             if self._steps_left < 0 and turns > _MANY_TURNS:
                 raise ChatRejected(f"it needs too long for {turns:,} turns") from None
             raise ValueError(

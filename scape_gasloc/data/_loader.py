@@ -41,7 +41,7 @@ def make_loader(
     process_count: int = 1,
     shuffle_near: int = 0,
     end_of_text: int | None = None,
-) -> "BatchLoader":
+) -> BatchLoader:
     """Returns an endless iterator of `{"tokens": int32 (global_batch, length + 1)}`.
 
     Batches of chats also have "weight", float32 (global_batch, length): 1 for the targets in the assistant's turns, else 0.
@@ -218,7 +218,7 @@ def eval_batches(
     end_of_text: int | None = None,
     process_index: int = 0,
     process_count: int = 1,
-) -> "EvalBatches":
+) -> EvalBatches:
     """Returns the fixed batches of an evaluation, which are the same in each iteration.
 
     A batch is `{"tokens": int32 (global_batch, length + 1), "weight": float32 (global_batch, length)}`. The weight is 0 for

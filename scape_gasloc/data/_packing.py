@@ -28,7 +28,7 @@ def has_prompts(tokens: TokenFile) -> bool:
     try:
         split = json.loads(path.with_name("manifest.json").read_bytes())["parts"][path.stem]
         is_lost = "answer_tokens" in split and split["blake2b"]["tokens"] == tokens.header.checksum
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return False
     if is_lost:
         raise ValueError(

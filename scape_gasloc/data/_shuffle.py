@@ -27,7 +27,7 @@ class Cursor(NamedTuple):
     rounds: int
     read: int = 0
 
-    def with_size(self, size: int) -> "Cursor":
+    def with_size(self, size: int) -> Cursor:
         """Returns the cursor for a file of `size` windows."""
         return (
             self if self.epoch_size > 0 else self._replace(epoch_size=size - size % (-self.epoch_size or 1))
@@ -40,7 +40,7 @@ def new_cursors(sizes: Sequence[int], global_batch: int, seed: int) -> list[Curs
     seeds = np.random.SeedSequence(seed).generate_state(len(sizes)).tolist()
     epochs = [sizes[0] // global_batch * global_batch] if len(sizes) == 1 else sizes
     rounds = [_FEW_ROUNDS if size <= _MAX_FOR_FEW else _MORE_ROUNDS for size in sizes]
-    return list(map(Cursor, seeds, map(int, epochs), rounds))
+    return list(map(Cursor, seeds, map(int, epochs), rounds, strict=True))
 
 
 class Order:
@@ -74,7 +74,7 @@ class Order:
         period, place = np.divmod(rows, _PERIOD)
         files = self._turns[place]
         numbers = period * self._turns_per_period[files] + self._before[place]
-        windows = map(self._window, files.tolist(), numbers.tolist())
+        windows = map(self._window, files.tolist(), numbers.tolist(), strict=True)
         return files, np.fromiter(windows, np.int64, len(files))
 
     def cursors_before(self, batch: int) -> list[Cursor]:

@@ -1,7 +1,5 @@
 """Finds the content that a chat template drops, by tagging each text with a sentinel and rendering the chat."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -80,7 +80,7 @@ def byte_level_encoder(tokenizer: Any, file: str, dtype: np.dtype) -> ByteLevelE
     try:
         ids = {token: model["vocab"][token] for token in (*byte_characters().values(), *merged)}
         encoder = ByteLevelEncoder(tokenizer, pattern, ids, added, dtype)
-    except (ImportError, KeyError, ValueError):  # no tiktoken, a byte without a token, or an unknown pattern
+    except ImportError, KeyError, ValueError:  # no tiktoken, a byte without a token, or an unknown pattern
         return None
     if model.get("ignore_merges") and model["vocab"].keys() - ids.keys() - special.keys():
         return None  # Words that no merges lead to are tokens, too.

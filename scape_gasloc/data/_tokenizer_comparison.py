@@ -54,7 +54,7 @@ def source_tokenizer(tokens: TokenFile) -> Tokenizer | None:
     """Returns the tokenizer stored next to a token file, if it is the one that made the file."""
     try:
         found = tokenizer_of(tokens.path.parent) if (tokens.path.parent / "manifest.json").is_file() else None
-    except (ValueError, FileNotFoundError, ImportError):
+    except ValueError, FileNotFoundError, ImportError:
         return None
     return found if found is not None and found.name == tokens.tokenizer_name else None
 

@@ -1,7 +1,5 @@
 """Encodes a long text in overlapping windows, since `tokenizers` takes some hundred bytes of memory for each byte."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

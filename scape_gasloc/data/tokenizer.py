@@ -161,7 +161,7 @@ def _is_byte_tokenizer(path: pathlib.Path) -> bool:
     """Returns whether `ByteTokenizer.save` wrote the files in a folder."""
     try:
         return json.loads((path / CONFIG).read_bytes()).get(_MARKER) == ByteTokenizer().name
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return False
 
 

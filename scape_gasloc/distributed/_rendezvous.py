@@ -290,7 +290,7 @@ def _parse_message(line: bytes, types: Mapping[str, Any]) -> dict[str, Any] | No
     """Parses a JSON line, or returns None if fields are missing or mistyped, since any program may connect."""
     try:
         values = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(values, dict) or not values.keys() >= types.keys():
         return None

@@ -3,8 +3,6 @@
 A thread reads Python's wake-up descriptor, since handlers do not run while the main thread is in a long call.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -5,8 +5,6 @@ five times as long once it was done three times; before that it gets an hour, li
 prints the stacks of all threads and ends, so that a scheduler can restart it.
 """
 
-from __future__ import annotations
-
 import collections
 import faulthandler
 import sys

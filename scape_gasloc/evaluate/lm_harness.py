@@ -5,8 +5,6 @@
 Requests are sorted by length and padded on the right to one of a few lengths, so that few programs are compiled.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Sequence

@@ -92,7 +92,7 @@ def _documented_functions(text: str) -> Iterator[tuple[str, str]]:
         warnings.simplefilter("ignore")  # Some sources use outdated syntax.
         try:
             tree = ast.parse(text)
-        except (SyntaxError, ValueError):  # Some files have errors on purpose, for the library's tests.
+        except SyntaxError, ValueError:  # Some files have errors on purpose, for the library's tests.
             return
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef):

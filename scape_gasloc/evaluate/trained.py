@@ -230,7 +230,7 @@ def _try_load_tokenizer(folder: Place) -> Tokenizer | None:
     files = tokenizer_folder(folder)
     try:
         return None if files is None else get_tokenizer(files)
-    except (ValueError, FileNotFoundError):
+    except ValueError, FileNotFoundError:
         return None
 
 

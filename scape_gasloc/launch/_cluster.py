@@ -10,8 +10,6 @@ processes end with the one that made the Cluster; on plain loopback a process th
 stay. Does not import JAX.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

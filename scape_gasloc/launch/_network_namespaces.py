@@ -34,8 +34,7 @@ _QUEUE_SECS = 0.05
 _QUEUE_PACKETS = 100_000  # of netem, which counts packets
 _TAP_PACKETS = 10_000
 
-# From linux/sched.h, linux/mount.h and linux/prctl.h; Python has them from 3.12 on.
-_CLONE_NEWNS, _CLONE_NEWUTS, _CLONE_NEWNET = 0x00020000, 0x04000000, 0x40000000
+# From linux/mount.h and linux/prctl.h.
 _MS_BIND, _MS_REC, _MS_PRIVATE, _MNT_DETACH = 0x1000, 0x4000, 0x40000, 2
 _PR_SET_PDEATHSIG = 1
 _HOSTS = "/etc/hosts"
@@ -113,9 +112,9 @@ class Links:
         self._home_network = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         self._networks = []
         for _ in range(workers):
-            _call_libc("unshare", _CLONE_NEWNET)
+            os.unshare(os.CLONE_NEWNET)
             self._networks.append(os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC))
-        _call_libc("setns", self._home_network, _CLONE_NEWNET)
+        os.setns(self._home_network, os.CLONE_NEWNET)
         ports = [f"link add bridge0 mtu {MTU_BYTES} type bridge", "link set bridge0 up"]
         self._latency_secs, self._cables = latency_secs, self._make_tap_pairs() if latency_secs else []
         sizes = f"mtu {MTU_BYTES}" + (f" txqueuelen {_TAP_PACKETS}" if self._cables else "")
@@ -177,8 +176,8 @@ class Links:
 
     def enter(self, worker: int) -> None:
         """Moves the calling process, a new child, to the worker's network, host name and hosts file."""
-        _call_libc("setns", self._networks[worker], _CLONE_NEWNET)
-        _call_libc("unshare", _CLONE_NEWUTS | _CLONE_NEWNS)
+        os.setns(self._networks[worker], os.CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWUTS | os.CLONE_NEWNS)
         socket.sethostname(host_name(worker))
         _mount("none", "/", None, _MS_REC | _MS_PRIVATE)
         # The file is in its own file system in memory, which needs a folder only for this moment.
@@ -208,11 +207,11 @@ class Links:
 
     @contextlib.contextmanager
     def _in_worker_namespace(self, worker: int) -> Iterator[None]:
-        _call_libc("setns", self._networks[worker], _CLONE_NEWNET)
+        os.setns(self._networks[worker], os.CLONE_NEWNET)
         try:
             yield
         finally:
-            _call_libc("setns", self._home_network, _CLONE_NEWNET)
+            os.setns(self._home_network, os.CLONE_NEWNET)
 
     def _run_batch(self, tool: str, lines: Sequence[str]) -> None:
         """Runs `ip` or `tc` commands in batch mode."""

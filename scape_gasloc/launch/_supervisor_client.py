@@ -50,7 +50,7 @@ class SupervisorClient:
             try:
                 self._socket.sendall(json.dumps(request).encode() + b"\n")
                 answer = self._answers.get(timeout=_ANSWER_SECS)
-            except (OSError, queue.Empty):
+            except OSError, queue.Empty:
                 answer = {"answer": "gone"}
         if answer["answer"] == "gone":
             raise RuntimeError(f"{_GONE}. Make a new Cluster.")
@@ -128,7 +128,7 @@ class SupervisorClient:
                 for line in lines:
                     message = json.loads(line)
                     (self._answers if "answer" in message else self.events).put(message)
-        except (OSError, ValueError):  # it is closed, or ended in the middle of a line
+        except OSError, ValueError:  # it is closed, or ended in the middle of a line
             pass
         said = self._stderr_tail()
         self._answers.put({"answer": "gone"})
@@ -148,5 +148,5 @@ def _open_pidfd() -> int | None:
     """Returns a descriptor that becomes readable when this process exits, even if a fork keeps the socket open."""
     try:
         return os.pidfd_open(os.getpid())
-    except (AttributeError, OSError):  # not Linux, or an old kernel; the closed socket must do
+    except AttributeError, OSError:  # not Linux, or an old kernel; the closed socket must do
         return None

@@ -12,8 +12,6 @@ A cell sees the names of all earlier cells of the same worker. From the start th
 number) and `workers` (their count). JAX sees one group with the devices of all workers.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

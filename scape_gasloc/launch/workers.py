@@ -7,8 +7,6 @@ A worker reads `commands` from its standard input and calls `answer` for each. I
 in case that it ends without an answer.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import json

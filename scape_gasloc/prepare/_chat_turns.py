@@ -128,7 +128,7 @@ def _parse_literal(value: Any, what: str) -> Any:
         try:
             with warnings.catch_warnings(action="ignore"):
                 return ast.literal_eval(_NUMPY.sub(lambda x: x[1] or "}, " * bool(x[2]), value).strip())
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
             raise InvalidChat(f"{what} is a string, but no JSON: {error}") from None
 
 

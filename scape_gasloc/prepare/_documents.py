@@ -1,7 +1,5 @@
 """Finds the texts and chats in the blocks of a source: parses, repairs and filters them, and notes what it did."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re
@@ -131,7 +129,7 @@ def _parse_json_record(line: str, broken: bool, column: str, place: str, notes: 
             written = json.dumps(record, ensure_ascii=False)
             if (repaired := replace_surrogates(written)) is not written:
                 record = json.loads(repaired)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         notes.add(NO_JSON, place)
         return
     if isinstance(record, str) or is_chat(record):

@@ -94,7 +94,7 @@ def _tokenizer_sidecars(out: pathlib.Path) -> list[str]:
     try:
         checksums_by_file = json.loads((out / MANIFEST).read_bytes())["tokenizer"]["blake2b"]
         return [name for name in (*SIDECARS, TEMPLATE) if name in checksums_by_file and name != CONFIG]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return []
 
 

@@ -62,7 +62,7 @@ class Settings:
         object.__setattr__(self, "out", pathlib.Path(os.path.expanduser(str(self.out))))
         try:
             b"    ".decode(self.encoding or "utf-8", "ignore")
-        except (LookupError, UnicodeError):
+        except LookupError, UnicodeError:
             raise ValueError(
                 f"encoding must be one that Python knows, got {self.encoding!r}. Use cp1252 for Windows in Western Europe, "
                 "latin-1, cp1250, cp1251, shift_jis or gb18030."

@@ -1,7 +1,5 @@
 """Stores the progress of a data preparation every few seconds, so that it can be resumed."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import pathlib

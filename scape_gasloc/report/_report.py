@@ -3,8 +3,6 @@
 python -m scape_gasloc.report runs/demo-1
 """
 
-from __future__ import annotations
-
 import dataclasses
 import html
 import io

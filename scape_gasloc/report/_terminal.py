@@ -33,7 +33,7 @@ def _is_launcher_pty(file: TextIO | None) -> bool:
     try:
         if file is None or not os.isatty(descriptor := file.fileno()):
             return False
-    except (AttributeError, OSError, ValueError):  # no file of the system
+    except AttributeError, OSError, ValueError:  # no file of the system
         return False
     try:
         if hasattr(os, "tcgetpgrp"):  # not on Windows

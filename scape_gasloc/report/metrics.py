@@ -4,8 +4,6 @@ The file only grows. Before a run resumes from step n, the lines of later steps,
 by a crash are removed, so that each step appears once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

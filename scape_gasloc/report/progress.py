@@ -1,7 +1,5 @@
 """Shows a run's progress: live in a terminal, otherwise as one plain line per logged step."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

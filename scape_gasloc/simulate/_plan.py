@@ -54,7 +54,7 @@ class Plan:
     def num_links(self) -> int:
         return self.nodes or self.workers
 
-    def for_config(self, config: Config) -> "Plan":
+    def for_config(self, config: Config) -> Plan:
         """Returns the plan of the same model with other settings, on the same kind of nodes and links."""
         workers, own = config.linked_workers, self.config
         # The time per token falls with a worker's devices, and changes by `_REMAT` if recomputation is switched.
@@ -65,7 +65,7 @@ class Plan:
             self, config=config, workers=workers, nodes=nodes, token_secs=secs, local_steps=steps
         )
 
-    def by_node(self) -> "Plan":
+    def by_node(self) -> Plan:
         """Returns the plan in which each node is one worker."""
         secs = self.token_secs * self.num_links / self.workers
         return dataclasses.replace(self, workers=self.num_links, token_secs=secs)

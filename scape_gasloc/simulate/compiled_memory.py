@@ -103,7 +103,7 @@ def _with_kernels(config: settings.Config) -> settings.Config:
     try:
         named = settings.update(config, {"optimizer.implementation": language})
         make_optimizer(named, lambda step: 0.0, AXIS_NAME)
-    except (ValueError, NotImplementedError):  # no kernels exist for these settings
+    except ValueError, NotImplementedError:  # no kernels exist for these settings
         return config
     return named
 

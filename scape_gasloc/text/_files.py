@@ -10,15 +10,12 @@ import lzma
 import os
 import pathlib
 import re
-import sys
 import zlib
 from collections.abc import Iterator
+from compression import zstd
 from typing import Any, BinaryIO, TextIO
 
-from scape_gasloc._shell_commands import import_extra
-
 CHUNK_CHARACTERS = 2**16
-_ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 _BLANK_LINES = re.compile(r"\n[ \t\f\v\xa0]+(?=\n)")
 
 
@@ -47,7 +44,6 @@ class Damaged(Exception):
 
 
 def _open_zstd(stored: BinaryIO) -> Any:
-    zstd = import_extra(_ZSTD, "data", ".zst files")
     # `zstd --long=31` writes files with a window of 2 GB.
     return zstd.open(stored, options={zstd.DecompressionParameter.window_log_max: 31})
 

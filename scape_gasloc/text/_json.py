@@ -22,7 +22,7 @@ def has_record_per_line(file: TextIO, is_named_so: bool) -> bool:
     first = next(lines, "")
     try:
         end = JSON.raw_decode(first)[1]
-    except (ValueError, RecursionError):  # The line is broken, or the beginning of a longer value.
+    except ValueError, RecursionError:  # The line is broken, or the beginning of a longer value.
         return is_named_so and not first.startswith("[") and not first.endswith(("{", "[", ","))
     return first[end:] in ("", ",") and next(lines, None) is not None
 

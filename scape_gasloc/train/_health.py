@@ -23,7 +23,7 @@ class Health(NamedTuple):
     longest_skip: Sequence[int] = (0, 0)
     recent: Sequence[Sequence[float]] = ()
 
-    def after(self, step: int, measured: dict[str, Any]) -> "Health":
+    def after(self, step: int, measured: dict[str, Any]) -> Health:
         """Returns the health after one more step or round."""
         skipped = int(measured["skipped"])
         recent = [*(x for x in self.recent if x[0] > step - _RECENT_STEPS), (step, float(measured["loss"]))]

@@ -1,7 +1,5 @@
 """Builds what is fixed before a run's first step: data, model, mesh, optimizer and step function."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import Any, ClassVar

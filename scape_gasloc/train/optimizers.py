@@ -1,7 +1,5 @@
 """Makes the optimizer that the settings describe: SCAPE, or one that it is compared with."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks that this machine has what a run needs, before anything is compiled: memory, data and kernels. Opens the data."""
 
-from __future__ import annotations
-
 import dataclasses
 import glob
 import itertools

@@ -7,8 +7,6 @@ Workers with uneven local steps call it with the run's step instead (_run_clock.
 Sources: cosine arXiv 1608.03983, WSD arXiv 2404.06395.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Formats a run's startup summary and resume hint, and computes its final results."""
 
-from __future__ import annotations
-
 import array
 import dataclasses
 import statistics

@@ -29,7 +29,7 @@ class DensityLevels:
     warmup_steps: int
 
     @classmethod
-    def of(cls, density: float, warmup_steps: int) -> "DensityLevels":
+    def of(cls, density: float, warmup_steps: int) -> DensityLevels:
         """Builds SCAPE's levels, which are evenly spaced in the logarithm of the density."""
         if density >= 1:
             return cls((1.0,), warmup_steps)

@@ -7,7 +7,7 @@ sums, so that either all take a step or none does.
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -27,7 +27,6 @@ from scape_jax._core.state_layout import check_local_state, match_leaves
 from scape_jax._core.varying import AxisName, mark_replicated
 
 Implementation = Literal["xla", "pallas", "triton", None]
-AnyControl = TypeVar("AnyControl", bound=tuple[Any, ...])
 
 
 class StepStats(NamedTuple):
@@ -50,7 +49,7 @@ class StepStats(NamedTuple):
     skipped: jax.Array
     usual_loss: jax.Array | None = None
 
-    def _convert(self, like: "StepStats") -> "StepStats":
+    def _convert(self, like: StepStats) -> StepStats:
         return match_leaves(self, like, ("usual_loss",))
 
 
@@ -101,7 +100,9 @@ def pack_control(control: tuple[Any, ...]) -> jax.Array:
     return jnp.stack([control[0], *(x.astype(jnp.float32) for x in control[1:])])
 
 
-def unpack_control(like: AnyControl, sums: jax.Array, num_workers: int) -> AnyControl:
+def unpack_control[AnyControl: tuple[Any, ...]](
+    like: AnyControl, sums: jax.Array, num_workers: int
+) -> AnyControl:
     """Returns the reduced scalars from the sum of the workers' vectors: the count of flags, and means of the others."""
     return type(like)(sums[0], *(sums[i] * (1.0 / num_workers) for i in range(1, len(like))))  # type: ignore[arg-type]
 
@@ -267,7 +268,7 @@ def reduce_within_worker(
     return squares, Control(nonfinite, mark_replicated(control.loss, parts.axes))
 
 
-def all_reduce_mean(
+def all_reduce_mean[AnyControl: tuple[Any, ...]](
     payload: list[jax.Array],
     control: AnyControl,
     axis_name: AxisName,

@@ -100,13 +100,13 @@ def convert_state(state: OptState, like: PyTree) -> OptState:
     def convert(node: Any, wanted: Any) -> Any:
         if not is_convertible(node) or type(node) is not type(wanted):
             return node
-        return type(node)(*map(convert_state, node, wanted))._convert(wanted)
+        return type(node)(*map(convert_state, node, wanted, strict=True))._convert(wanted)
 
     nodes, treedef = jax.tree.flatten(state, is_leaf=is_convertible)
     expected = jax.tree.leaves(like, is_leaf=is_convertible)
     if len(nodes) != len(expected) or not any(map(is_convertible, nodes)):
         return state
-    return treedef.unflatten(map(convert, nodes, expected))
+    return treedef.unflatten(map(convert, nodes, expected, strict=True))
 
 
 def match_leaves(state: Any, like: Any, fields: Sequence[str], fill: Callable[..., Any] = np.zeros) -> Any:

@@ -7,7 +7,7 @@ Ring algorithms: an all-reduce of n bytes sends 2 (W-1)/W n bytes per worker, an
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -55,13 +55,12 @@ class WireBytes:
 
 
 _FORMULAS: dict[str, Callable[..., WireBytes]] = {}
-_Formula = TypeVar("_Formula", bound=Callable[..., WireBytes])
 
 
-def register_wire_bytes(method: str) -> Callable[[_Formula], _Formula]:
+def register_wire_bytes[Formula: Callable[..., WireBytes]](method: str) -> Callable[[Formula], Formula]:
     """Registers a function (params, num_workers, step, **options) as the formula of `wire_bytes(method=method)`."""
 
-    def register(formula: _Formula) -> _Formula:
+    def register(formula: Formula) -> Formula:
         _FORMULAS[method] = formula
         return formula
 

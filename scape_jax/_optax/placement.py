@@ -40,7 +40,7 @@ class Placement:
     @classmethod
     def from_leaves(
         cls, mesh: AbstractMesh, workers: tuple[str, ...], leaves: list[Any], lead: int = 0
-    ) -> "Placement":
+    ) -> Placement:
         """Infers the placement from the parameters, or from arrays like them with `lead` additional leading axes."""
         auto = [a for a in mesh.auto_axes if a not in workers and mesh.shape[a] > 1] if workers else []
         specs = (

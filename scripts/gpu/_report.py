@@ -75,7 +75,9 @@ def table(title: str, columns: Sequence[str], lines: Sequence[Sequence[Any]]) ->
     """Aligns a table; the first column to the left, the others to the right."""
     cells = [[str(x) for x in line] for line in [columns, *lines]]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    rows = ["  ".join([x[0].ljust(widths[0]), *map(str.rjust, x[1:], widths[1:])]) for x in cells]
+    rows = [
+        "  ".join([x[0].ljust(widths[0]), *map(str.rjust, x[1:], widths[1:], strict=True)]) for x in cells
+    ]
     return "\n".join(["", title, rows[0], "-" * len(rows[0]), *rows[1:]])
 
 

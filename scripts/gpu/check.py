@@ -139,7 +139,7 @@ def output_of(*command: str) -> str | None:
         return subprocess.run(
             command, cwd=ROOT, capture_output=True, text=True, check=True, timeout=20
         ).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
 
 

@@ -106,7 +106,7 @@ def run_until(arguments: list[str], log: Path, until: float) -> int | None:
         process.send_signal(signal.SIGINT)
         try:
             process.wait(_SAVE_SECS)
-        except (subprocess.TimeoutExpired, KeyboardInterrupt):
+        except subprocess.TimeoutExpired, KeyboardInterrupt:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
 
@@ -186,7 +186,7 @@ def load_results(path: Path, task: dict[str, Any]) -> dict[str, Any]:
         result = _json.loads(path.read_bytes())
         before = result["task"]
         other = [f"{key} was {before[key]}, is {now}" for key, now in task.items() if before[key] != now]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         other = ["it is no file of this command"]
     if other:
         raise ValueError(f"{path} holds results of another task: {'; '.join(other)}. Use another --out.")

@@ -45,7 +45,7 @@ class Member:
         self.round = gj.make_round(step, outer or gj.gasloc(), self.swarm, **(options or {}))
         self.state: Any = None
 
-    def start(self, params: Any = None) -> "Member":
+    def start(self, params: Any = None) -> Member:
         self.state = self.round.init(make_params() if params is None else params)
         return self
 
@@ -72,7 +72,7 @@ class Member:
         self.train(rounds - self.swarm.round)
         self.state = self.round.finish(self.state)
 
-    def sees(self, *others: "Member") -> None:
+    def sees(self, *others: Member) -> None:
         """Waits until it has heard how these stand now, and of nobody else."""
         gist = lambda x: (x.id, x.slot, x.round, x.phase, x.origin)  # noqa: E731
         wanted = sorted(gist(x.swarm.status) for x in (self, *others))

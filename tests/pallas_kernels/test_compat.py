@@ -36,11 +36,7 @@ def changed_jax_triton(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_old_line", [True, False])
-def test_without_jax_tritons_rules_plain_jax_runs_and_says_why(
-    is_old_line, changed_jax_triton, monkeypatch, caplog
-):
-    monkeypatch.setattr(_triton, "_OLD_LINE", is_old_line)
+def test_without_jax_tritons_rules_plain_jax_runs_and_says_why(changed_jax_triton, monkeypatch, caplog):
     x, largest = (
         np.array([0.0, -3.0, 1.0, 3.0], np.float32),
         jax.jit(functools.partial(select.select_rows, k=2, block=32)),
@@ -79,12 +75,11 @@ def test_an_interpreter_that_cannot_be_corrected_does_not_run():
         _compat.patch_interpreter(interpreter)
 
 
-def test_results_in_place_come_last_for_the_launcher_of_jax_0_12(monkeypatch):
+def test_results_in_place_come_last_for_the_launcher(monkeypatch):
     """It hands out the results in order, and a kernel has no pointer for an aliased one. The stub runs the real one."""
     calls = []
     triton_call = lambda *_, **options: calls.append(options) or options["out_type"]  # noqa: E731
     library = types.SimpleNamespace(triton_call=triton_call, triton_lib=None)
-    monkeypatch.setattr(_triton, "_OLD_LINE", False)
     monkeypatch.setattr(_triton, "_import_patched_jax_triton", lambda: library)
     monkeypatch.setattr(_compat, "assumed_capability", lambda _: 90)
     monkeypatch.setattr(_compat, "add_unused_pointers", lambda kernel, *_: kernel)

@@ -83,7 +83,7 @@ def assert_replicas_equal(params):
 def accepts(method, name):
     try:
         return bool(method(**{name: CHANGES[name]}))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

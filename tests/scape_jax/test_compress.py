@@ -194,7 +194,7 @@ def test_strong_lines_never_swamp_those_that_are_1000_times_weaker(weak, since):
     weights[weak] = 1
     steps[since:] *= weights
     means = np.array(run(steps)[0])[weak]
-    errors = list(map(error_of, means, steps[weak]))
+    errors = list(map(error_of, means, steps[weak], strict=True))
     assert errors[0] < 0.5 and np.mean(errors[-10:]) < 0.5
     assert np.linalg.norm(means) == pytest.approx(
         np.linalg.norm(steps[weak].mean(1)), rel=0.1

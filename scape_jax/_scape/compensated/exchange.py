@@ -35,7 +35,7 @@ class Uncompressed(NamedTuple):
     leaves: list[jax.Array]  # the dense leaves' clipped gradients
     control: jax.Array  # (squared norm, clip factor, non-finite flag, loss)
 
-    def zeros(self) -> "Uncompressed":
+    def zeros(self) -> Uncompressed:
         return jax.tree.map(lambda x: jnp.zeros(x.shape, jnp.float32), self)
 
 

@@ -81,6 +81,6 @@ class Run(TrainerRun):
         )
         return " ".join(parts).format(**fields)
 
-    def in_whole_rounds(self, steps: int) -> "Run":
+    def in_whole_rounds(self, steps: int) -> Run:
         """Returns the run in the number of rounds that comes nearest to `steps`."""
         return dataclasses.replace(self, steps=self.local_steps * round(steps / self.local_steps))

@@ -1,7 +1,5 @@
 """Several processes that train together, for the benches and tests that disturb them."""
 
-from __future__ import annotations
-
 import os
 import pathlib
 import subprocess

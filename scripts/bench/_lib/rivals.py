@@ -72,7 +72,7 @@ def plain_quantiser(params: Any, workers: int) -> scape_jax.Optimizer:
 
     def step(grads: Any, fields: dict[str, Any], params: Any, count: jax.Array) -> Any:
         unsent, tree = jax.tree.flatten(optax.tree.add(grads, fields["residual"]))
-        results = map(functools.partial(exchange, count), unsent, leaf_stacks(grads))
+        results = map(functools.partial(exchange, count), unsent, leaf_stacks(grads), strict=True)
         means, residuals = zip(*results, strict=True)
         return tree.unflatten(means), {"residual": tree.unflatten(residuals)}
 

@@ -9,13 +9,12 @@ import json
 import math
 import pathlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from scripts.bench._lib import journal, revisions
 from scripts.bench._lib.tables import Row, with_error, write_table
 
 # A frozen dataclass, which says all about a run. Its `methods()` names those of revisions.py that the run uses.
-Point = TypeVar("Point", bound=Any)
 Table = Callable[[Any], Iterable[Row]]  # of a study
 
 
@@ -24,7 +23,7 @@ class Missing(Exception):
 
 
 @dataclasses.dataclass(frozen=True)
-class Study(Generic[Point]):
+class Study[Point: Any]:
     """The runs of a journal, which several processes may fill at once.
 
     Attributes:
@@ -101,7 +100,7 @@ def _rows(table: Table, study: Study[Any]) -> list[Row]:
     return rows
 
 
-def climb(start: Point, ladder: Sequence[Point], loss: Callable[[Point], float]) -> Point:
+def climb[Point: Any](start: Point, ladder: Sequence[Point], loss: Callable[[Point], float]) -> Point:
     """Returns the first rung from `start` whose neighbours have no lower loss."""
     at = ladder.index(start)
     for direction in (1, -1):

@@ -63,7 +63,7 @@ class RuleRun(Command):
     def arguments(self) -> str:
         return f"{super().arguments()} --schedule.end_learning_rate {self.rate / 10:g}"
 
-    def but(self, flags: str) -> "RuleRun":
+    def but(self, flags: str) -> RuleRun:
         """Returns this dense run with another method."""
         return replace(self, flags=self.flags.replace(_DENSE, flags))
 

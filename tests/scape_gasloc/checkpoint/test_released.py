@@ -26,7 +26,7 @@ from tests.scape_gasloc.runs_for_tests import free_port, pretrain, python, store
 
 def unpacked(name, folder):
     with tarfile.open(Path(__file__).with_name(f"{name}.tar.xz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added filters
+        archive.extraction_filter = tarfile.data_filter
         archive.extractall(folder)
     return folder
 

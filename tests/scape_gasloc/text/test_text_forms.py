@@ -3,10 +3,10 @@
 import bz2
 import csv
 import gzip
-import importlib
 import io
 import json
 import lzma
+from compression import zstd
 
 import pytest
 
@@ -43,7 +43,6 @@ def read(folder, name, data, **settings):
 
 def compressed(kind, data):
     if kind == "zst":  # with the largest window that there is, as `zstd --long=31` makes them
-        zstd = importlib.import_module(_files._ZSTD)
         return zstd.compress(data, options={zstd.CompressionParameter.window_log: 31})
     return {"gz": gzip.compress, "bz2": bz2.compress, "xz": lzma.compress}[kind](data)
 
