@@ -21,6 +21,7 @@ if "JAX_COMPILATION_CACHE_DIR" not in os.environ:  # pytest's workers inherit it
 os.environ["_SCAPE_NO_FIGURE"] = "1"
 
 import hypothesis
+import hypothesis.strategies
 import jax
 import pytest
 from jax.experimental.compilation_cache import compilation_cache
@@ -92,6 +93,8 @@ def _restore_compilation_cache() -> Iterator[None]:
 
 def pytest_collection_finish() -> None:
     """Keeps the imported modules out of later garbage collections."""
+    # Hypothesis looks for what refers to its generator when it first runs, and would not find a frozen object.
+    hypothesis.find(hypothesis.strategies.none(), lambda _: True)
     gc.collect()
     gc.freeze()
 

@@ -123,7 +123,7 @@ def prepare_stdlib(cache_folder: str | os.PathLike[str] | None = None) -> Corpus
         _log.warning("preparing the corpus again, because a cached file is damaged: %s", error)
     for split in SPLITS:  # The text is small, so reading it once for each split is fast enough.
         documents = (text for path, text in stdlib_documents() if split_of(path) == split)
-        ids = (np.append(tokenizer.encode(text), tokenizer.end_of_text) for text in documents)
+        ids = (np.append(tokenizer.encode(text), [tokenizer.end_of_text]) for text in documents)
         write_tokens(cache / f"{split}.tokens", ids, tokenizer.vocab_size, tokenizer.name)
     return _open_corpus(cache)
 
