@@ -28,10 +28,11 @@ def _check_positive_float(owner: str, name: str, value: Any) -> None:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RopeScaling:
-    """Configures Llama 3's rescaling of rotary frequencies for contexts longer than those first trained on.
+    """Configures the rescaling of rotary frequencies for contexts longer than those first trained on.
 
-    Frequencies whose wavelength is below ``original_length / high_freq_factor`` stay, those above
-    ``original_length / low_freq_factor`` are divided by ``factor``, those between are blended linearly.
+    The kind "linear" divides all frequencies by ``factor``. With "llama3", those whose wavelength is below
+    ``original_length / high_freq_factor`` stay, those above ``original_length / low_freq_factor`` are divided by
+    ``factor``, and those between are blended linearly.
     """
 
     kind: str = "llama3"
@@ -41,10 +42,10 @@ class RopeScaling:
     original_length: int = 8192
 
     def __post_init__(self) -> None:
-        if self.kind != "llama3":
+        if self.kind not in ("llama3", "linear"):
             raise ValueError(
-                f"RopeScaling.kind must be 'llama3', got {self.kind!r}. Other kinds are not implemented and ignoring one "
-                "would change every logit; leave rope_scaling at None for plain rotary embeddings."
+                f"RopeScaling.kind must be 'llama3' or 'linear', got {self.kind!r}. Other kinds are not implemented "
+                "and ignoring one would change every logit; leave rope_scaling at None for plain rotary embeddings."
             )
         for name in ("factor", "low_freq_factor", "high_freq_factor"):
             _check_positive_float("RopeScaling", name, getattr(self, name))

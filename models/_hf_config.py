@@ -41,10 +41,13 @@ _LLAMA = {
     "tie_word_embeddings": "tied_head",
 }
 _ROPE = {
-    "factor": "factor",
-    "low_freq_factor": "low_freq_factor",
-    "high_freq_factor": "high_freq_factor",
-    "original_max_position_embeddings": "original_length",
+    "linear": {"factor": "factor"},
+    "llama3": {
+        "factor": "factor",
+        "low_freq_factor": "low_freq_factor",
+        "high_freq_factor": "high_freq_factor",
+        "original_max_position_embeddings": "original_length",
+    },
 }
 # The only values that the decoders implement, which are also transformers' defaults.
 _GPT_FIXED = {
@@ -101,7 +104,9 @@ def config_to_hf(config: Config) -> dict[str, Any]:
     fields = {key: getattr(config, field) for key, field in _LLAMA.items()}
     fields["rope_scaling"] = None
     if config.rope_scaling is not None:
-        numbers = {key: getattr(config.rope_scaling, field) for key, field in _ROPE.items()}
+        numbers = {
+            key: getattr(config.rope_scaling, field) for key, field in _ROPE[config.rope_scaling.kind].items()
+        }
         fields["rope_scaling"] = {"rope_type": config.rope_scaling.kind, **numbers}
     if isinstance(config, WindowedConfig):
         fields |= _window_to_hf(config)
@@ -221,14 +226,15 @@ def _rope_from_hf(hf: dict[str, Any]) -> tuple[float, RopeScaling | None]:
     kind = scaling.pop("rope_type", old_kind)
     if kind == "default":
         return theta, None
-    if kind != "llama3":
+    if kind not in _ROPE:
         raise ValueError(
-            f"config.json's rope scaling type must be 'llama3' or 'default', got {kind!r}. Other types are "
+            f"config.json's rope scaling type must be 'llama3', 'linear' or 'default', got {kind!r}. Other types are "
             "not implemented, and ignoring one would change every logit. If it was added for long texts only, as Qwen "
             "advises, remove it."
         )
-    if set(scaling) != set(_ROPE):
+    fields = _ROPE[kind]
+    if set(scaling) != set(fields):
         raise ValueError(
-            f"llama3 rope scaling must give exactly {sorted(_ROPE)}, got {sorted(scaling)}. Correct config.json."
+            f"{kind} rope scaling must give exactly {sorted(fields)}, got {sorted(scaling)}. Correct config.json."
         )
-    return theta, RopeScaling(kind="llama3", **{_ROPE[key]: value for key, value in scaling.items()})
+    return theta, RopeScaling(kind=kind, **{fields[key]: value for key, value in scaling.items()})

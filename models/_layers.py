@@ -69,6 +69,8 @@ def rotary_frequencies(head_dim: int, theta: float, scaling: RopeScaling | None 
     freq = theta ** (-np.arange(0, head_dim, 2, dtype=np.float64) / head_dim)
     if scaling is None:
         return freq
+    if scaling.kind == "linear":
+        return freq / scaling.factor
     turns = scaling.original_length * freq / (2 * math.pi)  # full turns over the original context
     kept = (turns - scaling.low_freq_factor) / (scaling.high_freq_factor - scaling.low_freq_factor)
     kept = np.clip(kept, 0.0, 1.0)  # 1: fast, unchanged; 0: slow, divided by the factor

@@ -1,6 +1,6 @@
 """Checks on the host that token ids are in the vocabulary, since compiled code can only return NaN."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -22,7 +22,7 @@ def check_tokens(tokens: Any, vocab_size: int) -> np.ndarray:
     return tokens
 
 
-def _out_of_vocab_error(tokens: np.ndarray, where: Sequence[int], vocab_size: int) -> ValueError:
+def _out_of_vocab_error(tokens: np.ndarray, where: Iterable[Any], vocab_size: int) -> ValueError:
     position = tuple(int(i) for i in where)
     return ValueError(
         f"every token id must be in [0, {vocab_size}), got id {int(tokens[position])} at position "

@@ -46,7 +46,7 @@ def call(
     name: str,
     programs: int,
     operands: Sequence[jax.Array],
-    outputs: Sequence[tuple[int, jnp.dtype]],
+    outputs: Sequence[tuple[int, Any]],
     *,
     into: Mapping[int, jax.Array] | None = None,
     num_warps: int,

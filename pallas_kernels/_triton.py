@@ -96,7 +96,7 @@ def call(
     name: str,
     programs: int,
     operands: Sequence[jax.Array | np.ndarray | None],
-    outputs: Sequence[tuple[int, jnp.dtype]],
+    outputs: Sequence[tuple[int, Any]],
     *,
     constants: Mapping[str, Any],
     into: Mapping[int, jax.Array] | None = None,

@@ -8,6 +8,7 @@ all of the row, and a few bits cannot express it. It is then sent in bfloat16 ne
 """
 
 import math
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -79,7 +80,7 @@ def from_bits(message: jax.Array, bits: int = 1) -> jax.Array:
     first = lax.bitcast_convert_type(trailer << 16, jnp.float32)
     scale = lax.bitcast_convert_type(trailer & np.uint32(0xFFFF0000), jnp.float32)
     planes = jnp.split(message[..., :-1], bits, axis=-1)
-    code = sum(unpack(x, 32 * x.shape[-1]).astype(jnp.float32) * 2**i for i, x in enumerate(planes))
+    code: Any = sum(unpack(x, 32 * x.shape[-1]).astype(jnp.float32) * 2**i for i, x in enumerate(planes))
     values = _dequantize(code, scale, bits)
     return jnp.concatenate([first, values[..., 1:]], axis=-1)
 

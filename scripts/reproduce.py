@@ -220,10 +220,26 @@ def _queued_jobs() -> dict[str, str]:
     }
 
 
+def _nodes(row: _Row, options: list[str]) -> str:
+    """Returns the option of sbatch for a row's nodes. Raises ValueError if the user's options give it other tasks."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("-N", "--nodes")
+    parser.add_argument("-n", "--ntasks")
+    parser.add_argument("--ntasks-per-node", type=int, default=1)
+    given, devices = parser.parse_known_args(options)[0], row.config.mesh.devices
+    nodes = -(-devices // given.ntasks_per_node)
+    for name, needed in (("nodes", nodes), ("ntasks", devices)):
+        if getattr(given, name) not in (None, str(needed)):
+            raise ValueError(
+                f"--slurm has --{name} {getattr(given, name)}, but {row.folder.name} needs {needed} for its {devices} "
+                f"GPUs. Leave --{name} out."
+            )
+    return f"--nodes={nodes}"
+
+
 def _resources(row: _Row, options: list[str]) -> list[str]:
     """Returns the options of sbatch for a row's nodes. The user's own come after them, and so override them."""
-    tasks = re.findall(r"--ntasks-per-node[= ](\d+)", " ".join(options))
-    nodes = f"--nodes={-(-row.config.mesh.devices // int(tasks[-1] if tasks else 1))}"
+    nodes = _nodes(row, options)
     if not shutil.which("scontrol"):
         return [nodes]
     site = subprocess.run(["scontrol", "show", "config"], capture_output=True, text=True).stdout
@@ -307,6 +323,8 @@ def _main(arguments: list[str] | None = None) -> int:
                 "--slurm needs sbatch and squeue. Use a login node, or leave it out to train here."
             )
         rows = _make_rows(options, given)
+        for row in rows:
+            _nodes(row, shlex.split(options.slurm or ""))
         # The queue is read before the results, so that a job that ends in between is not submitted again.
         uses_slurm = options.slurm is not None or any(row.logs.is_dir() for row in rows)
         queued = _queued_jobs() if has_slurm and uses_slurm else {}

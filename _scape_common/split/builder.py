@@ -126,7 +126,8 @@ class Builder:
     def derive(self, x: Value, **fields: Any) -> Value:
         """Adds a value that is a copy of `x`, except for `fields`."""
         like = {"axis": x.axis, "layout": x.layout, "is_per_device": x.is_per_device, "degree": x.degree}
-        value = Value(**({"aval": x.aval, "inputs": [x], "source": x.source} | like | fields))
+        merged: dict[str, Any] = {"aval": x.aval, "inputs": [x], "source": x.source} | like | fields
+        value = Value(**merged)
         self.graph.values.append(value)
         return value
 

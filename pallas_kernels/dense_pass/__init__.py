@@ -15,7 +15,7 @@ LIBRARY = Library(Path(__file__).with_name("native.c"))
 def adam(scalars: reference.Numbers, g: Array, theta: Array, m: Array, *v: Array) -> tuple[Array, ...]:
     """Takes an AdamW or AdamS step in place, moving 28 or 20 bytes per entry. See `reference.adam`."""
     args = numbers(*scalars), g, theta, m, *v
-    are_alike = all((x.shape, x.dtype) == (g.shape, jnp.float32) for x in args[1:])
+    are_alike = all(x.shape == g.shape and x.dtype == jnp.float32 for x in args[1:])
     if not LIBRARY.is_available() or not g.size or not are_alike:
         return reference.adam(*args)
     results = args[2:]

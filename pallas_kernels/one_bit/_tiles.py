@@ -1,7 +1,7 @@
 """Chooses the static tile sizes of `onebit`'s Triton kernels."""
 
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
@@ -50,7 +50,7 @@ class Tiles(NamedTuple):
         return math.prod(self[:3])
 
     @property
-    def outputs(self) -> list[tuple[int, jnp.dtype]]:
+    def outputs(self) -> list[tuple[int, Any]]:
         """Returns the sizes and dtypes of the per-tile outputs: sums of squares, row flags and column flags."""
         columns = self.programs * self.width if self.height > 1 else 1
         return [(self.programs, jnp.float32), (self.programs * self.height, jnp.int8), (columns, jnp.int8)]

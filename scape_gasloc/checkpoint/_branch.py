@@ -18,13 +18,16 @@ from scape_gasloc.checkpoint import runs
 from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished_steps
 from scape_gasloc.checkpoint._disks import find_disks
 from scape_gasloc.checkpoint._integrity import META
+from scape_gasloc.checkpoint._run_lock import AlreadyLocked
 from scape_gasloc.checkpoint._scattered import SHARDS
-from scape_gasloc.checkpoint._stores import open_store
+from scape_gasloc.checkpoint._stores import copy_history, open_store
+from scape_gasloc.checkpoint._writer import explain_save_error
 from scape_gasloc.config import Config
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.report import CONFIG_FILE, metrics
 
+_SHOWN = 8  # steps in a message
 _UNFINISHED = ".branching"  # marks a folder whose files are a copy that may be replaced
 
 
@@ -40,7 +43,12 @@ def require_step(run: Place, step: int | None) -> int:
     steps = finished_steps(run)
     if step in steps or (steps and step is None):
         return steps[-1] if step is None else step
-    advice = f"It has those of steps {steps}: name one." if steps else "Resume it in its own folder first."
+    nearest = sorted(sorted(steps, key=lambda x: abs(x - (step or 0)))[:_SHOWN])
+    advice = (
+        f"It has those of steps {nearest}{' and more' * (nearest != steps)}: name one."
+        if steps
+        else "Resume it in its own folder first."
+    )
     which = "" if step is None else f" of step {step}"
     raise ValueError(f"{run} has no checkpoint{which}. {advice}")
 
@@ -63,9 +71,7 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
             store.remove(leftover)
         if is_first() or branch_step in finished_steps(origin):  # a host that has joined since has none
             store.copy_in(source, branch_step)
-            for name in names_below(origin / KEPT_FOLDER):
-                write_whole(folder / KEPT_FOLDER / name, (origin / KEPT_FOLDER / name).read_bytes())
-            metrics._copy_until(origin, folder, branch_step)
+            copy_history(origin, folder, branch_step)
             require_step(origin, branch_step)  # a run that goes on may have pruned it meanwhile
 
     def commit() -> None:
@@ -80,12 +86,21 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
             f"each host has its own part of {source}, which cannot be merged in {quote_path(folder)}. Name a --run.folder "
             "on the hosts' own disks."
         )
-    for stage in (claim, copy, commit):
-        disks.on_each(stage)
+    # The same command may have been given twice. The second one is refused, here or by `claim`, and removes nothing.
+    with runs.lock_run(folder):
+        disks.on_each(claim)
+        try:
+            for stage in (copy, commit):
+                disks.on_each(stage)
+        except OSError as error:
+            if disks.is_primary:
+                _remove_branch(folder, branch_step)
+            raise explain_save_error(folder, (), error, then="repeat the command") from error
     try:
         yield folder
     except ValueError as error:
-        if disks.is_primary and store.committed_steps() in ([branch_step], []):
+        is_ours = disks.is_primary and not isinstance(error, AlreadyLocked)
+        if is_ours and store.committed_steps() in ([branch_step], []):
             _remove_branch(folder, branch_step)
             left = f"{origin} has the checkpoints {finished_steps(origin)}"
             error.args = (f"{error}\nThe branch was removed again. {left}.",)
@@ -94,8 +109,11 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
 
 def _remove_branch(folder: Place, step: int) -> None:
     """Removes all that `branch` has put into `folder`."""
-    open_store(folder / CHECKPOINT_FOLDER).remove(step)
-    (folder / metrics.METRICS_FILE).unlink(missing_ok=True)
+    store = open_store(folder / CHECKPOINT_FOLDER)
+    store.remove(step)
+    store.remove_unfinished()
+    for name in (metrics.METRICS_FILE, _UNFINISHED):
+        (folder / name).unlink(missing_ok=True)
     for name in names_below(folder / KEPT_FOLDER):
         (folder / KEPT_FOLDER / name).unlink(missing_ok=True)
     if isinstance(folder, Path):

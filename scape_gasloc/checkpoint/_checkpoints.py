@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import functools
 import json
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
@@ -17,7 +18,7 @@ import jax
 
 from _scape_common.typing import OptState, Params
 from scape_gasloc._buckets import BucketError, BucketPath
-from scape_gasloc._files import Place, place
+from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import _integrity, _parameters, _shared_fs
 from scape_gasloc.checkpoint._common_step import FOLLOWS, newest_common, verify
 from scape_gasloc.checkpoint._disks import Disks
@@ -30,16 +31,17 @@ from scape_gasloc.checkpoint._run_lock import LockedFolder
 from scape_gasloc.checkpoint._saved import Saved
 from scape_gasloc.checkpoint._scattered import SHARDS, Scattered
 from scape_gasloc.checkpoint._snapshot import Snapshot, has_room_for_copies, without_replicas
-from scape_gasloc.checkpoint._stores import open_store
+from scape_gasloc.checkpoint._stores import copy_history, first_unused, open_store
 from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._peer_errors import lost_peer
 from scape_gasloc.migrations import RUN_FORMAT
-from scape_gasloc.report import metrics
+from scape_gasloc.report import CONFIG_FILE, metrics
 from scape_jax._scape.migration import from_stored_layout, to_stored_layout
 
 CHECKPOINT_FOLDER, DAMAGED_FOLDER, _REWOUND_FOLDER = "checkpoints", "damaged", "rewound"
+_REPEAT = "repeat the command"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -149,17 +151,33 @@ class Checkpoints:
 
     def set_aside(self, after: int, note: Callable[[str], Any] = print) -> None:
         """Moves checkpoints of later steps to FOLDER/damaged and tells `note`, since a resumed run saves them again."""
-        self._set_aside(after, note, DAMAGED_FOLDER)
+        damaged = self.folder.parent / DAMAGED_FOLDER
+        self._set_aside(after, note, damaged, lambda step: first_unused(damaged, f"{step}-"))
 
     def _rewind(self, step: int, note: Callable[[str], Any]) -> None:
-        """Moves later checkpoints to FOLDER/rewound, after copying the metrics that a resume from `step` truncates."""
-        if self._held is not None and is_first():
-            with self._writer.clearly():
-                metrics._keep_later(self._held.files, _REWOUND_FOLDER, step)
-        self._set_aside(step, note, _REWOUND_FOLDER)
+        """Makes all that comes after `step` a run of its own in FOLDER/rewound/N, so that the rewind can be undone."""
+        assert self._held is not None
+        run, files = self.folder.parent, self._held.files
 
-    def _set_aside(self, after: int, note: Callable[[str], Any], aside: str) -> None:
-        """Moves the checkpoints after step `after` to the subfolder `aside` on every disk, and drops them from `steps`."""
+        def name_folder() -> str:
+            has_more = self.steps[-1] > step or metrics._goes_beyond(files, step)
+            return first_unused(run / _REWOUND_FOLDER).name if has_more else ""
+
+        def copy() -> None:
+            copy_history(files, aside, sys.maxsize)
+            write_whole(aside / CONFIG_FILE, (files / CONFIG_FILE).read_bytes())
+
+        aside = run / _REWOUND_FOLDER / (number := from_first(name_folder))
+        if not number:
+            return
+        with self._writer.clearly(then=_REPEAT):  # A resume would go on without the rewind.
+            self._disks.on_each(copy)
+        self._set_aside(step, note, aside, lambda later: aside / CHECKPOINT_FOLDER / str(later))
+
+    def _set_aside(
+        self, after: int, note: Callable[[str], Any], aside: Place, target: Callable[[int], Place]
+    ) -> None:
+        """Moves the checkpoints after step `after` to their `target` in `aside` on every disk, and out of `steps`."""
         if not self._disks.are_separate and all(step <= after for step in self.steps):
             return
 
@@ -167,12 +185,12 @@ class Checkpoints:
             # What a disk has in place of the resumed checkpoint may be another run's, and must not be pruned.
             steps = [x for x in self._store.committed_steps() if x > after or after in self._not_on_this_disk]
             for step in steps:
-                self._store.move(step, aside)
+                self._store.move(step, target(step))
             which = f"checkpoint{'s' * (len(steps) > 1)} {', '.join(map(str, steps))}"
             disk = f" on the disk of process {jax.process_index()}" * self._disks.are_separate
-            return f"moved {which} to {self.folder.parent / aside}{disk}" if steps else ""
+            return f"moved {which} to {aside}{disk}" if steps else ""
 
-        with self._writer.clearly():
+        with self._writer.clearly(then=_REPEAT):
             moves = self._disks.on_each(move)
         for text in filter(None, dict.fromkeys(moves)):
             note(text)
@@ -279,6 +297,10 @@ class Checkpoints:
             restored["opt_state"] = like(opt_state, by_path(restored["opt_state"]) | restarted)
             if saved.changes_workers(config):
                 notes.append(saved.resize_note(config))
+        if saved.restarts_optimizer(config) and config.optimizer.name == "scape":
+            with self._explain_read_errors(saved.step):
+                as_saved = self._open(self._load_metadata(saved.step))
+                restored["opt_state"] = as_saved.carry_momentum(params, restored["opt_state"])
         return Restored(
             step=saved.step,
             **restored,

@@ -4,10 +4,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 
 from _scape_common.adapters.model_state import is_key
 from _scape_common.memory.heap import trim_heap
-from _scape_common.typing import OptState, PyTree
+from _scape_common.typing import OptState, Params, PyTree
 from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.checkpoint import _arrays
 from scape_gasloc.checkpoint._leaves import by_path, like, parse_shape
@@ -50,6 +51,18 @@ class Reader:
                 f"{saved.folder} lacks {min(paths)} of the optimizer's state. Pass `init` to restart it."
             )
         return {path: x for path, x in by_path(init()).items() if path in paths}
+
+    def carry_momentum(self, params: Params, opt_state: OptState) -> OptState:
+        """Returns a new state of SCAPE in which every worker has the first moment of the saved AdamW or AdamS."""
+        leaves, saved = by_path(opt_state), self._saved.leaves["opt_state"]
+        for name, x in by_path(params).items():
+            old = next((path for path in saved if f"/{path}".endswith((f"/mu/{name}", f"/m/{name}"))), None)
+            new = next(path for path in leaves if f"/{path}".endswith(f"/h/{name}"))
+            if old and parse_shape(saved[old]) == x.shape == leaves[new].shape[1:]:
+                moment = self.read("opt_state", {old: x}, {})[old]
+                broadcast = jax.jit(jnp.broadcast_to, static_argnums=1, out_shardings=leaves[new].sharding)
+                leaves[new] = broadcast(moment, leaves[new].shape)
+        return like(opt_state, leaves)
 
     def loss_notes(self) -> list[str]:
         """Says if some of the optimizer's state is lost."""

@@ -38,6 +38,10 @@ _UPLOAD_SECS = 30.0
 _RESUME_FILES = (CONFIG_FILE, METRICS_FILE, SUMMARY_FILE, "wandb/id")
 
 
+class AlreadyLocked(ValueError):
+    """Another process holds the run's folder."""
+
+
 class LockedFolder:
     """Represents a locked run folder on disk. Rank 0 writes everything except checkpoints to `files`."""
 
@@ -119,7 +123,7 @@ def _describe_process() -> str:
 
 
 def _already_locked_error(folder: Place, holder: str) -> ValueError:
-    return ValueError(
+    return AlreadyLocked(
         f"{holder or 'another process'} is training in {folder}. Wait for it to end, stop it, or start a new run in "
         "another folder."
     )

@@ -11,6 +11,7 @@ from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.checkpoint._leaves import by_path, describe_changes, differences, like, parse_leaf, shapes
 from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.config._optimizers import restarts_optimizer
 from scape_gasloc.migrations import migrate_checkpoint
 
 _ITEMS = ("params", "opt_state")
@@ -29,8 +30,6 @@ _MAY_CHANGE = (
     "outer.learning_rate", "outer.momentum", "outer.local_steps", "outer.adapt", "outer.fewest_steps", "outer.measure",
     "outer.evaluate_workers", "outer.leaving_drift", "outer.random_signs",
 )  # fmt: skip
-# A run can change between these methods, and between SCAPE's rules.
-_RESTARTABLE = ("adams", "adamw", "scape")
 _PAYLOAD = ("outer.payload_dtype", "outer.payload_density")
 _OUTER_RESIDUAL = "outer/residual/"
 _SPIKE_EMA = "stats/usual_loss"
@@ -137,28 +136,11 @@ class Saved:
         self.leaves["opt_state"] = renamed | shapes(added)
 
     def restarts_optimizer(self, config: Config) -> bool:
-        """Returns whether the run goes on with another method, and can do so without losing parameters or gradients."""
-        runs = self.config, config
-        methods = {
-            (
-                x.optimizer.name,
-                x.optimizer._compensates,
-                x.optimizer.name == "scape" and x.optimizer.density < 1,
-            )
-            for x in runs
-        }
-        return len(methods) > 1 and all(
-            x.optimizer.name in _RESTARTABLE
-            and x.outer.name == "none"
-            and not (x.optimizer.sharded or x.optimizer.overlap)
-            for x in runs
-        )
+        return restarts_optimizer(self.config, config)
 
     def restart_optimizer(self, opt_state: OptState) -> None:
-        """Lets all of `opt_state` restart, except for the schedule's step and the number of skipped steps."""
-        saved, wanted = self.leaves["opt_state"], shapes(by_path(opt_state))
-        self.stored_paths["opt_state"] = {_last(wanted, x): _last(saved, x) for x in ("count", "skipped")}
-        self.leaves["opt_state"] = wanted
+        """Lets all of `opt_state` restart. `optimizer.start_step` keeps the schedule where it was."""
+        self.stored_paths["opt_state"], self.leaves["opt_state"] = {}, shapes(by_path(opt_state))
 
     def match_scalars(self, opt_state: OptState) -> None:
         """Follows the scalars that come, go or move when `skip_spike` or the weight decay is switched on or off."""
@@ -202,12 +184,7 @@ class Saved:
         """Says if bits or the payload were switched, or if the run has another number of processes."""
         notes, now = [*self._notes], jax.process_count()
         if self.restarts_optimizer(config):
-            notes.append("the optimizer's moments and residuals restart; the step and the schedule go on")
-            if self.config.optimizer.name == "adamw":
-                notes.append(
-                    "WARNING: AdamS and SCAPE take larger steps than AdamW at the same learning rate, above all with a b2 "
-                    f"near 1. If the loss jumps, rewind to step {self.step} with --optimizer.b2 0.95 and a lower rate."
-                )
+            notes.append("the new optimizer warms up from here; the step and the data go on")
         elif self.switches_bits(config):
             how = "on, with a new residual" if config._bits else "off, and its residual is dropped"
             notes.append(f"optimizer.bits is now {how}; the optimizer keeps its moments")

@@ -13,12 +13,15 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, names_below, write_whole
 from scape_gasloc.checkpoint import _arrays, _integrity, _shared_fs
 from scape_gasloc.checkpoint._integrity import ORBAX_DONE, Sums
 from scape_gasloc.checkpoint._run_lock import scratch_dir
+from scape_gasloc.data.tokenizer import KEPT_FOLDER
+from scape_gasloc.report import metrics
 
 _UNFINISHED = "unfinished-"
 _PARALLEL_UPLOADS = 4  # one connection does not saturate a data centre link
@@ -83,13 +86,11 @@ class FolderStore:
                 (staged / name).write_bytes((source / name).read_bytes())
         staged.rename(self.folder / str(step))
 
-    def move(self, step: int, aside: str) -> None:
-        """Moves a checkpoint into the run's subfolder `aside`."""
-        folder = self.folder.parent / aside
-        folder.mkdir(exist_ok=True)
-        number = next(n for n in itertools.count(1) if not os.path.lexists(folder / f"{step}-{n}"))
+    def move(self, step: int, target: Any) -> None:
+        """Moves a checkpoint to a place in the run's folder that does not exist yet."""
+        target.parent.mkdir(parents=True, exist_ok=True)
         # A rename would fail where one of the two folders is a link to another disk.
-        shutil.move(self.folder / str(step), folder / f"{step}-{number}")
+        shutil.move(self.folder / str(step), target)
 
     def close(self) -> None:
         pass
@@ -151,20 +152,33 @@ class BucketStore:
         folder.remove_all()
 
     def copy_in(self, source: Place, step: int) -> None:
+        self._copy(source, self.folder / str(step))
+
+    def _copy(self, source: Place, target: BucketPath) -> None:
         marks = ["", ORBAX_DONE, _integrity.FILE]  # which come last, in this order
         for name in sorted(names_below(source), key=lambda name: marks.index(name if name in marks else "")):
-            (self.folder / str(step) / name).write_bytes((source / name).read_bytes())
+            (target / name).write_bytes((source / name).read_bytes())
 
-    def move(self, step: int, aside: str) -> None:
-        folder, source = self.folder.parent / aside, self.folder / str(step)
-        number = next(n for n in itertools.count(1) if not (folder / f"{step}-{n}").is_dir())
-        for name in source.names():
-            (folder / f"{step}-{number}" / name).write_bytes((source / name).read_bytes())
+    def move(self, step: int, target: Any) -> None:
+        self._copy(self.folder / str(step), target)
         self.remove(step)
 
     def close(self) -> None:
         if self._scratch is not None:
             self._scratch.cleanup()
+
+
+def first_unused(folder: Place, prefix: str = "") -> Place:
+    """Returns the first of FOLDER/PREFIX1, FOLDER/PREFIX2 and so on that does not exist."""
+    names = (folder / f"{prefix}{number}" for number in itertools.count(1))
+    return next(x for x in names if not (os.path.lexists(x) if isinstance(x, Path) else x.is_dir()))
+
+
+def copy_history(origin: Place, folder: Place, step: int) -> None:
+    """Copies what a run needs beside its settings and checkpoints: the tokenizer, and the metrics up to `step`."""
+    for name in names_below(origin / KEPT_FOLDER):
+        write_whole(folder / KEPT_FOLDER / name, (origin / KEPT_FOLDER / name).read_bytes())
+    metrics._copy_until(origin, folder, step)
 
 
 def open_store(folder: Place, attempt: str = "") -> FolderStore | BucketStore:

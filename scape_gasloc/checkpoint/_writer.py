@@ -48,8 +48,10 @@ class NotWritten(OSError):
     """The run's folder cannot be written. What it held before is undamaged."""
 
 
-def explain_save_error(folder: Place, steps: Sequence[int], error: BaseException) -> NotWritten | LostPeer:
-    """Turns any error of a save into a clear one. `steps` are those of the checkpoints in the folder."""
+def explain_save_error(
+    folder: Place, steps: Sequence[int], error: BaseException, then: str = ""
+) -> NotWritten | LostPeer:
+    """Turns any error of a save into a clear one. `steps` are the folder's checkpoints. `then` replaces the resume."""
     if isinstance(error, NotWritten | LostPeer):
         return error
     problem = lost_peer(error) if jax.process_count() > 1 else None
@@ -61,7 +63,7 @@ def explain_save_error(folder: Place, steps: Sequence[int], error: BaseException
     if isinstance(error, FileNotFoundError):
         advice = "bring it back"
     text = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)[:300]
-    resume = f"then continue with --resume {quote_path(folder)}."
+    resume = f"then {then or f'continue with --resume {quote_path(folder)}'}."
     if isinstance(error, TakenOver):
         return NotWritten(f"this process no longer trains in {folder}: {text}.")
     if isinstance(error, BucketError):
@@ -234,7 +236,7 @@ class Writer:
         self.check()
 
     @contextlib.contextmanager
-    def clearly(self) -> Iterator[None]:
+    def clearly(self, then: str = "") -> Iterator[None]:
         """Turns any error inside into NotWritten, or into LostPeer if another process did not take part."""
         try:
             yield
@@ -242,7 +244,7 @@ class Writer:
             cannot_check = isinstance(error, FileNotFoundError) or isinstance(self._folder, BucketPath)
             finished = (step for step in self._steps() if step != self._unfinished)
             intact = [step for step in finished if cannot_check or (self._folder / str(step)).is_dir()]
-            raise explain_save_error(self._folder.parent, intact, error) from error
+            raise explain_save_error(self._folder.parent, intact, error, then) from error
 
     def close(self) -> None:
         """Waits for the save that is under way, however it ends."""

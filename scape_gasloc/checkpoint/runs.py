@@ -9,7 +9,7 @@ import platform
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,12 +23,15 @@ from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished_ste
 from scape_gasloc.checkpoint._integrity import META
 from scape_gasloc.checkpoint._run_lock import LOCK_FILE
 from scape_gasloc.checkpoint._run_lock import lock_run as lock_run
-from scape_gasloc.config import Config, to_dict, update
+from scape_gasloc.checkpoint._saved import Saved
+from scape_gasloc.config import Config, DataConfig, to_dict, update
+from scape_gasloc.data import corpus
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
 from scape_gasloc.distributed._host_collectives import from_first, gather_text
 from scape_gasloc.migrations import SETTINGS_STAMP
 from scape_gasloc.report import CONFIG_FILE
+from scape_gasloc.report.metrics import METRICS_FILE
 
 ROOT = Path("runs")
 CPU_DEVICES = "virtual devices"
@@ -71,10 +74,11 @@ def _require_unused(folder: Place) -> None:
             f"{folder} already has a folder {CHECKPOINT_FOLDER}/, which a new run would overwrite. Name another "
             "--run.folder."
         )
-    if (folder / KEPT_FOLDER).exists():
-        raise ValueError(
-            f"{folder} already has a folder {KEPT_FOLDER}/, which a new run would overwrite. Name another --run.folder."
-        )
+    for name in (KEPT_FOLDER, METRICS_FILE):
+        if (folder / name).exists():
+            raise ValueError(
+                f"{folder} already has {name}, which a new run would overwrite. Name another --run.folder."
+            )
 
 
 def discard(folder: Place) -> None:
@@ -95,9 +99,9 @@ def save_config(config: Config, folder: Place) -> None:
     """
     path = folder / CONFIG_FILE
     if path.is_file():
-        typed = Config.load(path).data.source
+        typed = Config.load(path).data
         if config.data.source == _locate_sources(folder, typed):
-            config = update(config, {"data.source": typed})
+            config = update(config, {"data.source": typed.source})
     settings = to_dict(dataclasses.replace(config, run=dataclasses.replace(config.run, folder="")))
     write_whole(path, (json.dumps({**settings, ABOUT: about(config)}, indent=2) + "\n").encode())
 
@@ -148,27 +152,38 @@ def load_config(folder: str | Place) -> Config:
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
     config = Config.load(folder / CONFIG_FILE)
-    source = _locate_sources(folder, config.data.source)
+    source = _locate_sources(folder, config.data)
     return update(config, {"run.folder": str(folder), "data.source": source})
 
 
-def _locate_sources(folder: Place, source: str | tuple[str, ...]) -> str | tuple[str, ...]:
+def _locate_sources(folder: Place, data: DataConfig) -> str | tuple[str, ...]:
     """Returns `data.source` of the run in `folder`, with the right path for sources that are not in the working folder.
 
     Stored paths are relative to the run's original working directory. This searches the run's parent folders for the
     checkpoint's checksum, or without one for a unique match. Other sources keep their path.
     """
     if not isinstance(folder, Path):
-        return source
+        return data.source
     checksums = _saved_checksums(folder)
-    if isinstance(source, str):
-        return _locate_data_source(folder, source, checksums)
-    return tuple(_locate_data_source(folder, name, checksums) for name in source)
+    found = tuple(
+        _locate_stdlib(data.cache, checksums)
+        if name == "stdlib"
+        else _locate_data_source(folder, name, checksums)
+        for name in data.sources
+    )
+    return found[0] if isinstance(data.source, str) else found
+
+
+def _locate_stdlib(cache: str, checksums: set[str]) -> str:
+    """Returns the cached built-in text of the Python that a run began with, if that is not this one."""
+    return next(
+        (str(x) for x in corpus.of_other_pythons(cache or None) if _read_checksum(x) in checksums), "stdlib"
+    )
 
 
 def _locate_data_source(folder: Path, source: str, checksums: set[str]) -> str:
     """Returns the path of one source: as it is, or below a parent of the run's `folder` if its tokens are there."""
-    if source == "stdlib" or Path(source).is_absolute() or not isinstance(place(source), Path):
+    if Path(source).is_absolute() or not isinstance(place(source), Path):
         return source
     parents = [*folder.absolute().parents, *folder.resolve().parents]
     candidates = {(x / source).resolve() for x in parents if (x / source / "train.tokens").is_file()}
@@ -188,11 +203,21 @@ def _read_checksum(source: Path) -> str:
         return ""
 
 
+def readable_metadata(folder: Place) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Yields the step and metadata of a run's checkpoints, the newest first. A restore reports those that are damaged."""
+    for step in reversed(finished_steps(folder)):
+        try:
+            meta = json.loads((folder / CHECKPOINT_FOLDER / str(step) / META).read_bytes())
+            saved = Saved(folder / CHECKPOINT_FOLDER, step, meta)
+        except OSError, ValueError:
+            continue
+        yield step, saved.meta
+
+
 def _saved_checksums(folder: Path) -> set[str]:
     """Returns the token file checksums recorded in the newest readable checkpoint."""
-    for step in reversed(finished_steps(folder)):
-        with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
-            meta = json.loads((folder / CHECKPOINT_FOLDER / str(step) / META).read_bytes())
+    for _, meta in readable_metadata(folder):
+        with contextlib.suppress(KeyError, TypeError, AttributeError):
             return set(meta["data"]["data"]["checksum"].split())
     return set()
 

@@ -45,11 +45,10 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     if not is_finetune and model.family is None:
         # Copy these settings, since a mismatch changes the model's output without changing any parameter's shape.
         own, theirs = base.model.build(), model.build()
-        names = [
-            x for x in ("rope_theta", "rope_scaling", "norm_eps") if hasattr(own, x) and hasattr(theirs, x)
-        ]
+        names = [x for x in ("rope_theta", "norm_eps") if hasattr(own, x) and hasattr(theirs, x)]
+        values = {f"model.{x}": getattr(theirs, x) for x in names if getattr(own, x) != getattr(theirs, x)}
         return update(
-            base, {f"model.{x}": getattr(theirs, x) for x in names if getattr(own, x) != getattr(theirs, x)}
+            base, values | ({"model.rope_scaling": model.rope_scaling} if "rope_theta" in names else {})
         )
     length = min(base.data.length, model.build().max_length)
     return update(base, {"model": to_dict(model), "data.length": length})
@@ -69,9 +68,11 @@ def set_up_data(now: Resolution, processes: int, gpu: Device | None = None) -> R
         runs.load_config(trained._run_and_step(source)[0])  # raises a clear error if this is no run
     if has_text or not gpu:
         config = tokenize_sources(config, source, must_exist=is_finetune)
-    if preflight.lacking_source(config) is None and "stdlib" not in config.data.sources:
-        folder = tokens_here(config.data.sources[0], config.data.cache)
-        trained.check_tokens(place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False))
+    if preflight.lacking_source(config) is None:
+        for folder in (tokens_here(x, config.data.cache) for x in config.data.sources if x != "stdlib"):
+            trained.check_tokens(
+                place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False)
+            )
     of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
     now = now.set(changes(now.config, config), "derived")
     return now.derive(_autoconfig.pick_workers(config, now.given, processes) if is_finetune else {}, _MACHINE)

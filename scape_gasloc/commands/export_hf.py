@@ -12,6 +12,8 @@ A fine-tuned model keeps its chat template, stop tokens and sampling settings.
 """
 
 import dataclasses
+import hashlib
+import os
 import tempfile
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -21,11 +23,13 @@ import tyro
 from _scape_common.memory.heap import share_one_arena
 from scape_gasloc import models
 from scape_gasloc._buckets import MAX_S3_BYTES, BucketPath
-from scape_gasloc._files import Place, names_below, place
+from scape_gasloc._files import Place, names_below, place, write_whole
 from scape_gasloc.commands._cli import run
 from scape_gasloc.data import _hf_metadata
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report.progress import amount
+
+_MARK = ".exported-from"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -51,24 +55,38 @@ def main(settings: Settings) -> None:
         raise ValueError(
             f"{place(settings.run)} is in Hugging Face format already. Name the folder of a run to export."
         )
-    check_out(settings.out, "--out")
+    source = str(trained._run_and_step(settings.run)[0].absolute())
+    check_out(settings.out, "--out", source)
     share_one_arena()  # so that the reading threads reuse each other's memory
     model = trained.load(settings.run, worker=settings.worker, tokenizer=settings.tokenizer)
-    write(model, settings.out, settings.dtype)
+    write(model, settings.out, settings.dtype, source)
 
 
-def check_out(out: Place, flag: str) -> None:
-    """Raises ValueError unless a model may be written there."""
+def check_out(out: Place, flag: str, source: str) -> None:
+    """Raises ValueError unless a model may be written there. It may replace only an earlier export of its `source`."""
     out = place(out)
     if (out / trained.CHECKPOINT_FOLDER).exists():
         raise ValueError(f"{flag} must not be a run's folder, got {out}. Name a new one.")
     if out.exists() and not out.is_dir():
         raise ValueError(f"{flag} must be a folder, but {out} is a file. Name another.")
+    is_earlier_export = (out / _MARK).is_file() and (out / _MARK).read_bytes() == _digest(source)
+    if not is_earlier_export and any(
+        name.endswith(".safetensors") for name in names_below(out) if "/" not in name
+    ):
+        raise ValueError(
+            f"{flag} {out} holds another model, which would be lost. Name a new folder, or remove it."
+        )
 
 
-def write(model: trained.Trained, out: Place, dtype: Literal["float32", "bfloat16"]) -> None:
+def _digest(source: str) -> bytes:
+    """Names a source without its path or address, since the folder may be published."""
+    return hashlib.sha256(os.fsencode(source)).hexdigest().encode()
+
+
+def write(model: trained.Trained, out: Place, dtype: Literal["float32", "bfloat16"], source: str) -> None:
     """Writes a model with its tokenizer, and says so."""
     out = place(out)
+    write_whole(out / _MARK, _digest(source))
     size = _upload_model(model, out, dtype) if isinstance(out, BucketPath) else _save_model(model, out, dtype)
     print(f"{model.told}: {models.num_params(model.config):,} parameters in {dtype}, {amount(size)} in {out}")
 

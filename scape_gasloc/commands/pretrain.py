@@ -27,6 +27,7 @@ run), 130 after Ctrl-C, 141 if the output is a closed pipe and 143 after SIGTERM
 import argparse
 import contextlib
 import functools
+import json
 import os
 import sys
 import time
@@ -45,6 +46,7 @@ from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import _branch, finished_steps, runs
+from scape_gasloc.checkpoint._writer import NotWritten
 from scape_gasloc.commands import _exit_immediately, _finetuning, _new_host
 from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._flag_values import parse_flags
@@ -52,12 +54,12 @@ from scape_gasloc.commands._swarm_advice import swarm_commands
 from scape_gasloc.config import _resolver
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._resolution import Resolution
-from scape_gasloc.config._unused_settings import unused_settings
+from scape_gasloc.config._unused_settings import harmless_settings, unused_settings
 from scape_gasloc.config.presets import _PAPER_RECIPES, PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
 from scape_gasloc.distributed._consistency import NO_SETTINGS, UnlikeDevices
 from scape_gasloc.distributed._group import Flags, describe
-from scape_gasloc.distributed._host_collectives import is_first
+from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._join import call_off
 from scape_gasloc.distributed._peer_errors import Missing, lost_peer
 from scape_gasloc.distributed._peers import EXIT_CODE
@@ -73,6 +75,7 @@ from scape_gasloc.train._gloo_warmup import connect
 from scape_gasloc.train._nodes import node_rule
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
+from scape_gasloc.train.continuation import continuation
 from scape_gasloc.train.summary import worse_warning
 
 _NEWEST = "newest"
@@ -110,7 +113,7 @@ def main(arguments: list[str] | None = None) -> int:
             call_off(cluster, str(error), start_secs)
             return 2
         request, processes = _join(request, resumed, parsed, cluster, start_secs)
-        config = _start_devices(request, resumed, processes)
+        config = _start_devices(request, resumed, parsed.checkpoint_step, processes)
         setup = _build_or_suggest(config, rest, may_suggest=not resumed and processes == 1)
         outcome = _train_in_folder(setup, resumed, parsed.checkpoint_step)
     except (ValueError, OSError) as error:
@@ -118,12 +121,16 @@ def main(arguments: list[str] | None = None) -> int:
         if isinstance(error, UnlikeDevices) and request and not resumed:
             asked = _resolver.resolve(request)
             _print_error(swarm_commands(asked.config, rest, describe(os.environ, cluster), asked.picks_batch))
-        return EXIT_CODE if isinstance(error, Missing) else 2
+        return (
+            NOT_WRITTEN if isinstance(error, NotWritten) else EXIT_CODE if isinstance(error, Missing) else 2
+        )
     _report_outcome(outcome, config)
     return outcome.exit_code
 
 
-def _start_devices(request: _resolver.Request, resumed: Place | None, processes: int) -> settings.Config:
+def _start_devices(
+    request: _resolver.Request, resumed: Place | None, step: int | None, processes: int
+) -> settings.Config:
     """Starts JAX's devices, and returns the final settings, which for a new run are fitted to its text and devices."""
     resolution, lay_out_nodes = _resolver.resolve(request), None
     if not resumed:
@@ -136,13 +143,27 @@ def _start_devices(request: _resolver.Request, resumed: Place | None, processes:
     if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
         _silence_native_stdout()
     require_same_devices()
-    if not resumed:
+    if resumed:
+        derived = from_first(lambda: json.dumps(_continue_from(resumed, step, config)))
+        config = settings.update(config, json.loads(derived))
+    else:
         resolution = _finetuning.fit_to_devices(resolution)
         config = resolution.config
+        # A resume only warns of them, since a batch script may repeat the flags that an earlier release accepted.
+        if unused := unused_settings(config, resolution.typed):
+            raise ValueError("\n  ".join(["change these settings, or leave them out:", *unused]))
     if is_first():
         _explain(request, resolution, lay_out_nodes)
     (compile_once if processes > 1 else keep_programs)(PROGRAMS)
     return config
+
+
+def _continue_from(run: Place, step: int | None, config: settings.Config) -> dict[str, Any]:
+    """Returns the settings that follow from checkpoint `step`, by default the newest whose metadata can be read."""
+    for saved, meta in runs.readable_metadata(run):
+        if step in (None, saved):
+            return continuation(settings.update(settings.Config(), meta["config"]), config, saved)
+    return {}
 
 
 def _build_or_suggest(config: settings.Config, arguments: list[str], may_suggest: bool) -> Setup:
@@ -321,7 +342,11 @@ def _explain(
         other = _resolver.resolve(request.without(keys))
         return lay_out(other) if lay_out else other
 
-    cautions = (*without(()).side_effects(without, now.typed), *unused_settings(now.config, now.typed))
+    cautions = (
+        *without(()).side_effects(without, now.typed),
+        *unused_settings(now.config, now.typed),
+        *harmless_settings(now.config, now.typed),
+    )
     for line in (*request.file.notes, *now.explain(), *(f"WARNING: {x}" for x in cautions)):
         print(line, flush=True)
 

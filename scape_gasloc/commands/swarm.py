@@ -63,7 +63,7 @@ def main(settings: Settings) -> None:
     if settings.relay:
         return be_relay(settings)
     if settings.export is not None:
-        check_out(settings.export, "--export")
+        check_out(settings.export, "--export", settings.address)
     secret, console = read_password(settings.password_file), console_on(highlight=False)
     with gasloc_jax.Onlooker(settings.address, password=secret, certificates=settings.certificates) as swarm:
 
@@ -73,7 +73,7 @@ def main(settings: Settings) -> None:
             return result
 
         if settings.export is not None:
-            write(mean_model(swarm, settings.tokenizer), settings.export, settings.dtype)
+            write(mean_model(swarm, settings.tokenizer), settings.export, settings.dtype, settings.address)
         elif settings.once or not console.is_terminal:
             console.width = console.width if console.is_terminal else 200  # a row stays one line of a log
             console.print(table())

@@ -181,8 +181,13 @@ class Config(Settings):
     @property
     def _density_warmup_steps(self) -> int:
         if self.optimizer._compensates and not self.optimizer.density_warmup_fraction:
-            return min(COMPENSATED_WARMUP_STEPS, self.run.steps // 2)  # a short run reaches its density too
+            # A short run reaches its density too.
+            return min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - self.optimizer.start_step, 0) // 2)
         return round(self.optimizer.density_warmup_fraction * self.run.steps)
+
+    @property
+    def _density_warmup_end(self) -> int:
+        return self.optimizer.start_step + self._density_warmup_steps
 
     @property
     def _eval_rows(self) -> int:

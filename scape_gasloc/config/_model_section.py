@@ -43,7 +43,8 @@ class ModelConfig(Settings):
     rope_theta: float | None = None
     """Base of the rotary frequencies (not for GPT)."""
     rope_scaling: tuple[float, ...] | None = None
-    """Llama 3's scaling of the frequencies for long contexts: factor, low, high, original length (not for GPT)."""
+    """Scaling of the frequencies for long contexts: one factor for linear scaling, or Llama 3's factor, low, high and
+    original length (not for GPT)."""
     tie_embeddings: bool | None = None
     """Use the embedding as output head (not for GPT, which always does)."""
     dtype: Literal["float32", "bfloat16"] | None = None
@@ -68,9 +69,9 @@ class ModelConfig(Settings):
         if isinstance(base, models.LlamaConfig):
             known |= {"family", "sliding_window"}
         valid = require(
-            self.rope_scaling is None or len(self.rope_scaling) == len(_SCALING) + 1,
-            f"model.rope_scaling must be four numbers, got {self.rope_scaling}. Llama 3.1 has 8 1 4 8192: factor, low, "
-            "high, original length.",
+            self.rope_scaling is None or len(self.rope_scaling) in (1, len(_SCALING) + 1),
+            f"model.rope_scaling must be one factor or four numbers, got {self.rope_scaling}. Llama 3.1 has 8 1 4 8192: "
+            "factor, low, high, original length.",
         )
         valid &= require(
             self.sliding_window is None or base.family == "gpt" or self.family not in (None, "llama"),
@@ -97,10 +98,7 @@ class ModelConfig(Settings):
         if {"width", "n_heads"} & set(replaced):
             replaced.setdefault("head_dim")  # None derives it from these two, rather than keep the preset's
         if "rope_scaling" in replaced:
-            *factors, length = replaced["rope_scaling"]
-            replaced["rope_scaling"] = models.RopeScaling(
-                **dict(zip(_SCALING, factors, strict=True)), original_length=round(length)
-            )
+            replaced["rope_scaling"] = _parse_scaling(*replaced["rope_scaling"])
         model = models.config_from_dict(models.preset(self.preset).to_dict() | replaced)
         if model.scan_unroll >= model.n_layers:
             return model
@@ -128,6 +126,15 @@ class ModelConfig(Settings):
         return {k: v for k, v in dataclasses.asdict(self).items() if k != "preset" and v is not None}
 
 
+def _parse_scaling(*numbers: float) -> models.RopeScaling:
+    if len(numbers) == 1:
+        return models.RopeScaling(kind="linear", factor=numbers[0])
+    factor, low, high, length = numbers
+    return models.RopeScaling(
+        factor=factor, low_freq_factor=low, high_freq_factor=high, original_length=round(length)
+    )
+
+
 def section_for(model: models.Config, near: str) -> dict[str, Any]:
     """Returns the `model` settings that reproduce an architecture, without compute options such as dtype and remat.
 
@@ -147,5 +154,6 @@ def section_for(model: models.Config, near: str) -> dict[str, Any]:
         values["head_dim"] = model.head_size
     if isinstance(model, models.LlamaConfig) and model.rope_scaling is not None:
         scaling = model.rope_scaling
-        values["rope_scaling"] = (*(getattr(scaling, name) for name in _SCALING), scaling.original_length)
+        numbers = (*(getattr(scaling, name) for name in _SCALING), scaling.original_length)
+        values["rope_scaling"] = (scaling.factor,) if scaling.kind == "linear" else numbers
     return values

@@ -16,10 +16,12 @@ from scape_gasloc.config._fields import dotted, gather_problems, update
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._outer_section import PUBLISHED_STEP
 from scape_gasloc.config._resolution import Resolution, as_flags, changes
+from scape_gasloc.config._unused_settings import OF_A_RESUME
 from scape_gasloc.config.presets import _UNTUNED, preset
 from scape_gasloc.migrations import StoredSettings
 
 _DEFAULTS = dotted(Config())
+_B2 = "optimizer.b2"
 _SOURCE = "checkpoint.parameters_from"
 _WARMUP = "optimizer.density_warmup_fraction"
 _PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
@@ -51,8 +53,18 @@ def resolve(request: Request) -> Resolution:
     with gather_problems() as problems:
         problems += explained
     if isinstance(request.start, Config):
-        return _keep_density_warmup(now, request.start)
+        return _keep_density_warmup(_follow_switch(now, request.start), request.start)
+    # The config.json of a run that was changed gives a new run the plain settings.
+    now = now.set({key: _DEFAULTS[key] for key in OF_A_RESUME if now.values[key]}, "default")
     return now if request.file.is_whole or now.preset == "finetune" else _tune_preset(now)
+
+
+def _follow_switch(now: Resolution, stored: Config) -> Resolution:
+    """Lowers a b2 that was AdamW's. AdamS lets the squared momentum stand in for that share of its second moment."""
+    is_switch = stored.optimizer.name == "adamw" and now.values["optimizer.name"] in ("adams", "scape")
+    if is_switch and now.values[_B2] > _DEFAULTS[_B2]:
+        return now.derive({_B2: _DEFAULTS[_B2]}, "the switch from AdamW")
+    return now
 
 
 def _keep_density_warmup(now: Resolution, stored: Config) -> Resolution:
@@ -70,6 +82,12 @@ def _tune_preset(now: Resolution) -> Resolution:
     # A preset's long density warm-up would send most of the bytes.
     if now.config.optimizer._compensates and now.values[_WARMUP]:
         now = now.derive({_WARMUP: 0.0}, "the rule, which has its own default")
+    if (
+        now.config.mesh.data == 1
+        and now.config.optimizer.name == "scape"
+        and now.config.optimizer.density < 1
+    ):
+        now = now.derive({"optimizer.density": 1.0}, "a worker that sends no gradients")
     if now.preset == "gasloc-demo":
         now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")
     # A preset that has a momentum keeps its step.

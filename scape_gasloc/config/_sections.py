@@ -139,6 +139,8 @@ class ScheduleConfig(Settings):
     """End the schedule with this step, and keep the learning rate from then on. 0 ends it with run.steps."""
     warmup_from: float = 0.0
     """Fraction of the peak from which the warm-up starts."""
+    resumed: tuple[float, ...] = ()
+    """The trainer sets this when a resume changes the schedule: the step, its rate, and the steps of a warm-up from it."""
 
     def check(self) -> None:
         peak, end = self.learning_rate, self.end_learning_rate
@@ -152,6 +154,7 @@ class ScheduleConfig(Settings):
                 f"peak, {peak / 10:g}, is usual.",
             )
         self._require_fractions("warmup_fraction", "decay_fraction", "warmup_from")
+        require(len(self.resumed) in (0, 3), "schedule.resumed is set by the trainer. Leave it out.")
         self._require_min(0, start_step="0 begins with the run.")
         require(
             self.end_step == 0 or self.end_step > max(0, self.start_step),

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from collections.abc import Collection
 
 from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import models
@@ -9,25 +10,27 @@ from scape_gasloc.config._config import Config
 from scape_gasloc.config._optimizer_section import OptimizerConfig, path_predicate
 
 
-def idle_words(config: Config) -> list[str]:
-    """Returns warnings about words that match no parameter. They are not errors, since stored runs must resume."""
+def idle_words(config: Config, keys: Collection[str] = ("no_decay", "dense")) -> list[str]:
+    """Returns messages about the words of these settings that match no parameter."""
+    if not keys:
+        return []
     paths = [path for path, _ in named_leaves(models.abstract_params(config.model.build()))]
-    warnings = []
-    for key in ("no_decay", "dense"):
+    messages = []
+    for key in keys:
         words, defaults = getattr(config.optimizer, key), getattr(OptimizerConfig, key)
         # The default has words for every family of models, and so has a list that only adds to it.
         custom = [word for word in words if word not in defaults or not {*defaults} <= {*words}]
         if "" in words:
-            warnings.append(
+            messages.append(
                 f"optimizer.{key} has an empty word, which matches every parameter. For none, write "
                 f"--optimizer.{key} without a value."
             )
         if unmatched := [word for word in custom if not any(map(path_predicate((word,)), paths))]:
-            warnings.append(
+            messages.append(
                 f"optimizer.{key} has {', '.join(map(repr, unmatched))}, which matches no parameter. "
                 + _suggest_patterns(key, words, unmatched, paths)
             )
-    return warnings
+    return messages
 
 
 def _suggest_patterns(key: str, words: tuple[str, ...], unmatched: list[str], paths: list[str]) -> str:

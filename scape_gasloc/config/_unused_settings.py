@@ -1,7 +1,6 @@
 """Finds the settings that the user gave and that have no effect on the run.
 
-They are warnings, since commands that have always started must still start. The values alone do not tell: presets and stored
-runs have many that their method ignores.
+The values alone do not tell: presets and stored runs have many that their method ignores.
 """
 
 from collections.abc import Collection, Iterator
@@ -10,7 +9,9 @@ from scape_gasloc.config._config import Config
 from scape_gasloc.config._fields import dotted
 from scape_gasloc.config._optimizers import names_taking
 from scape_gasloc.config._outer_section import _ALL_TO_ALL, FEW_BITS, WITHOUT_STEP
+from scape_gasloc.config._unmatched_patterns import idle_words
 
+OF_A_RESUME = ("optimizer.start_step", "schedule.resumed")
 Rule = tuple[str, str]  # a dotted setting or a whole section, and why it has no effect
 # Setting -> an argument that exactly those optimizers have which use it.
 _ARGUMENTS = {
@@ -22,8 +23,29 @@ _ARGUMENTS = {
 
 
 def unused_settings(config: Config, given: Collection[str]) -> list[str]:
-    """Returns one warning for each reason for which some of the `given` dotted settings have no effect."""
-    rules = [*_of_optimizer(config), *_of_rounds(config), *_of_run(config)]
+    """Returns one message for each reason for which some of the `given` dotted settings have no effect."""
+    words = idle_words(config, [key for key in ("no_decay", "dense") if f"optimizer.{key}" in given])
+    return _describe(config, given, [*_of_optimizer(config), *_of_rounds(config), *_of_run(config)]) + words
+
+
+def harmless_settings(config: Config, given: Collection[str]) -> list[str]:
+    """Returns the same for settings that only fail to change the run's speed or log. It trains as its user means."""
+    outer, rules = config.outer, []
+    if not config.eval.every:
+        rules.append(("eval.batches", "with eval.every 0. Use --eval.final_batches"))
+    if config.mesh.workers_per_device == 1:
+        rules.append(("mesh.together", "with mesh.workers_per_device 1"))
+    if config.mesh.devices_of_worker > 1:
+        why = "on the time with mesh.fsdp or mesh.tensor, whose collectives wait for the exchange"
+        rules.append(("optimizer.overlap", why))
+    if not (outer.name in _ALL_TO_ALL or outer.topology in ("ring", "complete") or config.mesh.worker < 3):
+        rules.append(
+            ("outer.delay", "on the time while the peers change. Use --outer.topology ring or complete")
+        )
+    return _describe(config, given, rules)
+
+
+def _describe(config: Config, given: Collection[str], rules: list[Rule]) -> list[str]:
     defaults = dotted(Config())
     by_reason: dict[str, list[str]] = {}
     for key, value in dotted(config).items():
@@ -57,11 +79,6 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
     if config.mesh.data == 1:
         for key in ("optimizer.bits", "optimizer.overlap"):
             yield key, "with a single worker, which sends nothing (mesh.data)"
-    if config.mesh.devices_of_worker > 1:
-        yield (
-            "optimizer.overlap",
-            "on the time with mesh.fsdp or mesh.tensor, whose collectives wait for the exchange",
-        )
     if not optimizer.weight_decay:
         yield "optimizer.no_decay", "without optimizer.weight_decay"
 
@@ -80,28 +97,23 @@ def _of_rounds(config: Config) -> Iterator[Rule]:
         yield "outer.random_signs", "in gossip, whose rotation is always randomized"
     if not outer.adapt:
         yield "outer.fewest_steps", "without outer.adapt"
-    has_fixed_peers = (
-        outer.name in _ALL_TO_ALL or outer.topology in ("ring", "complete") or config.mesh.worker < 3
-    )
-    if not has_fixed_peers:
-        yield "outer.delay", "on the time while the peers change. Use --outer.topology ring or complete"
     if outer.topology != "random_ring":
         yield "outer.peers", "without outer.topology random_ring"
 
 
 def _of_run(config: Config) -> Iterator[Rule]:
     schedule = config.schedule
+    for key in OF_A_RESUME:
+        yield key, "since the trainer sets it"
+    if not config.swarm.is_on:
+        yield "swarm", "without swarm.join or swarm.listen"
     if schedule.name != "wsd":
         yield "schedule.decay_fraction", "without schedule.name wsd"
     if schedule.name == "constant" and not schedule.start_step:
         yield "schedule.end_learning_rate", "with schedule.name constant"
     if not schedule.warmup_fraction:
         yield "schedule.warmup_from", "without schedule.warmup_fraction"
-    if not config.eval.every:
-        yield "eval.batches", "with eval.every 0. Use --eval.final_batches"
     if not config.run.most_skipped:
         yield "run.rollbacks", "with run.most_skipped 0"
     if len(config.data.sources) == 1:
         yield "data.weights", "with a single data.source"
-    if config.mesh.workers_per_device == 1:
-        yield "mesh.together", "with mesh.workers_per_device 1"

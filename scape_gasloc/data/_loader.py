@@ -192,6 +192,19 @@ class BatchLoader(Closing, Iterator[Batch]):
         self._order = Order(self._sizes, self._shares, now["global_batch"], now["seed"], near, kept, since)
         self._seek(step + skip)
 
+    def _go_on_after(self, state: dict[str, Any], skip: int) -> None:
+        """Continues after the position of another run, if that has read some of these windows in this order."""
+        saved, now = state["data"], self._identity
+        is_same_order = all(saved.get(name) == now.get(name) for name in ("length", "seed", "shuffle_near"))
+        if is_same_order and state["order"]["files"].keys() & _file_keys(now):
+            self._go_on_from(state, ("global_batch", "shares", "checksum", "count"), skip)
+
+    def _move(self, batches: int) -> None:
+        """Moves by a number of batches. Before the start of the present order, it goes on from the epoch's end."""
+        since = self._order.since
+        offset = self._step + batches - since
+        self._seek(since + (offset if offset >= 0 else offset % self.batches_per_epoch))
+
     def _seek(self, step: int) -> None:
         self._batches.set_state({"next_index": step})
         self._step = step

@@ -128,6 +128,12 @@ def prepare_stdlib(cache_folder: str | os.PathLike[str] | None = None) -> Corpus
     return _open_corpus(cache)
 
 
+def of_other_pythons(cache_folder: str | os.PathLike[str] | None = None) -> list[pathlib.Path]:
+    """Returns the folders in the cache that hold the corpus of another Python, as an upgrade leaves them."""
+    root = on_disk(default_cache_folder() if cache_folder is None else cache_folder, "data.cache")
+    return sorted({*root.glob("stdlib-*")} - {root / _cache_key()})
+
+
 def _cache_key() -> str:
     """Names a corpus's cache folder. It hashes the file list, since some distributions omit Python's test suite."""
     files = [(relative, path.stat().st_size) for relative, path in source_files(stdlib_folder())]

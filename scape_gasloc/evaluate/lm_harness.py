@@ -114,7 +114,8 @@ class Harness(TemplateLM):
                 max_seq_len=self.max_length,
                 context_len=1,
             ):
-                windows.append((None, *utils.make_disjoint_window(window)))
+                context, continuation = utils.make_disjoint_window(window)
+                windows.append((None, context, continuation))
                 request_of_window.append(number)
         values = [value for value, _ in self._loglikelihood_tokens(windows, disable_tqdm)]
         owners = np.array(request_of_window, np.int64)

@@ -10,6 +10,7 @@ from scape_gasloc.prepare import _documents
 from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.prepare._source import Source
+from scape_gasloc.prepare._state import State
 from scape_gasloc.text import _splits
 from scape_gasloc.text._discovery import filter_by_glob, read_head
 from scape_gasloc.text._hub_source import PRESETS, HubSource
@@ -27,6 +28,8 @@ _FAULTS = (
 )
 _MAX_FAULTS = 10_000
 """Reading stops after this many faults, if they are more than the documents."""
+_MAX_LOST = 0.1
+"""The largest share of the text that may be unknown, and of the documents that may lose their reasoning or tools."""
 _EMPTY_LINE = r"\n\n"
 
 
@@ -95,6 +98,27 @@ def unused_flag_warnings(settings: Settings, source: Source, documents: int) -> 
 def has_too_many_faults(notes: Notes, documents: dict[Any, int]) -> bool:
     """Returns whether so much was left out that reading on makes no sense."""
     return _count_faults(notes) > max(_MAX_FAULTS, sum(documents.values()))
+
+
+def loss_error(state: State, *, is_final: bool) -> ValueError | None:
+    """Returns an error if the tokenizer or its template loses much. Before the end it takes a large sample to tell."""
+    documents, notes = sum(state.documents.values()), state.notes
+    if not is_final and documents < _MAX_FAULTS:
+        return None
+    lost, total = sum(state.lost_bytes.values()), sum(state.text_bytes.values())
+    if lost > _MAX_LOST * total:
+        return ValueError(
+            f"the tokenizer has no token for {100 * lost / total:.0f} % of the text, as in "
+            f"{sanitize(notes.places[_documents.UNKNOWN][0])}. Use a --tokenizer that knows this script, or one of bytes."
+        )
+    for kind in ("reasoning", "tools"):
+        if (count := notes.counts.get(why := _documents.LOST[kind], 0)) > _MAX_LOST * documents:
+            return ValueError(
+                f"{count:,} of {documents:,} {why}, such as {sanitize(notes.places[why][0])}. Put a "
+                f"chat_template.jinja that has the {kind} into a copy of the tokenizer's folder, or remove the {kind} "
+                "from the data."
+            )
+    return None
 
 
 def _count_faults(notes: Notes) -> int:

@@ -81,7 +81,8 @@ def prepare(
         except WrongTokenizer:
             _output_folder.clear_work(work)  # The call with another one then needs no --restart.
             raise
-        if problem := _diagnostics.data_error(settings, source, state.notes, state.documents):
+        problem = _diagnostics.data_error(settings, source, state.notes, state.documents)
+        if problem := problem or _diagnostics.loss_error(state, is_final=True):
             _output_folder.clear_work(work)
             raise problem
         if isinstance(source, TokenFiles):
@@ -131,7 +132,8 @@ def _encode_source(
         # Files for validation are read first, and in full.
         splits = ("train",) if getattr(source, "validation", ()) else SPLITS
         is_full = sum(state.text_bytes[x] for x in splits) >= settings.max_text_mb * 1e6
-        return is_full or _diagnostics.has_too_many_faults(state.notes, state.documents)
+        loses_much = _diagnostics.loss_error(state, is_final=False) is not None
+        return is_full or loses_much or _diagnostics.has_too_many_faults(state.notes, state.documents)
 
     next_commit, stopped = time.monotonic() + _COMMIT_SECS, False
     with contextlib.closing(_encoded_blocks(settings, source, tokenizer, state.position)) as blocks:
@@ -167,7 +169,7 @@ def _encoded_blocks(
     spec = "byte" if isinstance(tokenizer, ByteTokenizer) else str(settings.out / WORK / TOKENIZER)
     # A forked process could inherit locks from the threads of pyarrow and datasets.
     context = multiprocessing.get_context("spawn")
-    start = _encoder.start_worker, (spec, *settings.for_encoder)
+    start: tuple[Any, Any] = _encoder.start_worker, (spec, *settings.for_encoder)
     pool = concurrent.futures.ProcessPoolExecutor(workers, context, *start)
     try:
         # A few blocks per worker are submitted ahead, and their results are taken in order.

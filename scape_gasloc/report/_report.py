@@ -11,6 +11,7 @@ import json
 import math
 import os
 import textwrap
+import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -100,7 +101,7 @@ def write_report(folder: str | Path) -> Path:
     settings = {key: value for key, value in run.config.items() if key != ABOUT}
     made_by = run.config.get(ABOUT, {})
     # The tests start hundreds of small runs, of which drawing would take a third.
-    figure = "" if os.environ.get("_SCAPE_NO_FIGURE") else svg(run_figure(run))
+    figure = "" if os.environ.get("_SCAPE_NO_FIGURE") else _plots(run)
     body = (
         f"{_html_table(summary_rows(run.summary))}{_swarm_table(run)}{_changes_table(run)}{figure}"
         f"<h2>Made by</h2>{_html_table([(key, _format_value(value)) for key, value in made_by.items()])}"
@@ -109,6 +110,14 @@ def write_report(folder: str | Path) -> Path:
     path = folder / REPORT_FILE
     write_page(path, html_page(run.label, _STYLE, body))
     return path
+
+
+def _plots(run: RunResults) -> str:
+    """Returns the plots, or why there are none. The run's results do not depend on them, so no error may end it."""
+    try:
+        return svg(run_figure(run))
+    except Exception as error:
+        return f"<p>The plots could not be drawn: {html.escape(repr(error))}</p>"
 
 
 def _swarm_table(run: RunResults) -> str:
@@ -241,18 +250,43 @@ def _draw_panel(axes: Axes, panel: Panel, run: RunResults) -> None:
         if any(len(set(values)) > 1 for values in lists):
             _draw_heatmap(axes, panel.unit, steps, lists)
             series, meaning = [], f"One row for each worker. {meaning}"
-    for label, steps, values in series:
-        axes.plot(steps, values, label=label, marker="o" if len(steps) < 25 else None, markersize=3)
+    lines = [
+        axes.plot(steps, values, marker="o" if len(steps) < 25 else None, markersize=3)[0]
+        for _, steps, values in series
+    ]
     if series:
         finite = [x for _, _, values in series for x in values if math.isfinite(x)]
         _format_y_axis(axes, panel, largest=max([0.0, *finite]))
     axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(meaning, 72))
     axes.xaxis.label.set_fontsize("small")
     axes.grid(alpha=0.3)
-    if len(curves) > _MAX_INSIDE:
-        axes.legend(loc="upper left", bbox_to_anchor=(1.01, 1.0), borderaxespad=0.0, fontsize="small")
-    elif len(curves) > 1:
-        axes.legend(framealpha=0.6)
+    names = [label for label, _, _ in series]
+    if len(names) > _MAX_INSIDE:
+        add_legend(
+            axes,
+            lines,
+            names,
+            loc="upper left",
+            bbox_to_anchor=(1.01, 1.0),
+            borderaxespad=0.0,
+            fontsize="small",
+        )
+    elif len(names) > 1:
+        add_legend(axes, lines, names, framealpha=0.6)
+
+
+def add_legend(parent: Axes | Figure, lines: Sequence[Any], names: Sequence[str], **options: Any) -> None:
+    """Adds a legend whose names stay text. Matplotlib would drop one that begins with _, and parse one with $."""
+    legend = parent.legend(lines, [name.encode(errors="replace").decode() for name in names], **options)
+    for text in legend.get_texts():
+        text.set_parse_math(False)
+
+
+def save_figure(figure: Figure, file: Any, **options: Any) -> None:
+    """Saves a figure, without a warning for each character of a name that the font lacks."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing from font")
+        figure.savefig(file, **options)
 
 
 def _panel_applies(panel: Panel, run: RunResults) -> bool:
@@ -309,6 +343,6 @@ def log_ticks(axis: Axis, formatter: Formatter) -> None:
 def svg(figure: Figure) -> str:
     """Renders a figure as an inline <svg> element."""
     file = io.StringIO()
-    figure.savefig(file, format="svg", metadata={"Date": None})
+    save_figure(figure, file, format="svg", metadata={"Date": None})
     text = file.getvalue()
     return text[text.index("<svg") :]  # HTML does not allow the XML prologue

@@ -2,7 +2,6 @@
 
 import html
 import math
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,16 @@ from matplotlib.ticker import EngFormatter
 
 from scape_gasloc.report import _report, metrics
 from scape_gasloc.report._labels import labels, names
-from scape_gasloc.report._report import RunResults, html_grid, html_page, log_ticks, svg, write_page
+from scape_gasloc.report._report import (
+    RunResults,
+    add_legend,
+    html_grid,
+    html_page,
+    log_ticks,
+    save_figure,
+    svg,
+    write_page,
+)
 from scape_gasloc.report.progress import amount, quantity
 
 COLUMNS = (
@@ -150,11 +158,7 @@ def figure(runs: Sequence[RunResults]) -> Figure:
     for axes in panels:
         axes.set_ylabel("nats per token")
         axes.grid(alpha=0.3)
-    # Given by hand, since matplotlib would leave out a name that begins with _, and read one with $ as a formula.
-    entries = [label.encode(errors="replace").decode() for label in labels(runs)]
-    legend = drawing.legend(by_step.lines, entries, loc="outside lower center", ncols=min(2, len(runs)))
-    for text in legend.get_texts():
-        text.set_parse_math(False)
+    add_legend(drawing, by_step.lines, labels(runs), loc="outside lower center", ncols=min(2, len(runs)))
     return drawing
 
 
@@ -163,11 +167,8 @@ def write(runs: Sequence[RunResults], picture: str | Path) -> tuple[Path, Path]:
     picture = Path(picture)
     picture.parent.mkdir(parents=True, exist_ok=True)
     drawing = figure(runs)
-    with warnings.catch_warnings():
-        # The table has the names in any script.
-        warnings.filterwarnings("ignore", "Glyph .* missing from font")
-        drawing.savefig(picture, format="png", dpi=110)
-        image = svg(drawing)
+    save_figure(drawing, picture, format="png", dpi=110)
+    image = svg(drawing)
     page = picture.with_suffix(".html")
     content = f"{image}{html_grid(COLUMNS, table(runs))}<p>{html.escape(_unlike_note(runs))}</p>"
     write_page(page, html_page(f"Comparison of {len(runs)} runs", _STYLE, content))

@@ -6,7 +6,6 @@ by a crash are removed, so that each step appears once.
 
 import contextlib
 import io
-import itertools
 import json
 import shutil
 import time
@@ -130,13 +129,10 @@ def _copy_until(origin: Place, folder: Place, step: int) -> None:
             _write_part(source, end, folder / METRICS_FILE)
 
 
-def _keep_later(folder: Path, aside: str, step: int) -> None:
-    """Copies the log into a subfolder if it goes beyond `step`, since a rewind is about to truncate it."""
+def _goes_beyond(folder: Path, step: int) -> bool:
+    """Returns whether the log has records that a resume from `step` would cut off."""
     path = folder / METRICS_FILE
-    if path.is_file() and _end_of_step(path, step) < path.stat().st_size:
-        names = (folder / aside / f"metrics-{n}.jsonl" for n in itertools.count(1))
-        with _open_log(path) as source:
-            _write_part(source, path.stat().st_size, next(x for x in names if not x.exists()))
+    return path.is_file() and _end_of_step(path, step) < path.stat().st_size
 
 
 def _write_part(source: BinaryIO, size: int, path: Place) -> None:

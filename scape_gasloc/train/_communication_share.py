@@ -73,7 +73,7 @@ class CommunicationShare:
     def advice(self, record: Mapping[str, Any]) -> str | None:
         """Returns a line of advice, once, when communication keeps taking a notable share."""
         config, share = self._config, record.get(EXPOSED, record.get(SHARE, 0.0))
-        warms_up = config.optimizer.has_density and record["step"] <= config._density_warmup_steps
+        warms_up = config.optimizer.has_density and record["step"] <= config._density_warmup_end
         warms_up |= config.optimizer.overlap and record["step"] <= overlap_start(config)
         notable = _SATURATED_SHARE if config.optimizer.overlap and EXPOSED not in record else _NOTABLE_SHARE
         self._notable_lines = self._notable_lines + 1 if share >= notable and not warms_up else 0

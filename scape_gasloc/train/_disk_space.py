@@ -1,6 +1,8 @@
 """Estimates the disk space of a run's checkpoints from its settings, and compares it with what is free."""
 
+import math
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 from scape_gasloc import models
@@ -22,12 +24,18 @@ def checkpoint_bytes(config: Config) -> int:
     return int(config.mesh.worker * per_parameter * models.num_params(config.model.build()))
 
 
+def _count_saves(config: Config, step: int) -> int:
+    """Returns the number of checkpoints that the run writes after `step`."""
+    steps, every = max(config.run.steps - step, 0), config.checkpoint.every
+    return -(-steps // every) if every else min(steps, 1)
+
+
 def run_bytes(config: Config, step: int = 0) -> int:
     """Returns the most that the checkpoints after `step` add: those that are kept, and the one that is being written."""
-    every, keep_every, steps = config.checkpoint.every, config.checkpoint.keep_every, config.run.steps - step
-    saves = -(-steps // every) if every else 1
+    keep_every = config.checkpoint.keep_every
+    milestones = max(config.run.steps - step, 0) // keep_every if keep_every else 0
     newest = 1 if step else config.checkpoint.keep + 1
-    return checkpoint_bytes(config) * min(saves, newest + (steps // keep_every if keep_every else 0))
+    return checkpoint_bytes(config) * min(_count_saves(config, step), newest + milestones)
 
 
 def describe(config: Config, step: int = 0) -> str:
@@ -35,14 +43,38 @@ def describe(config: Config, step: int = 0) -> str:
     return f"about {amount(size)} per checkpoint, and up to {amount(total)}{' more' * bool(step)} for the run"
 
 
-def space_warning(needed: int, folder: Place) -> str | None:
-    """Returns a warning if the disk that has, or will have, `folder` lacks the space. It cannot see a user's quota."""
+def _free_bytes(folder: Place) -> float:
+    """Returns the space on the disk that has, or will have, `folder`. It cannot see a user's quota."""
     if not isinstance(folder, Path):
-        return None
-    existing = next(x for x in (folder.absolute(), *folder.absolute().parents) if x.exists())
-    if needed <= (free := shutil.disk_usage(existing).free):
+        return math.inf
+    return shutil.disk_usage(
+        next(x for x in (folder.absolute(), *folder.absolute().parents) if x.exists())
+    ).free
+
+
+def fitting_keep(config: Config, folder: Place, saved: Sequence[int], share: float) -> int:
+    """Returns `checkpoint.keep`, or less if the disk has no room for as many. It gets `share` of each checkpoint.
+
+    Raises:
+      ValueError: it cannot even hold a checkpoint beside the one before, which is the last of `saved`.
+    """
+    free, size = _free_bytes(folder), share * checkpoint_bytes(config)
+    saves = _count_saves(config, max(saved, default=0))
+    if saves * size <= free:
+        return config.checkpoint.keep
+    if (least := size * min(saves, 1 if saved else 2)) > free:
+        raise ValueError(
+            f"the checkpoints need at least {amount(least)}, but the disk of {folder} has only {amount(free)} free. "
+            "Make room, or name a --run.folder on a larger disk."
+        )
+    return min(config.checkpoint.keep, len(saved) + int(free // size) - 1)
+
+
+def space_warning(needed: int, folder: Place) -> str | None:
+    """Returns a warning if the disk lacks the space, which its user may still make in time."""
+    if needed <= (free := _free_bytes(folder)):
         return None
     return (
         f"the checkpoints need up to {amount(needed)}, but the disk of {folder} has only {amount(free)} free. Make room, "
-        "use a folder on a scratch disk, or lower --checkpoint.keep."
+        "use a folder on a scratch disk, or keep fewer checkpoints."
     )

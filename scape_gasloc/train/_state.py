@@ -13,6 +13,7 @@ from scape_gasloc.checkpoint import Checkpoints, Restored, runs
 from scape_gasloc.checkpoint._common_step import identity_of
 from scape_gasloc.checkpoint._leaves import describe_changes
 from scape_gasloc.config import dotted, update
+from scape_gasloc.config._unused_settings import OF_A_RESUME
 from scape_gasloc.data._loader import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
 from scape_gasloc.train import _last_good
@@ -21,7 +22,6 @@ from scape_gasloc.train._setup import Setup, make_step
 from scape_gasloc.train._swarm_member import MemberRounds
 from scape_gasloc.train.method import DataParallel, Method
 from scape_gasloc.train.rounds import Rounds, split
-from scape_gasloc.train.schedules import change_of_rate
 
 _OF_THE_RESULT = ("run.steps", "model.", "data.", "optimizer.", "schedule.", "mesh.", "outer.")
 
@@ -72,7 +72,7 @@ def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
     config, loader, method = setup.config, _make_loader(setup), make_method(setup)
     method.start_at(0, note)
     if config.checkpoint.parameters_from:
-        params, source = _load_pretrained(place(config.checkpoint.parameters_from), setup)
+        params, source = _load_pretrained(place(config.checkpoint.parameters_from), setup, loader)
     else:
         params, source = models.init_params(setup.model, config.run.seed, setup.param_shardings), ""
     totals = {"bytes_sent": 0.0, "dense_bytes": 0.0, "secs": 0.0, "rollbacks": 0.0}
@@ -103,17 +103,19 @@ def _make_loader(setup: Setup) -> BatchLoader:
     )
 
 
-def _load_pretrained(folder: Place, setup: Setup) -> tuple[Any, str]:
-    """Loads the parameters of a run or Hugging Face model onto the devices, and describes their source."""
+def _load_pretrained(folder: Place, setup: Setup, loader: BatchLoader) -> tuple[Any, str]:
+    """Loads the parameters of a run or Hugging Face model, and describes their source. Moves past what a run has read."""
     if trained.is_hf(folder):
-        trained.check_tokens(folder, setup.data.train.files[0])
+        for file in setup.data.train.files:
+            trained.check_tokens(folder, file)
         return trained.start_params(folder, setup.model, "", setup.param_shardings), str(folder)
     folder, step = trained._run_and_step(folder)
     runs.load_config(folder)  # raises a clear error if this is no run
     like = models.init_params(setup.model, 0, setup.param_shardings)
     with Checkpoints(folder) as checkpoints:
         step = trained._intact_step(checkpoints, step, print)
-        trained._require_same_weights(folder, identity_of(checkpoints.read_meta(step)))
+        trained._require_same_weights(folder, identity_of(meta := checkpoints.read_meta(step)))
+        loader._go_on_after(meta["data"], setup.config.data.skip_batches)
         params = checkpoints.restore_params(like, setup.config, step)
         return params, checkpoints.told_params(setup.config, step)
 
@@ -161,7 +163,7 @@ def restore(
     if back is None:
         changes = _changed_settings(setup, saved)
         notes = [f"changed after step {saved.step}: {'; '.join(changes)}"] if changes else []
-        notes += [saved.told, change_of_rate(saved.config, setup.config, saved.step)]
+        notes.append(saved.told)
     else:
         totals["rollbacks"] = back.rollbacks + 1
         left_out = back.data_state["step"] - saved.data_state["step"]
@@ -178,7 +180,10 @@ def _changed_settings(setup: Setup, saved: Restored) -> list[str]:
     """Describes each setting that affects the result and differs from the checkpoint's."""
     is_same_text = saved.data_state["data"]["checksum"] == setup.data.train.checksum
     may_have_moved = ("data.cache", "data.source") if is_same_text else ("data.cache",)
-    return describe_changes(dotted(saved.config), dotted(setup.config), _OF_THE_RESULT, may_have_moved)
+    before, now = dotted(saved.config), dotted(setup.config)
+    changes = describe_changes(before, now, _OF_THE_RESULT, may_have_moved + OF_A_RESUME)
+    is_new_python = not is_same_text and before["data.source"] == now["data.source"]
+    return changes + ["the built-in text is now that of this Python"] * is_new_python
 
 
 def _seek_data(setup: Setup, loader: BatchLoader, saved: Restored, folder: Place) -> None:
@@ -192,8 +197,9 @@ def _seek_data(setup: Setup, loader: BatchLoader, saved: Restored, folder: Place
     may_change = ["global_batch", "shares"]
     known = str(saved.data_state.get("data", {}).get("checksum")).split()
     files = dict(zip(now.sources, setup.data.train.files, strict=True))
-    # Other tokens under an old name are an accident, such as a text that was prepared again.
-    if all(x.header.checksum in known for name, x in files.items() if name in before.sources):
+    # Other tokens under an old name are an accident, such as a text that was prepared again. But the built-in text changes
+    # with Python, which must not end a run.
+    if all(x.header.checksum in known for name, x in files.items() if name in {*before.sources} - {"stdlib"}):
         may_change += ["checksum", "count"]
         for file in (x for x in files.values() if x.header.checksum not in known):
             trained.check_tokens(folder, file)
@@ -225,6 +231,9 @@ def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, ste
 
 def save(setup: Setup, state: State, checkpoints: Checkpoints) -> None:
     """Starts to write the whole state; returns as soon as the next step may change it."""
+    own_models = (
+        state.method.steps_to_keep(checkpoints.steps) if isinstance(state.method, MemberRounds) else []
+    )
     checkpoints.save(
         state.step,
         state.params,
@@ -232,5 +241,5 @@ def save(setup: Setup, state: State, checkpoints: Checkpoints) -> None:
         config=setup.config,
         data_state=state.loader.get_state() | {"method": state.method.get_state()},
         totals=state.totals,
-        also_keep=_last_good.steps_to_keep(state.totals, state.step),
+        also_keep=_last_good.steps_to_keep(state.totals, state.step) + own_models,
     )

@@ -6,7 +6,7 @@ members need not be known in advance, and a member that takes over a slot contin
 
 import collections
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -47,6 +47,10 @@ class MemberRounds(Rounds):
         self._swarm.about = {"model": to_dict(setup.config.model), "tokenizer": tokenizer}
         self._is_clocked, self._reported_bytes, self.in_flight = True, 0, 0
         self._outcomes: collections.Counter[str] = collections.Counter()
+        self._read_slot = self._read_until = 0  # the slot and the step at which the loader stands
+        self._replaced: dict[
+            str, int
+        ] = {}  # a model's origin -> the last step at which a peer's model replaced it
         self._secs: dict[str, float] = {}
         self.on_wait: Callable[[], Any] = lambda: None
 
@@ -75,9 +79,14 @@ class MemberRounds(Rounds):
 
     def _next_batches(self, loader: BatchLoader, count: int) -> list[dict[str, np.ndarray]]:
         """Reads from this member's slot of the data at the current step, which jumps when the member catches up."""
-        position = first_batch(self._swarm.slot, loader.batches_per_epoch) + self._step
-        if loader.step != position:
-            loader.set_state(loader.get_state() | {"step": position})
+        # By differences, since the loader's position also holds skipped batches and earlier changes of the data.
+        slot, epoch = self._swarm.slot, loader.batches_per_epoch
+        distance = (
+            first_batch(slot, epoch) - first_batch(self._read_slot, epoch) + self._step - self._read_until
+        )
+        if distance:
+            loader._move(distance)
+        self._read_slot, self._read_until = slot, self._step + count
         return super()._next_batches(loader, count)
 
     def _run_round(
@@ -99,9 +108,16 @@ class MemberRounds(Rounds):
         """Takes the swarm's model if it is ahead; returns the state and its step."""
         self.on_wait()
         before = self._swarm.round
+        origin = (self._swarm.lineage or {}).get("origin", "")
         state = self._round.catch_up(opt_state._replace(params=params))
+        if step and state.params is not params:
+            self._replaced[origin] = step
         step += (self._swarm.round - before) * self._outer.steps_per_round
         return *split(state), min(step, self._config.run.steps)
+
+    def steps_to_keep(self, saved: Sequence[int]) -> list[int]:
+        """Returns the last of the `saved` steps before each replacement, whose work no other checkpoint has."""
+        return [max((x for x in saved if x <= step), default=0) for step in self._replaced.values()]
 
     def finish(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
         """Gives all workers the mean over the members."""
@@ -129,17 +145,20 @@ class MemberRounds(Rounds):
 
     def get_state(self) -> dict[str, Any]:
         member = {"slot": self._swarm.slot, "lineage": self._swarm.lineage, "proposals": dict(self._outcomes)}
-        return super().get_state() | member
+        return super().get_state() | member | {"read_slot": self._read_slot, "replaced": self._replaced}
 
     def set_state(self, state: Mapping[str, Any]) -> None:
         super().set_state(state)
         self._swarm.lineage = state.get("lineage")
         self._swarm.slot = state.get("slot", 0)
+        self._replaced = dict(state.get("replaced", {}))
+        self._read_slot = state.get("read_slot", self._swarm.slot)
         self._outcomes = collections.Counter(state.get("proposals", {}))
 
     def _resume(self, saved: Restored) -> gasloc_jax.RoundState:
         """Also renumbers the round, from which all members derive their step."""
         state, round = super()._resume(saved), saved.step // self._outer.steps_per_round
+        self._read_until = saved.step
         self._swarm.pretrained |= saved.step > 0  # in round 0 it would count as new
         rounds = np.full(self._workers, round, np.int32)
         placed = jax.make_array_from_callback(rounds.shape, state.round.sharding, lambda index: rounds[index])

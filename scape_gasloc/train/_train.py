@@ -15,6 +15,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
+import jax
+
 from scape_gasloc import _json, report
 from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished_steps, runs
@@ -26,6 +28,7 @@ from scape_gasloc.distributed._host_collectives import NotSame, from_first, is_f
 from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.report.progress import announce_if_slow
+from scape_gasloc.train import _disk_space
 from scape_gasloc.train._host_folders import copy_tokenizer, set_up_folders
 from scape_gasloc.train._loop import Loop, try_write_report
 from scape_gasloc.train._run_context import Outcome, Run, begin_run
@@ -145,13 +148,11 @@ def _attempt(
     Returns the last state with its evaluation, the skipped steps that call for a rollback, or why the run ends without.
     """
     began, config, note = time.perf_counter(), run.setup.config, run.progress.note
-    limits, total = (
-        {"keep": config.checkpoint.keep, "keep_every": config.checkpoint.keep_every},
-        config.run.steps,
-    )
+    total, is_new = config.run.steps, not resume and not finished_steps(run.folder)
+    with _discard_if_refused(run, is_new):
+        limits = {"keep": _checkpoints_to_keep(run, rewind_to), "keep_every": config.checkpoint.keep_every}
     with contextlib.ExitStack() as stack:
         checkpoints = stack.enter_context(Checkpoints(run.folder, **limits, own=True, held=run.held))
-        is_new = not resume and not checkpoints.steps
         _check_starting_point(run, checkpoints, resume, rewind_to)
         with _discard_if_refused(run, is_new), announce_if_slow("setting up the parameters", note):
             if resume and checkpoints.steps:
@@ -182,6 +183,21 @@ def _attempt(
         except OSError as error:
             raise explain_save_error(run.folder, checkpoints.steps, error) from error
     return end if isinstance(end, Outcome) else (state, end)
+
+
+def _checkpoints_to_keep(run: Run, rewind_to: int | None) -> int:
+    """Returns how many checkpoints all disks can keep, and raises ValueError in all processes if one has no room."""
+    config, disks = run.setup.config, run.held.disks
+    share = len(disks.ranks_with(jax.process_index())) / jax.process_count()
+
+    def on_this_disk() -> str:
+        saved = [step for step in finished_steps(run.folder) if rewind_to is None or step <= rewind_to]
+        return str(_disk_space.fitting_keep(config, run.folder, saved, share))
+
+    keep = min(map(int, disks.on_each(on_this_disk)))
+    if keep < config.checkpoint.keep:
+        run.progress.note(f"Picked for the free disk space: --checkpoint.keep {keep}")
+    return keep
 
 
 def _check_starting_point(run: Run, checkpoints: Checkpoints, resume: bool, rewind_to: int | None) -> None:

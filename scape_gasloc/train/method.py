@@ -219,7 +219,7 @@ class DataParallel(Method):
     def _can_defer_compile(self, left: int) -> bool:
         """Returns whether the final-density program can compile after the first step. It would stall other processes."""
         config = self._setup.config
-        warm_up_left = config._density_warmup_steps - (config.run.steps - left)
+        warm_up_left = config._density_warmup_end - (config.run.steps - left)
         return jax.process_count() == 1 and _LONG_WARM_UP <= warm_up_left < left
 
     def _precompile_final_step(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> bool:
@@ -234,7 +234,7 @@ class DataParallel(Method):
         return Collected(lambda: jax.device_get(window))
 
     def bytes_sent(self, step: int, steps: int) -> Sent:
-        wire = self._setup.step.wire_bytes(step)
+        wire = self._setup.step.wire_bytes(step - self._setup.config.optimizer.start_step)
         line = {"wire_bytes": wire.total_bytes, "density": wire.density}
         return Sent(wire.total_bytes, wire.dense_total_bytes, line)
 

@@ -71,7 +71,9 @@ def _build_base_optimizer(config: Config, schedule: Schedule, axis_name: str | N
         if settings.skip_nonfinite and settings.finite_check == "kept":
             arguments["skip_nonfinite"] = "kept"
     kind = OPTIMIZERS[settings.name]
-    return kind.build(schedule, **{name: x for name, x in arguments.items() if kind.takes(name)})
+    # An optimizer that took over in the middle of the run counts its own steps.
+    rate = (lambda count: schedule(count + settings.start_step)) if settings.start_step else schedule
+    return kind.build(rate, **{name: x for name, x in arguments.items() if kind.takes(name)})
 
 
 def decay_mask(config: OptimizerConfig) -> Callable[[Any], Any]:

@@ -169,7 +169,8 @@ class Rounds(Method):
     ) -> tuple[Any, dict[str, Any], list[int]]:
         """Returns the new state, the round's metrics, and the steps that each worker took."""
         run_round = self._timed_round if self._outer.measures else self._round
-        return *run_round(state, batch, counts), counts
+        state, measured = run_round(state, batch, counts)
+        return state, measured, counts
 
     def _timed_round(
         self, state: gasloc_jax.RoundState, batch: Batch, counts: list[int]

@@ -7,17 +7,16 @@ Workers with uneven local steps call it with the run's step instead (_run_clock.
 Sources: cosine arXiv 1608.03983, WSD arXiv 2404.06395.
 """
 
-import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import jax.numpy as jnp
 
 if TYPE_CHECKING:
-    from scape_gasloc.config import Config, ScheduleConfig
+    from scape_gasloc.config import ScheduleConfig
 
 Schedule = Callable[[Any], Any]
-_MIN_CHANGE = 0.01  # smaller changes of the rate, relative to it, are not reported
+_TINY = 1e-30  # avoids 0 / 0 if the end rate was raised to the peak
 
 
 def warmup_steps(config: ScheduleConfig, steps: int) -> int:
@@ -50,33 +49,23 @@ def make_schedule(config: ScheduleConfig, steps: int) -> Schedule:
         progress = jnp.clip((update - (steps - decay)) / decay, 0, 1)
         return peak + (end - peak) * progress
 
-    def schedule(count):
+    def planned(count):
         update = jnp.asarray(count, jnp.float32) + (1 - first)
         rate = after_warmup(update)
         if warmup:
             rate = jnp.where(update < warmup, low + (peak - low) * jnp.maximum(update, 0) / warmup, rate)
         return rate.astype(jnp.float32)
 
+    return _resumed(planned, end, *config.resumed) if config.resumed else planned
+
+
+def _resumed(planned: Schedule, end: float, step: float, rate: float, warmup: float) -> Schedule:
+    """Returns a schedule that has `rate` after `step`. It warms up from there to `planned`, or has its decay to `end`."""
+
+    def schedule(count):
+        count = jnp.maximum(jnp.asarray(count, jnp.float32), step)  # which is behind after skipped steps
+        if warmup:
+            return rate + (planned(count) - rate) * jnp.minimum((count - step) / warmup, 1)
+        return end + (planned(count) - end) * (rate - end) / jnp.maximum(planned(step) - end, _TINY)
+
     return schedule
-
-
-def change_of_rate(before: Config, now: Config, step: int) -> str:
-    """Describes how new settings change the learning rate of a run that resumes after `step`, and how to avoid that.
-
-    Empty if the rate goes on as before.
-    """
-    if (before.schedule, before.run.steps) == (now.schedule, now.run.steps):
-        return ""
-    old, new = (make_schedule(config.schedule, config.run.steps) for config in (before, now))
-    last_rate, expected_rate, next_rate = float(old(step - 1)), float(old(step)), float(new(step))
-    if math.isclose(expected_rate, next_rate, rel_tol=_MIN_CHANGE):
-        return ""
-    text = f"learning rate: {next_rate:.3g} in the next step, {last_rate:.3g} in the last one"
-    if before.schedule != now.schedule:
-        return text
-    end = before.schedule.end_step or before.run.steps
-    return (
-        f"{text}, since the schedule now spans {now.run.steps} steps in place of {end}.\n"
-        f"  To let it end as before and stay at {float(old(end)):.3g}: --schedule.end_step {end}\n"
-        f"  To warm up and decay again over the steps that are left: --schedule.start_step {step}"
-    )

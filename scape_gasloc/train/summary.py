@@ -11,10 +11,9 @@ import jax
 from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here, quote_path
-from scape_gasloc.config import Config, SwarmConfig
+from scape_gasloc.config import Config
 from scape_gasloc.config._outer_optimizer import growth_warning, make_outer
 from scape_gasloc.config._tuned_defaults import PICKED_FOR
-from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.distributed._join import how_to_rejoin
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
@@ -53,17 +52,15 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     if setup.in_rounds:
         rows += _describe_rounds(setup, devices, optimizer, step)
     else:
-        wire = setup.step.wire_bytes(config.run.steps)
+        wire = setup.step.wire_bytes(config.run.steps - config.optimizer.start_step)
         sent = f"{amount(wire.total_bytes)} per worker and step, dense {amount(wire.dense_total_bytes)}"
         if wire.total_bytes:
             sent += f" ({wire.dense_total_bytes / wire.total_bytes:.1f}x fewer)"
         rows += [("workers", f"{mesh.data}{devices}"), ("optimizer", optimizer), ("exchange", sent)]
     if config.link.rates:
         rows.append(("links", f"simulated: {', '.join(config.link.rates)}, latency {config.link.latency}"))
-    warnings = [config.optimizer.decay_warning(), *idle_words(config)]
-    warnings.append(_disk_space.space_warning(_disk_space.run_bytes(config, step), folder))
-    if not config.swarm.is_on and config.swarm != SwarmConfig():
-        warnings.append("this run is in no swarm: the settings of one need swarm.join or swarm.listen.")
+    space = _disk_space.space_warning(_disk_space.run_bytes(config, step), folder)
+    warnings = config.optimizer.decay_warning(), space
     rows += [("WARNING", warning) for warning in (*warnings, flat_mesh_warning(setup)) if warning]
     tensorboard = f", tensorboard --logdir {quote_path(folder)}" if config.log.tensorboard else ""
     rows += [
@@ -96,7 +93,11 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> l
             ("outer step", f"learning rate {outer.learning_rate:g}, momentum {outer.momentum_in_use:g}")
         )
     rows += [("WARNING", warning) for warning in (growth_warning(config), outer.step_warning()) if warning]
-    if data == 1 and config.optimizer.has_density:
+    if (
+        data == 1
+        and config.optimizer.has_density
+        and (config.optimizer.density < 1 or config.optimizer.name != "scape")
+    ):
         rows.append(
             (
                 "WARNING",

@@ -64,7 +64,7 @@ def shard_rows(x: jax.Array, workers: int) -> jax.Array:
     return pad_axis(x, 0, workers * rows).reshape(workers, rows, *x.shape[1:])
 
 
-def _concatenate_flat(tree: PyTree, dtype: type) -> jax.Array:
+def _concatenate_flat(tree: PyTree, dtype: jax.typing.DTypeLike) -> jax.Array:
     return jnp.concatenate([jnp.zeros(0, dtype), *(x.reshape(-1) for x in jax.tree.leaves(tree))])
 
 

@@ -174,7 +174,7 @@ class LossCall:
         )
 
     def _in_leaf_order(self, arrays: Arrays) -> list[Any]:
-        found = {
+        found: dict[int, Any] = {
             i: x for role in zip(self._positions, arrays, strict=True) for i, x in zip(*role, strict=True)
         } | self._references
         found |= {i: jnp.moveaxis(found[i], 0, axis) for i, axis in self._batch_axes.items() if axis}

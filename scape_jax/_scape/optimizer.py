@@ -35,7 +35,7 @@ def scale_by_scape(density: float | None = None, **options: Any) -> optax.Gradie
     It takes the arguments of `scape` except learning_rate, weight_decay and weight_decay_mask. In a skipped step its state
     is frozen and its update is zero, but later transformations in a chain still advance. `scape` avoids that.
     """
-    opts = ScapeOptions(**options | {"density": density})
+    opts = ScapeOptions(density=density, **options)
 
     def update(updates, state, params=None, **extra_args):
         leaves, treedef = jax.tree.flatten(updates)

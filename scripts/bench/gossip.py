@@ -26,7 +26,9 @@ _METHODS = {
     _DILOCO: (("complete", "int2"), 1),
     "GASLoC in groups of 4": (("exponential", "int4"), 4),
     "GASLoC in `int4`": (("exponential", "int4"), 1),
+    "GASLoC in `int4`, random pairs": (("random_pairs", "int4"), 1),
 }
+_RATE_FACTORS = (0.25, 0.5, 1.0, 2.0, 4.0)
 _START = Choice(0, ("", ""), "adamw", 0.016, 0.128, momentum=0.8, outer_rate=0.7, outer_momentum=0.7)
 
 
@@ -39,15 +41,20 @@ class GroupRun(Run):
 
 
 def _tuned(study: Study[Run], name: str) -> GroupRun:
-    """Returns a method's run with its best outer momentum for the first seed. The inner rate falls as that rises."""
+    """Returns a method's run with its best outer momentum, and then its best inner rate, for the first seed."""
     form, size = _METHODS[name]
 
     def run(choice: Choice) -> GroupRun:
-        shape = {"workers": _WORKERS, "local_steps": _LOCAL_STEPS, "steps": _STEPS, "group_size": size}
-        return GroupRun(**dataclasses.asdict(replace(choice, form=form).run()) | shape)
+        fields = dataclasses.asdict(replace(choice, form=form).run())
+        fields.update(workers=_WORKERS, local_steps=_LOCAL_STEPS, steps=_STEPS, group_size=size)
+        return GroupRun(**fields)
 
-    ladder = [replace(_START, outer_momentum=x) for x in LADDERS["outer_momentum"]]
-    return run(climb(_START, ladder, lambda x: study.loss(run(x))))
+    def loss(choice: Choice) -> float:
+        return study.loss(run(choice))
+
+    best = climb(_START, [replace(_START, outer_momentum=x) for x in LADDERS["outer_momentum"]], loss)
+    rates = [replace(best, rate=x * best.rate, embedding_rate=x * best.embedding_rate) for x in _RATE_FACTORS]
+    return run(climb(best, rates, loss))
 
 
 def groups(study: Study[Run]) -> Iterator[Row]:
@@ -59,6 +66,7 @@ def groups(study: Study[Run]) -> Iterator[Row]:
             "method": name,
             "workers that wait for each other": _WORKERS if run == diloco else 2 * size,
             "MB sent": f"{study.result(run)['bytes'] / 1e6:.1f}",
+            "inner rate": f"{run.rate:g}",
             "outer step": f"{run.outer_rate:g}, {run.outer_momentum:g}",
             "loss": study.cell(run, None if run == diloco else diloco),
         }

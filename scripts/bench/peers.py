@@ -153,7 +153,7 @@ def main(settings: Settings) -> dict[str, Any]:
     packages = ["jax", *{name for part, _ in chosen for name in _PACKAGES[part]}]
     if not all(map(importlib.util.find_spec, packages)):
         raise SystemExit("This comparison needs PyTorch. Run make ecosystem.")
-    result = _json.loads(settings.out.read_text()) if settings.out and settings.out.exists() else {}
+    result: Any = _json.loads(settings.out.read_text()) if settings.out and settings.out.exists() else {}
     result |= provenance("bench/peers") | {name: importlib.metadata.version(name) for name in packages}
     for part, name in chosen:
         print(f"{part}: {name} ...", flush=True)

@@ -93,4 +93,5 @@ def parse(arguments: Sequence[str] | None, description: str | None = None) -> Se
         options.parameters = QUICK_PARAMETERS if options.quick else PARAMETERS
     if options.repeats is None:
         options.repeats = QUICK_REPEATS if options.quick else default.repeats
-    return Settings(**vars(options) | {"ops": tuple(options.ops)})
+    options.ops = tuple(options.ops)
+    return Settings(**vars(options))

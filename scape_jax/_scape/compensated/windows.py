@@ -6,6 +6,7 @@ shape is the same in all steps.
 
 import dataclasses
 import math
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -27,7 +28,7 @@ def warmup_ends(length: int, warmup_steps: int) -> np.ndarray:
     return np.maximum(1, np.ceil(warmup_steps * fraction)).astype(np.int32)
 
 
-def count_exchanges(length: int, warmup_steps: int, count: jax.Array | int) -> jax.Array:
+def count_exchanges(length: int, warmup_steps: int, count: jax.Array | int) -> Any:
     """Returns how many entries of each window the step after `count` others sends, which is one in each exchange."""
     return 1 + (count < warmup_ends(length, warmup_steps)).sum()
 

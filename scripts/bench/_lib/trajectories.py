@@ -127,7 +127,8 @@ VARIANTS: dict[str, list[dict[str, Any]]] = {
 
 
 def trajectory(method: str) -> list[list[float]]:
-    return [step for options in ({}, *VARIANTS.get(method, ())) for step in METHODS[method](**options)]
+    variants: list[dict[str, Any]] = [{}, *VARIANTS.get(method, ())]
+    return [step for options in variants for step in METHODS[method](**options)]
 
 
 def distance(found: list[list[float]], stored: list[list[float]]) -> float:
