@@ -11,7 +11,7 @@ from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.checkpoint._leaves import by_path, describe_changes, differences, like, parse_leaf, shapes
 from scape_gasloc.config import Config, dotted, update
-from scape_gasloc.config._optimizers import restarts_optimizer
+from scape_gasloc.config._config import restarts_optimizer
 from scape_gasloc.migrations import migrate_checkpoint
 
 _ITEMS = ("params", "opt_state")
@@ -139,7 +139,7 @@ class Saved:
         return restarts_optimizer(self.config, config)
 
     def restart_optimizer(self, opt_state: OptState) -> None:
-        """Lets all of `opt_state` restart. `optimizer.start_step` keeps the schedule where it was."""
+        """Lets all of `opt_state` restart. `optimizer.switched_at` keeps the schedule where it was."""
         self.stored_paths["opt_state"], self.leaves["opt_state"] = {}, shapes(by_path(opt_state))
 
     def match_scalars(self, opt_state: OptState) -> None:

@@ -9,7 +9,7 @@ import platform
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -203,22 +203,23 @@ def _read_checksum(source: Path) -> str:
         return ""
 
 
-def readable_metadata(folder: Place) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Yields the step and metadata of a run's checkpoints, the newest first. A restore reports those that are damaged."""
-    for step in reversed(finished_steps(folder)):
-        try:
-            meta = json.loads((folder / CHECKPOINT_FOLDER / str(step) / META).read_bytes())
-            saved = Saved(folder / CHECKPOINT_FOLDER, step, meta)
-        except OSError, ValueError:
-            continue
-        yield step, saved.meta
+def _read_metadata(folder: Place, step: int) -> Any:
+    return json.loads((folder / CHECKPOINT_FOLDER / str(step) / META).read_bytes())
+
+
+def saved_config(folder: Place, step: int | None) -> tuple[Config, int] | None:
+    """Returns the settings and step of a checkpoint, by default of the newest that is readable. A restore reports others."""
+    for saved in reversed(finished_steps(folder)) if step is None else [step]:
+        with contextlib.suppress(OSError, ValueError):
+            return Saved(folder / CHECKPOINT_FOLDER, saved, _read_metadata(folder, saved)).config, saved
+    return None
 
 
 def _saved_checksums(folder: Path) -> set[str]:
     """Returns the token file checksums recorded in the newest readable checkpoint."""
-    for _, meta in readable_metadata(folder):
-        with contextlib.suppress(KeyError, TypeError, AttributeError):
-            return set(meta["data"]["data"]["checksum"].split())
+    for step in reversed(finished_steps(folder)):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
+            return set(_read_metadata(folder, step)["data"]["data"]["checksum"].split())
     return set()
 
 

@@ -159,11 +159,9 @@ def _start_devices(
 
 
 def _continue_from(run: Place, step: int | None, config: settings.Config) -> dict[str, Any]:
-    """Returns the settings that follow from checkpoint `step`, by default the newest whose metadata can be read."""
-    for saved, meta in runs.readable_metadata(run):
-        if step in (None, saved):
-            return continuation(settings.update(settings.Config(), meta["config"]), config, saved)
-    return {}
+    """Returns the settings that follow from checkpoint `step`, by default the newest."""
+    saved = runs.saved_config(run, step)
+    return continuation(saved[0], config, saved[1]) if saved else {}
 
 
 def _build_or_suggest(config: settings.Config, arguments: list[str], may_suggest: bool) -> Setup:

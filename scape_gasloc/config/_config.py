@@ -182,12 +182,12 @@ class Config(Settings):
     def _density_warmup_steps(self) -> int:
         if self.optimizer._compensates and not self.optimizer.density_warmup_fraction:
             # A short run reaches its density too.
-            return min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - self.optimizer.start_step, 0) // 2)
+            return min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - self.optimizer.switched_at, 0) // 2)
         return round(self.optimizer.density_warmup_fraction * self.run.steps)
 
     @property
     def _density_warmup_end(self) -> int:
-        return self.optimizer.start_step + self._density_warmup_steps
+        return self.optimizer.switched_at + self._density_warmup_steps
 
     @property
     def _eval_rows(self) -> int:
@@ -212,3 +212,17 @@ def division_of(config: Config) -> models.Partitioning | None:
     if mesh.devices_of_worker == 1:
         return None
     return models.Partitioning(((FSDP_AXIS, mesh.fsdp), (TENSOR_AXIS, mesh.tensor)))
+
+
+def restarts_optimizer(before: Config, now: Config) -> bool:
+    """Returns whether a run goes on with another method, and can do so without losing parameters or gradients."""
+    methods = {
+        (x.name, x._compensates, x.name == "scape" and x.density < 1)
+        for x in (before.optimizer, now.optimizer)
+    }
+    return len(methods) > 1 and all(
+        x.optimizer.name in ("adams", "adamw", "scape")
+        and x.outer.name == "none"
+        and not (x.optimizer.sharded or x.optimizer.overlap)
+        for x in (before, now)
+    )

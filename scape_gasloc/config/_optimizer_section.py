@@ -93,7 +93,7 @@ class OptimizerConfig(Settings):
     overlap: bool = False
     """adamw, adams and muon exchange their gradients during the next step, which computes at predicted parameters. That
     hides a slow link, for a slightly higher loss. It starts after the warm-up, and may change when a run resumes."""
-    start_step: int = 0
+    switched_at: int = 0
     """The trainer sets this to the step at which a resume switched to this optimizer, whose warm-ups count from there."""
 
     @property

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import jax
 import optax
@@ -14,9 +14,6 @@ import scape_jax
 from _scape_common.typing import Params
 from scape_jax._core.chain import make_optimizer
 from scape_jax._core.checks import check_hyperparameters
-
-if TYPE_CHECKING:
-    from scape_gasloc.config._config import Config
 
 # Updates get the size of AdamW's, so that one learning rate and one weight decay serve both (arXiv 2502.16982).
 _UPDATE_RMS = 0.2
@@ -119,17 +116,3 @@ OPTIMIZERS = {
 def names_taking(argument: str) -> str:
     """Lists the optimizers that accept a setting, for error messages."""
     return " or ".join(name for name, kind in OPTIMIZERS.items() if kind.takes(argument))
-
-
-def restarts_optimizer(before: Config, now: Config) -> bool:
-    """Returns whether a run goes on with another method, and can do so without losing parameters or gradients."""
-    methods = {
-        (x.name, x._compensates, x.name == "scape" and x.density < 1)
-        for x in (before.optimizer, now.optimizer)
-    }
-    return len(methods) > 1 and all(
-        x.optimizer.name in ("adams", "adamw", "scape")
-        and x.outer.name == "none"
-        and not (x.optimizer.sharded or x.optimizer.overlap)
-        for x in (before, now)
-    )

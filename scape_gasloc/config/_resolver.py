@@ -55,7 +55,7 @@ def resolve(request: Request) -> Resolution:
     if isinstance(request.start, Config):
         return _keep_density_warmup(_follow_switch(now, request.start), request.start)
     # The config.json of a run that was changed gives a new run the plain settings.
-    now = now.set({key: _DEFAULTS[key] for key in OF_A_RESUME if now.values[key]}, "default")
+    now = now.set({key: _DEFAULTS[key] for key in OF_A_RESUME if key not in now.typed}, "default")
     return now if request.file.is_whole or now.preset == "finetune" else _tune_preset(now)
 
 

@@ -22,6 +22,7 @@ def make_swarm(config: Config, mesh: Workers) -> gasloc_jax.Swarm:
         "outer.learning_rate": outer.learning_rate,
         "outer.momentum": outer.momentum_in_use,
     }
+    del terms["schedule.resumed"]  # members resume from different steps
     try:
         return gasloc_jax.Swarm(
             **config.swarm.arguments(),

@@ -7,10 +7,10 @@ import math
 from typing import Any
 
 from scape_gasloc.config import Config, dotted, update
-from scape_gasloc.config._optimizers import restarts_optimizer
-from scape_gasloc.train.schedules import decay_steps, make_schedule, warmup_steps
+from scape_gasloc.config._config import restarts_optimizer
+from scape_gasloc.train.schedules import make_schedule, warmup_steps
 
-_START, _RESUMED = "optimizer.start_step", "schedule.resumed"
+_SWITCH, _RESUMED = "optimizer.switched_at", "schedule.resumed"
 _RATES = {"schedule.learning_rate", "schedule.end_learning_rate"}
 _MIN_CHANGE = 0.01  # smaller changes of the rate, relative to it, need no transition
 _MIN_WARMUP = 100  # steps; a schedule may have no warm-up of its own
@@ -24,7 +24,7 @@ def continuation(before: Config, now: Config, step: int) -> dict[str, Any]:
     if restarts:
         rate = _rate(update(now, {_RESUMED: resumed}), step)
         resumed = step, _RESTART_FROM * rate, _warmup_length(now, step)
-    return {_START: step if restarts else before.optimizer.start_step, _RESUMED: resumed}
+    return {_SWITCH: step if restarts else before.optimizer.switched_at, _RESUMED: resumed}
 
 
 def _transition(before: Config, now: Config, step: int) -> tuple[float, ...]:
@@ -52,9 +52,9 @@ def _only_decays(before: Config, now: Config, step: int) -> bool:
         return False
     if step + 1 >= last or _rate(now, step) <= schedule.end_learning_rate:  # no decay is left to scale
         return False
-    begins_wsd = schedule.name == "wsd" != before.schedule.name
     is_longer = last > (before.schedule.end_step or before.run.steps)
-    return not is_longer or (begins_wsd and step >= last - decay_steps(schedule, length))
+    has_room = _rate(before, step) > (1 + _MIN_CHANGE) * schedule.end_learning_rate
+    return not is_longer or (schedule.name != before.schedule.name and has_room)
 
 
 def _warmup_length(config: Config, step: int) -> int:

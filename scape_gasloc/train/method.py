@@ -234,7 +234,7 @@ class DataParallel(Method):
         return Collected(lambda: jax.device_get(window))
 
     def bytes_sent(self, step: int, steps: int) -> Sent:
-        wire = self._setup.step.wire_bytes(step - self._setup.config.optimizer.start_step)
+        wire = self._setup.step.wire_bytes(step - self._setup.config.optimizer.switched_at)
         line = {"wire_bytes": wire.total_bytes, "density": wire.density}
         return Sent(wire.total_bytes, wire.dense_total_bytes, line)
 

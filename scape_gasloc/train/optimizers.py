@@ -72,7 +72,7 @@ def _build_base_optimizer(config: Config, schedule: Schedule, axis_name: str | N
             arguments["skip_nonfinite"] = "kept"
     kind = OPTIMIZERS[settings.name]
     # An optimizer that took over in the middle of the run counts its own steps.
-    rate = (lambda count: schedule(count + settings.start_step)) if settings.start_step else schedule
+    rate = (lambda count: schedule(count + settings.switched_at)) if settings.switched_at else schedule
     return kind.build(rate, **{name: x for name, x in arguments.items() if kind.takes(name)})
 
 

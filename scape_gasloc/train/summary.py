@@ -52,7 +52,7 @@ def startup_text(setup: Setup, folder: Place, state: State) -> str:
     if setup.in_rounds:
         rows += _describe_rounds(setup, devices, optimizer, step)
     else:
-        wire = setup.step.wire_bytes(config.run.steps - config.optimizer.start_step)
+        wire = setup.step.wire_bytes(config.run.steps - config.optimizer.switched_at)
         sent = f"{amount(wire.total_bytes)} per worker and step, dense {amount(wire.dense_total_bytes)}"
         if wire.total_bytes:
             sent += f" ({wire.dense_total_bytes / wire.total_bytes:.1f}x fewer)"

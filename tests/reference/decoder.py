@@ -45,6 +45,8 @@ def llama_frequency(i, head_dim, theta, scaling):
     freq = theta ** (-2 * i / head_dim)
     if scaling is None:
         return freq
+    if scaling.kind == "linear":
+        return freq / scaling.factor
     wavelength = 2 * np.pi / freq
     if wavelength < scaling.original_length / scaling.high_freq_factor:
         return freq

@@ -13,6 +13,7 @@ import orbax.checkpoint as ocp
 
 from scape_gasloc import config as settings
 from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.config._unused_settings import unused_settings
 from scape_gasloc.data.token_file import write_tokens
 from scape_gasloc.report import metrics
 from scape_gasloc.train import build, restore, save, train
@@ -121,6 +122,8 @@ def options(config):
     """The command line that gives `config` from the tiny preset."""
     base, arguments = settings.dotted(settings.preset("tiny")), ["--config", "tiny"]
     for key, value in settings.dotted(config).items():
+        if unused_settings(config, [key]):  # which a new run refuses
+            continue
         # The command line would pick an outer step.
         if value != base[key] or (key == "outer.learning_rate" and config.outer.name != "none"):
             arguments += [f"--{key}", *(map(str, value) if isinstance(value, tuple) else [str(value)])]

@@ -354,5 +354,5 @@ def test_a_run_branches_into_a_bucket_rewinds_there_and_branches_back(bucket, co
         ["--resume", f"{bucket}/checkpoints/2", "--run.folder", "back"],
     ):
         assert pretrain.main(arguments) == 0
-    assert finished_steps(bucket) == [2, 4] and (bucket / "rewound/4-1/meta/metadata").is_file()
+    assert finished_steps(bucket) == [2, 4] and (bucket / "rewound/1/checkpoints/4/meta/metadata").is_file()
     assert losses(tmp_path / "back") == losses(tmp_path / "run")

@@ -47,6 +47,12 @@ def submit(flags, code=0):
     return {Path(words[-1]).name: words for words in jobs}
 
 
+@pytest.mark.parametrize("option", ["--nodes=2", "-N2", "--ntasks=8"])
+def test_options_that_contradict_a_row_queue_nothing(option, capsys):
+    assert not submit(f"--config llama500m --workers 32 --slurm={option}", code=2)
+    assert "needs 32 for its 32 GPUs" in capsys.readouterr().err
+
+
 def trained_by(job, recipe):
     """The settings and the run to resume, as the batch script hands them to the trainer."""
     at = next(at for at, word in enumerate(job) if word.endswith(".sbatch"))

@@ -51,7 +51,7 @@ def test_data_parallel_run_resumes_with_other_workers(four_workers, tmp_path):
     helpers.assert_bit_equal(state.params, old.params)
     assert {x.sharding.mesh.devices.size for x in jax.tree.leaves(state.params)} == {data}
     _, records, told = run(after, tmp_path / "run", resume=True)
-    assert f"of 1 x 4 workers, for 1 x {data}" in told and "--schedule.end_step 5" in told
+    assert f"of 1 x 4 workers, for 1 x {data}" in told
     assert [r["step"] for r in records if "loss" in r] == list(range(1, 9))
     assert all(np.isfinite(r["loss"]) for r in records if "loss" in r)
     assert read_rows(tmp_path / "run") == {5: 5, 8: 8}  # no sequence twice, none left out

@@ -1,5 +1,6 @@
 """What people do to a run of weeks: they branch it, rewind it, and change its optimizer and its data."""
 
+import errno
 import json
 import shutil
 import tracemalloc
@@ -19,7 +20,7 @@ from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.migrations import migrate_checkpoint
 from scape_gasloc.report import compare, metrics, read_run
-from scape_gasloc.train import _state, _train, build
+from scape_gasloc.train import _disk_space, _state, _train, build
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import options, python, stored_arrays, tiny, write_corpus
 
@@ -73,7 +74,10 @@ def test_a_rewind_skips_batches_and_deletes_nothing(run):
     assert finished_steps(run) == [2, 4, 6]
     train("--resume", run / "checkpoints/2", "--data.skip_batches", 3, "--run.steps", 4)
     assert finished_steps(run) == [2, 4] and meta(run, 4)["data"]["step"] == 7
-    assert {x.name for x in (run / "rewound").iterdir()} == {"4-1", "6-1", "metrics-1.jsonl"}
+    rewound = run / "rewound/1"
+    assert finished_steps(rewound) == [4, 6] and series(rewound) == before
+    train("--resume", rewound / "checkpoints/4", "--run.folder", "undone")
+    assert series(run.parent / "undone") == before
     assert series(run)[2] == before[2] and series(run)[3] != before[3]
     assert "data.skip_batches: 0 -> 3" in series(run, "changes")[3]
     assert "from step 3" in (run / "report.html").read_text()
@@ -121,15 +125,93 @@ def test_a_kill_at_any_change_of_a_file_loses_no_checkpoint(run, trunk, tmp_path
     assert all(data in kept for data in files(trunk / "checkpoints").values())
 
 
+def test_a_refused_or_doubled_branch_deletes_nothing(run, tmp_path):
+    config = settings.update(runs.load_config(run), {"run.folder": str(new := tmp_path / "new")})
+    new.mkdir()
+    (new / "metrics.jsonl").write_text("mine")
+    with pytest.raises(ValueError, match=r"already has metrics\.jsonl"):
+        _branch.branch(run, 4, config).__enter__()
+    assert files(new) == {new / "metrics.jsonl": b"mine"}
+    (new / "metrics.jsonl").rename(new / ".branching")
+    shutil.copytree(run / "checkpoints/2", new / "checkpoints/unfinished-2")
+    with runs.lock_run(new), pytest.raises(ValueError, match="is training in"):
+        _branch.branch(run, 4, config).__enter__()
+    assert files(new / "checkpoints")
+
+
+def test_a_branch_onto_a_full_disk_leaves_nothing(run, tmp_path, monkeypatch, capsys):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(shutil, "copyfile", fail)
+    train("--resume", run / "checkpoints/2", "--run.folder", "new", code=74)
+    assert "repeat the command" in capsys.readouterr().err and not (tmp_path / "new").exists()
+
+
+def test_a_disk_without_room_is_refused_and_a_small_one_keeps_fewer(run, monkeypatch, capsys):
+    config = settings.update(runs.load_config(run), {"run.steps": 20, "checkpoint.keep": 5})
+    size = _disk_space.checkpoint_bytes(config)
+    for free, saved, keep in [(20, [], 5), (3.5, [], 2), (1.5, [2, 4], 2), (0, [20], 5)]:
+        monkeypatch.setattr(shutil, "disk_usage", lambda _, free=free: Stub(free=free * size))
+        assert _disk_space.fitting_keep(config, run, saved, 1) == keep
+    train("--config-file", run / "config.json", "--run.folder", "new", code=2)
+    assert "the disk of new has only" in capsys.readouterr().err and not (run.parent / "new").exists()
+
+
+def test_a_cooldown_starts_from_the_rate_of_its_branch(run):
+    train("--resume", run / "checkpoints/4", "--run.folder", "new", "--schedule.name", "constant")
+    assert series(run.parent / "new", "lr")[6] == pytest.approx(series(run, "lr")[5])
+
+
+def test_a_switch_to_scape_keeps_the_momentum_and_warms_up_from_there(run):
+    flags = ["--resume", str(run), "--optimizer.name", "scape", "--run.steps", "46"]
+    config = pretrain.parse(flags)[0]
+    config = settings.update(config, pretrain._continue_from(run, None, config))
+    with Checkpoints(run) as checkpoints:
+        state = _state.restore(setup := build(config), checkpoints)
+    state.loader.close()
+    (moment,) = (x for name, x in stored_arrays(run, 6).items() if name.endswith("/mu/embed/embedding"))
+    np.testing.assert_array_equal(state.opt_state.h["embed"]["embedding"], [moment] * 2)
+    assert moment.any() and state.opt_state.count == 0
+    densities = [state.method.bytes_sent(step, 1).line["density"] for step in (7, 17, 27, 46)]
+    assert 1 == densities[0] > densities[1] > densities[2] == densities[3]
+    assert setup.schedule(6) < 0.2 * setup.schedule(26)
+    stored = json.loads((run / "config.json").read_text())
+    stored["optimizer"]["b2"] = 0.999
+    (run / "config.json").write_text(json.dumps(stored))
+    assert [pretrain.parse(flags + x)[0].optimizer.b2 for x in ([], ["--optimizer.b2", "0.99"])] == [
+        0.95,
+        0.99,
+    ]
+
+
+def test_a_later_stage_reads_what_the_first_has_not(run, corpus):
+    def first_rows(**changes):
+        with _state.start(build(tiny(corpus, **RUN | changes))).loader as loader:
+            return next(loader)["tokens"]
+
+    np.testing.assert_equal(
+        first_rows(checkpoint__parameters_from=str(run)), first_rows(data__skip_batches=6)
+    )
+
+
+def test_a_run_on_the_built_in_text_survives_an_upgrade_of_python(run, corpus, tmp_path):
+    stored = json.loads((run / "config.json").read_text())
+    stored["data"] |= {"source": "stdlib", "cache": str(tmp_path / "cache")}
+    (run / "config.json").write_text(json.dumps(stored))
+    assert runs.load_config(run).data.source == "stdlib"
+    old = shutil.copytree(corpus, tmp_path / "cache/stdlib-cpython3.11.7-0-byte257-v1")
+    assert runs.load_config(run).data.source == str(old)
+
+
 @long
 def test_a_dense_run_goes_on_as_scape_with_guards_and_back(run):
-    rates = series(run, "lr")
     train("--resume", run / "checkpoints/2", "--optimizer.name", "scape", "--optimizer.skip_spike", 5)
-    assert series(run, "lr") == rates and stored_arrays(run, 6)["opt_state/count"] == 6
+    assert stored_arrays(run, 6)["opt_state/count"] == 4
     train("--resume", run / "checkpoints/4", "--optimizer.density", 0.02, "--optimizer.skip_spike", 0)
     train("--resume", run / "checkpoints/4", "--optimizer.name", "adams", "--optimizer.weight_decay", 0.1)
     train("--resume", run, "--optimizer.weight_decay", 0, "--optimizer.skip_spike", 5, "--run.steps", 8)
-    assert stored_arrays(run, 8)["opt_state/1/count"] == meta(run, 8)["data"]["step"] == 8
+    assert stored_arrays(run, 8)["opt_state/1/count"] == 4 and meta(run, 8)["data"]["step"] == 8
     assert series(run)[8] < series(run)[2]
 
 
@@ -157,7 +239,7 @@ def another(key, value):
     [
         k
         for k, x in settings.dotted(settings.Config()).items()
-        if another(k, x) is not None and "swarm" not in k
+        if another(k, x) is not None and "swarm" not in k and k != "optimizer.switched_at"
     ],
 )
 def test_any_setting_takes_effect_at_a_resume_or_is_refused_before_anything_is_written(run, key):
@@ -239,9 +321,11 @@ def test_the_first_checkpoint_from_each_multiple_of_keep_every_stays(tmp_path):
 def test_a_later_stage_computes_the_same_model_and_a_longer_run_has_the_same_density_warm_up(run):
     stored = json.loads((run / "config.json").read_text())
     stored["model"]["rope_theta"], stored["optimizer"]["density_warmup_fraction"] = 5e5, 0.5
+    stored["model"]["rope_scaling"] = [8, 1, 4, 16]
     (run / "config.json").write_text(json.dumps(stored))
     stage = ["--config", "tiny", "--checkpoint.parameters_from", str(run)]
     assert pretrain.parse(stage)[0].model.rope_theta == 5e5
+    assert pretrain.parse(stage)[0].model.build().rope_scaling.original_length == 16
     assert pretrain.parse([*stage, "--model.rope_theta", "7"])[0].model.rope_theta == 7
     assert pretrain.parse(["--resume", str(run), "--run.steps", "700"])[0]._density_warmup_steps == 3
     with pytest.raises(ValueError, match="checkpoints/STEP"):

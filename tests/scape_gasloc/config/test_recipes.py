@@ -116,7 +116,10 @@ def test_the_recipe_trains(name, corpus, tmp_path):
 @pytest.mark.parametrize("name", PRESETS)
 def test_every_configuration_takes_the_compensated_rule_with_a_short_warm_up(name):
     config, _ = parse(["--config", name, "--optimizer.rule", "compensated"])
-    assert (config.optimizer.name, config.optimizer.density) == ("scape", 0.1)
+    assert (config.optimizer.name, config.optimizer.density) == (
+        "scape",
+        1 if name.startswith("gasloc") else 0.1,
+    )
     assert config._density_warmup_steps == min(COMPENSATED_WARMUP_STEPS, config.run.steps // 2)
 
 

@@ -5,7 +5,7 @@ import pytest
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config import preset, update
 from scape_gasloc.config._resolver import resolve
-from scape_gasloc.config._unused_settings import unused_settings
+from scape_gasloc.config._unused_settings import harmless_settings, unused_settings
 from tests.helpers import long
 from tests.scape_gasloc import runs_for_tests
 
@@ -33,11 +33,26 @@ ROUNDS = {"outer.name": "gasloc", "mesh.worker": 2, "mesh.data": 1}
 )
 def test_a_setting_is_named_only_while_it_is_given_and_unused(unused, beside, cure):
     config = update(preset("tiny"), unused | beside)
-    (warning,) = unused_settings(config, unused | beside)
+    named = harmless_settings if "outer.delay" in unused else unused_settings
+    (warning,) = named(config, unused | beside)
     assert warning.startswith(f"{', '.join(unused)} ha")
-    assert (
-        unused_settings(config, beside) == unused_settings(update(config, cure), unused | beside | cure) == []
-    )
+    assert named(config, beside) == named(update(config, cure), unused | beside | cure) == []
+
+
+@pytest.mark.parametrize(
+    "flags",
+    ["--outer.momentum 0.5", "--swarm.wait_for 2", "--optimizer.dense nrom", "--optimizer.switched_at 3"],
+)
+def test_a_new_run_refuses_them(flags, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert pretrain.main(["--config", "tiny", *flags.split()]) == 2
+    assert flags.split()[0][2:] in capsys.readouterr().err and not any(tmp_path.iterdir())
+
+
+def test_a_worker_that_sends_nothing_holds_no_entries_back():
+    alone = ["--config", "tiny", "--mesh.data", "1"]
+    densities = [pretrain.parse(alone + x)[0].optimizer.density for x in ([], ["--optimizer.density", "0.1"])]
+    assert densities == [1, 0.1]
 
 
 def test_a_settings_file_counts_as_given_unless_it_is_a_runs(tmp_path, capsys):

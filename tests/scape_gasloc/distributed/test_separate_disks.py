@@ -257,7 +257,7 @@ def test_the_life_of_a_long_run(byte_corpus, tmp_path, method):
     assert f"resuming from step {first}" in train(
         tmp_path, ["--resume", f"run/checkpoints/{first}", *remedies.split()]
     )
-    assert all((tmp_path / disk / f"run/rewound/{last}-1").is_dir() for disk in "ab")
+    assert all((tmp_path / disk / f"run/rewound/1/checkpoints/{last}").is_dir() for disk in "ab")
     before = {x: x.read_bytes() for x in tmp_path.glob("[ab]/run/**/*") if x.is_file()}
     workers = "--mesh.worker" if "outer.name" in method else "--mesh.data"
     cooldown = f"--run.folder cooldown --run.steps {2 * last} --schedule.name wsd {workers} 4"

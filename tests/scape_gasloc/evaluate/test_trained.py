@@ -154,6 +154,14 @@ def test_import_says_what_is_there_and_what_is_wrong(exported, tmp_path, capsys)
         import_hf.main(import_hf.Settings(folder=tmp_path))
 
 
+def test_an_export_replaces_only_its_own_earlier_one(run, tmp_path):
+    for _ in range(2):
+        export_hf.main(export_hf.Settings(run=run[0], out=tmp_path / "out"))
+    other = shutil.copytree(run[0], tmp_path / "other")
+    with pytest.raises(ValueError, match="holds another model"):
+        export_hf.main(export_hf.Settings(run=other, out=tmp_path / "out"))
+
+
 def test_folders_that_hold_no_model_are_refused(run, exported, tmp_path):
     for folder, message in [
         (tmp_path / "none", "there is no folder .*none"),

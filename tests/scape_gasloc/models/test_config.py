@@ -56,7 +56,7 @@ def test_gpt_accepts_odd_heads_and_rejects_uneven_ones():
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"kind": "yarn"}, "kind must be 'llama3', got 'yarn'"),
+        ({"kind": "yarn"}, "kind must be .* got 'yarn'"),
         ({"factor": 0.5}, "factor must be at least 1, got 0.5"),
         ({"high_freq_factor": 1.0}, "high 1.0 and low 1.0"),
         ({"original_length": 0}, "original_length must be an integer"),
@@ -78,7 +78,7 @@ def test_dict_round_trip():
     [
         ({"n_layer": 3}, "unknown key 'n_layer'.* Did you mean 'n_layers'"),
         ({"family": "mamba"}, r"'family' must be one of \['gpt', 'llama', 'mistral', .*\], got 'mamba'"),
-        ({"rope_scaling": {"kind": "linear", "factor": 2.0}}, "kind must be 'llama3', got 'linear'"),
+        ({"rope_scaling": {"kind": "yarn", "factor": 2.0}}, "kind must be .* got 'yarn'"),
         ({"rope_scaling": {"facter": 2.0}}, "unknown key 'facter'.* Did you mean 'factor'"),
     ],
 )

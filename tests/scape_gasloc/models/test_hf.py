@@ -179,6 +179,11 @@ def test_newer_and_older_spellings_of_rope_scaling_load(tmp_path):
     older = {"type": "llama3", **{k: v for k, v in numbers.items() if k != "rope_type"}}
     edit_config(tmp_path, rope_scaling=older, rope_theta=500000.0, rope_parameters=None)
     assert models.import_hf(tmp_path)[0] == SCALED
+    edit_config(tmp_path, rope_scaling={"type": "linear", "factor": 4.0})
+    linear, params = models.import_hf(tmp_path)
+    assert linear.rope_scaling == models.RopeScaling(kind="linear", factor=4.0)
+    models.export_hf(linear, params, tmp_path / "again")
+    assert models.import_hf(tmp_path / "again")[0] == linear
     edit_config(tmp_path, rope_scaling={"rope_type": "default"})
     assert models.import_hf(tmp_path)[0] == dataclasses.replace(SCALED, rope_scaling=None)
 
@@ -186,7 +191,7 @@ def test_newer_and_older_spellings_of_rope_scaling_load(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"rope_scaling": {"type": "linear", "factor": 2.0}}, "scaling type must be .* got 'linear'"),
+        ({"rope_scaling": {"type": "dynamic", "factor": 2.0}}, "scaling type must be .* got 'dynamic'"),
         ({"rope_scaling": {"rope_type": "yarn", "factor": 2.0}}, "scaling type must be .* got 'yarn'"),
         (
             {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0}},

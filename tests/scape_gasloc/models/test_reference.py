@@ -27,6 +27,7 @@ CONFIGS = {
     "llama_unrolled": dataclasses.replace(TINY, n_layers=3, scan_unroll=2, n_kv_heads=1),
     "llama_tied": dataclasses.replace(TINY, tied_head=True),
     "llama_wide_heads": dataclasses.replace(TINY, head_dim=10, n_kv_heads=3, rope_theta=100.0),
+    "llama_linear": dataclasses.replace(TINY, rope_scaling=models.RopeScaling(kind="linear", factor=4.0)),
     "llama_scaled": dataclasses.replace(TINY, rope_theta=50.0, head_dim=16, rope_scaling=SCALED),
     "qwen2": of_family("qwen2", tied_head=True),
     "qwen3": of_family("qwen3", head_dim=12, norm_eps=0.01),

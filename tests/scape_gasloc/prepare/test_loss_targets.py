@@ -3,6 +3,7 @@
 import json
 
 import pytest
+import tokenizers
 
 from scape_gasloc.commands.prepare_data import main
 from scape_gasloc.data._loader import eval_batches
@@ -128,11 +129,36 @@ def test_what_does_not_reach_the_tokens_is_reported(tmp_path, capsys, template, 
         {"messages": [*chat(f"{i}?"), {"role": "assistant", "content": "Yes."} | turn]} | beside
         for i in range(20)
     ]
+    if reason in (LOST["reasoning"], LOST["tools"]):
+        (tmp_path / "all").mkdir()
+        with pytest.raises(ValueError, match=f"20 of 20 {reason}"):
+            prepared(tmp_path / "all", records, template=template)
+        records += [{"messages": chat(f"{i}?", "No.")} for i in range(20, 200)]
     assert [*prepared(tmp_path, records, template=template)["notes"]] == [reason] * bool(reason)
     options = {"tokenizer": str(tmp_path / "tokenizer"), "validation_fraction": 0.3}
     main(Settings(source=str(tmp_path / "a.jsonl"), out=tmp_path / "out", **options))
     warned = [x for x in capsys.readouterr().out.splitlines() if x.startswith("WARNING")]
     assert warned == [f"WARNING: 20 {reason}. For example a.jsonl:1: {shown}"] * bool(reason)
+
+
+def test_a_tokenizer_that_lacks_most_of_the_text_is_refused(tmp_path):
+    words = tokenizers.models.WordLevel({"<unk>": 0, "</s>": 1, "tide": 2}, unk_token="<unk>")
+    tokenizer = tokenizers.Tokenizer(words)
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer.add_special_tokens(["</s>"])
+    tokenizer.save(str(tmp_path / "tokenizer.json"))
+    (tmp_path / "a.jsonl").write_text(
+        "".join(json.dumps({"text": f"tide прилив{i}"}) + "\n" for i in range(40))
+    )
+    with pytest.raises(SystemExit, match=r"no token for 7\d % of the text"):
+        main(
+            Settings(
+                source=str(tmp_path / "a.jsonl"),
+                out=tmp_path / "out",
+                tokenizer=str(tmp_path / "tokenizer.json"),
+                validation_fraction=0.3,
+            )
+        )
 
 
 @pytest.mark.parametrize(

@@ -56,6 +56,17 @@ def test_report_is_self_contained_and_complete(tmp_path, figures):
     assert "&quot;density_warmup_fraction&quot;" in text
 
 
+def test_names_stay_text_and_a_failed_plot_leaves_the_rest(tmp_path, figures, monkeypatch):
+    names = "crawl_$1_$2", "_web", "文本"
+    with MetricsWriter(run := make_run(tmp_path / "a"), start_step=40, tensorboard=False) as writer:
+        writer.write({"step": 40, **{f"validation_loss/{name}": 2.0 for name in names}})
+    plots = report.write_report(run).read_text().partition("</svg>")[0]
+    assert all(name in plots for name in names)
+    monkeypatch.setattr(_report, "run_figure", lambda _: 1 / 0)
+    text = report.write_report(run).read_text()
+    assert "ZeroDivisionError" in text and "2.1300" in text
+
+
 @pytest.mark.long
 def test_unfinished_run_gets_a_report(tmp_path, figures):
     text = report.write_report(make_run(tmp_path / "a", finished=False)).read_text()

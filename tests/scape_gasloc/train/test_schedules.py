@@ -1,13 +1,12 @@
 """Learning rates: first, peak and last value of each shape."""
 
-import re
-
 import jax
 import numpy as np
 import pytest
 
 from scape_gasloc.config import ScheduleConfig, preset, update
-from scape_gasloc.train.schedules import change_of_rate, make_schedule
+from scape_gasloc.train.continuation import continuation
+from scape_gasloc.train.schedules import make_schedule
 
 
 def rates(name, steps=100, **changes):
@@ -60,21 +59,58 @@ def test_more_steps_at_the_end_rate_or_with_a_schedule_of_their_own(name):
     np.testing.assert_allclose(anew[10:], before[10:100], rtol=1e-5)
 
 
-def test_what_more_steps_do_to_the_learning_rate_is_reported():
-    """With the flags that give another one."""
-    changes = {"run.steps": 100, "schedule.learning_rate": 1e-3, "schedule.end_learning_rate": 1e-4}
-    before = update(preset("tiny"), changes)
-    longer = update(before, {"run.steps": 200})
-    told = change_of_rate(before, longer, 100)
-    assert "0.00062 in the next step, 0.0001 in the last one" in told
-    for flag in re.findall(r"--(\S+ \d+)", told):
-        other = update(longer, dict([flag.split()]))
-        first = float(make_schedule(other.schedule, 200)(100))
-        assert 0.99e-4 < first < 2e-4
-    assert len(re.findall("--", told)) == 2
-    assert change_of_rate(before, before, 50) == ""
-    assert change_of_rate(before, update(longer, {"schedule.end_step": 100}), 100) == ""
-    assert "--" not in change_of_rate(before, update(before, {"schedule.learning_rate": 1e-2}), 50)
+RUN = update(
+    preset("tiny"), {"run.steps": 1000, "schedule.learning_rate": 1.0, "schedule.end_learning_rate": 0.1}
+)
+
+
+def resumed(before, step, changes):
+    """The settings of a resume, and its rates from the checkpoint on, over the one that the run would have had."""
+    now = update(before, changes)
+    now = update(now, continuation(before, now, step))
+    rates = make_schedule(now.schedule, now.run.steps)(np.arange(step, now.run.steps))
+    return now, np.asarray(rates) / float(make_schedule(before.schedule, before.run.steps)(step)), rates[-1]
+
+
+@pytest.mark.parametrize(
+    ("step", "changes"),
+    [
+        (800, {"schedule.name": "wsd"}),
+        (500, {"schedule.name": "wsd"}),
+        (800, {"schedule.name": "wsd", "run.steps": 1001}),
+        (800, {"schedule.name": "wsd", "run.steps": 2000, "schedule.decay_fraction": 0.6}),
+        (500, {"run.steps": 510}),
+        (500, {"schedule.end_step": 600}),
+    ],
+    ids=str,
+)
+def test_a_cooldown_falls_from_the_checkpoints_rate(step, changes):
+    _, rates, last = resumed(RUN, step, changes)
+    np.testing.assert_allclose([rates[0], last], [1, 0.1], rtol=0.011)
+    assert (np.diff(rates) <= 1e-6).all()
+
+
+@pytest.mark.parametrize("step", [5, 600, 1000])
+@pytest.mark.parametrize(
+    "changes", [{}, {"schedule.warmup_fraction": 0.0}, {"schedule.start_step": 600}], ids=str
+)
+def test_an_extension_warms_up_from_the_checkpoints_rate(step, changes):
+    _, rates, last = resumed(RUN, step, {"run.steps": 3000} | changes)
+    np.testing.assert_allclose([rates[0], last], [1, 0.1], rtol=0.011)
+    assert np.abs(np.diff(rates)).max() < 0.2 and rates.max() > 1.8
+
+
+def test_a_transition_outlasts_resumes_and_yields_to_a_given_rate():
+    cooling, rates, _ = resumed(RUN, 700, {"schedule.name": "wsd"})
+    assert resumed(cooling, 750, {})[0] == cooling
+    np.testing.assert_allclose(resumed(cooling, 750, {"schedule.learning_rate": 0.5})[1][0], 0.5, rtol=1e-5)
+    assert (
+        resumed(RUN, 700, {"schedule.name": "wsd", "schedule.learning_rate": 0.4})[0].schedule.resumed == ()
+    )
+    assert resumed(RUN, 1000, {"run.steps": 2000, "schedule.end_step": 1000})[0].schedule.resumed == ()
+    # After skipped steps, the optimizer's count is behind the checkpoint's step.
+    schedule = make_schedule(cooling.schedule, 1000)
+    assert schedule(690) == schedule(700) and rates[0] == pytest.approx(1)
 
 
 def test_traced_count_gives_the_same_bits():

@@ -102,6 +102,37 @@ def test_a_member_reads_at_its_slot_and_the_swarms_step(byte_corpus):
     np.testing.assert_array_equal(batch["swarm_step"][0, :, 0], [6, 7])
 
 
+def test_a_member_keeps_its_place_when_the_batch_changes_and_skips_batches(byte_corpus):
+    def resumed(saved, **changes):
+        """A member in slot 1 at step 2, as a resume leaves it."""
+        state = start(build(member(byte_corpus, **changes)), lambda text: None)
+        state.loader._go_on_from(saved, ["global_batch"], changes.get("data__skip_batches", 0))
+        state.method.set_state(saved["method"])
+        state.method._read_until = 2
+        with state.loader:
+            rows = state.method.read(state.loader, state.method.steps_ahead(2))["tokens"]
+        return np.reshape(rows, (-1, rows.shape[-1]))
+
+    state = start(build(config := member(byte_corpus)), lambda text: None)
+    with state.loader:
+        state.method._swarm.slot = 1
+        state.method.read(state.loader, state.method.steps_ahead(0))
+        saved = state.loader.get_state() | {"method": state.method.get_state()}
+        unread = np.concatenate([next(state.loader)["tokens"] for _ in range(4)])
+    np.testing.assert_array_equal(resumed(saved, data__global_batch=2 * config.data.global_batch), unread)
+    np.testing.assert_array_equal(resumed(saved, data__skip_batches=2), unread[len(unread) // 2 :])
+
+
+def test_a_member_keeps_the_last_checkpoint_of_a_model_that_a_peers_replaced(byte_corpus, monkeypatch):
+    state = start(build(member(byte_corpus)), lambda text: None)
+    state.loader.close()
+    for step, catch_up in (5, lambda x: x._replace(params=dict(x.params))), (9, lambda x: x):
+        monkeypatch.setattr(type(state.method._round), "catch_up", staticmethod(catch_up))
+        state.method.between_advances(state.params, state.opt_state, step)
+    state.method.set_state(json.loads(json.dumps(state.method.get_state())))
+    assert state.method.steps_to_keep([2, 4, 6, 8]) == [4]
+
+
 def test_a_joiners_rate_is_the_swarms_and_rises_at_first(byte_corpus):
     """AdamW's first update of a constant gradient is the learning rate itself."""
     config = member(byte_corpus, run__steps=1000, optimizer__weight_decay=0, optimizer__clip_norm=0)
@@ -154,7 +185,7 @@ def test_a_refused_run_leaves_no_folder(byte_corpus, tmp_path, capsys, monkeypat
 def test_the_start_warns_of_settings_without_effect_or_of_a_wrong_outer_step(byte_corpus):
     setup = build(rounds(byte_corpus, swarm__name="ada", outer__local_steps=1))
     text = startup_text(setup, ROOT, State(0, None, None, None, {}))
-    assert "this run is in no swarm" in text and setup.config.outer.step_warning() in text
+    assert setup.config.outer.step_warning() in text
 
 
 def test_the_start_counts_the_swarms_memory_and_a_listeners_load(byte_corpus):

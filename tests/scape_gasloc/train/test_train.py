@@ -348,7 +348,7 @@ def test_invalid_run_folder_is_refused(tmp_path):
     for name, message in (
         ("file", "file is a file"),
         ("link", "link is a link to gone"),
-        ("other", "other already has a folder tokenizer/"),
+        ("other", "other already has tokenizer"),
     ):
         config = settings.update(settings.preset("tiny"), {"run.folder": str(tmp_path / name)})
         with pytest.raises(ValueError, match=message):
