@@ -9,7 +9,7 @@ import dataclasses
 import pathlib
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Literal
+from typing import Any, Literal
 
 from scape_gasloc.commands import _cli
 from scripts.bench._lib import stalls
@@ -21,15 +21,21 @@ from scripts.bench._whitening.budget import LADDERS, Choice
 
 _WORKERS, _LOCAL_STEPS, _STEPS = 32, 8, 1024
 _DILOCO = "DiLoCo in `int2`"
-# Name -> (graph, payload), and the size of a group.
+# Name -> (graph, payload), the size of a group, and the outer momentum from which the search starts.
 _METHODS = {
-    _DILOCO: (("complete", "int2"), 1),
-    "GASLoC in groups of 4": (("exponential", "int4"), 4),
-    "GASLoC in `int4`": (("exponential", "int4"), 1),
-    "GASLoC in `int4`, random pairs": (("random_pairs", "int4"), 1),
+    _DILOCO: (("complete", "int2"), 1, 0.9),
+    "GASLoC in groups of 4": (("exponential", "int4"), 4, 0.9),
+    "GASLoC in `int4`": (("random_pairs", "int4"), 1, 0.8),
 }
-_RATE_FACTORS = (0.25, 0.5, 1.0, 2.0, 4.0)
-_START = Choice(0, ("", ""), "adamw", 0.016, 0.128, momentum=0.8, outer_rate=0.7, outer_momentum=0.7)
+_RATES = (
+    0.008,
+    0.016,
+    0.032,
+    0.064,
+    0.128,
+    0.256,
+)  # times what the outer step lengthens them by; see `Choice`
+_START = Choice(0, ("", ""), "adamw", 0.032, momentum=0.8, outer_rate=0.7)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,26 +47,24 @@ class GroupRun(Run):
 
 
 def _tuned(study: Study[Run], name: str) -> GroupRun:
-    """Returns a method's run with its best outer momentum, and then its best inner rate, for the first seed."""
-    form, size = _METHODS[name]
+    """Returns a method's run with its best inner rate, and then its best outer momentum, for the first seed."""
+    form, size, momentum = _METHODS[name]
 
     def run(choice: Choice) -> GroupRun:
-        fields = dataclasses.asdict(replace(choice, form=form).run())
+        fields = dataclasses.asdict(replace(choice, form=form, embedding_rate=8 * choice.rate).run())
         fields.update(workers=_WORKERS, local_steps=_LOCAL_STEPS, steps=_STEPS, group_size=size)
         return GroupRun(**fields)
 
-    def loss(choice: Choice) -> float:
-        return study.loss(run(choice))
-
-    best = climb(_START, [replace(_START, outer_momentum=x) for x in LADDERS["outer_momentum"]], loss)
-    rates = [replace(best, rate=x * best.rate, embedding_rate=x * best.embedding_rate) for x in _RATE_FACTORS]
-    return run(climb(best, rates, loss))
+    best: Any = replace(_START, outer_momentum=momentum)
+    for key, ladder in (("rate", _RATES), ("outer_momentum", LADDERS["outer_momentum"])):
+        best = climb(best, [replace(best, **{key: x}) for x in ladder], lambda x: study.loss(run(x)))
+    return run(best)
 
 
 def groups(study: Study[Run]) -> Iterator[Row]:
     """Yields DiLoCo's loss with 32 workers, and that of gossip minus it."""
     diloco = _tuned(study, _DILOCO)
-    for name, (_, size) in _METHODS.items():
+    for name, (_, size, _) in _METHODS.items():
         run = _tuned(study, name)
         yield {
             "method": name,
