@@ -76,7 +76,7 @@ def test_script_runs(name, tmp_path, monkeypatch, capsys):
 
 
 def test_first_script_trains(tmp_path, monkeypatch, capsys):
-    """That of the README, in every change on both JAX lines."""
+    """That of the README, in every change."""
     assert FIRST.startswith("README.md")
     test_script_runs(FIRST, tmp_path, monkeypatch, capsys)
 

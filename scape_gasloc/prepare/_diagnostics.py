@@ -65,8 +65,8 @@ def lost_text(manifest: dict[str, Any]) -> str:
     )
 
 
-def unused_flag_warnings(settings: Settings, source: Source, documents: int) -> tuple[str, ...]:
-    """Returns a warning for each flag that had no effect on this source."""
+def unused_flags(settings: Settings, source: Source, documents: float = math.inf) -> tuple[str, ...]:
+    """Returns a sentence for each flag without effect on this source. For a separator, only the `documents` tell."""
     unused = {}
     if isinstance(source, Files):
         # After a resume, this opens files again, which only these two settings are worth.
@@ -89,7 +89,7 @@ def unused_flag_warnings(settings: Settings, source: Source, documents: int) -> 
         if settings.source in PRESETS:
             unused |= dict.fromkeys(("subset", "split"), f"{settings.source} has its own")
     return tuple(
-        f"--{name.replace('_', '-')} {quote_path(str(value))} had no effect: {why}."
+        f"--{name.replace('_', '-')} {quote_path(str(value))} has no effect: {why}."
         for name, why in unused.items()
         if (value := getattr(settings, name)) != getattr(Settings, name)
     )

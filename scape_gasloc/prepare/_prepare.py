@@ -66,6 +66,8 @@ def prepare(
             _reconcile(before, request, settings, is_complete)
         if is_complete:
             return before
+        if unused := _diagnostics.unused_flags(settings, source):
+            raise ValueError(" ".join([*unused, "Leave that out."]))
         write_json(work / ASKED, request)
         tokenizer = _load_or_train_tokenizer(settings, source, work / TOKENIZER, show, should_stop)
         if tokenizer is None:
@@ -88,7 +90,7 @@ def prepare(
         if isinstance(source, TokenFiles):
             remarks += source.remarks(tokenizer, sum(state.tokens.values()))
         read = sum(state.documents.values()) + sum(state.notes.counts.values())
-        remarks += _diagnostics.unused_flag_warnings(settings, source, read)
+        remarks += _diagnostics.unused_flags(settings, source, read)
         manifest = request | _finalize_files(tokenizer, state, writers, work)
         write_json(work / MANIFEST, manifest | ({"remarks": remarks} if remarks else {}))
         state.written = True

@@ -31,7 +31,7 @@ _TINY = (
     "--run.steps 1290 --optimizer.name adamw"
 )
 _ROUNDS = (
-    "--outer.name {outer} --outer.topology {graph} --outer.peers {peers} --outer.local_steps {local_steps} "
+    "--outer.name {outer} --outer.topology {graph} --outer.local_steps {local_steps} "
     "--outer.learning_rate {outer_rate} --outer.momentum {momentum} --outer.payload_density {density} "
     "--outer.evaluate_workers False"
 )
@@ -52,6 +52,7 @@ class Run(TrainerRun):
 
     def arguments(self) -> str:
         rounds = "--outer.name none" if self.outer == "none" else _ROUNDS.format(**dataclasses.asdict(self))
+        rounds += f" --outer.peers {self.peers}" * (self.outer != "none" and self.graph == "random_ring")
         schedule = f"--schedule.learning_rate {self.rate} --schedule.end_learning_rate {self.rate / 10:g}"
         return (
             f"{_TINY} {schedule} {rounds} --mesh.worker {self.workers} --mesh.data 1 --run.seed {self.seed}"

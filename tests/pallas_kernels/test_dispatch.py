@@ -205,7 +205,7 @@ def test_triton_says_what_decides_how_it_runs():
 def test_the_default_is_plain_jax_where_triton_only_interprets(monkeypatch, caplog):
     monkeypatch.setattr(_dispatch._pallas, "has_backend", lambda: False)
     monkeypatch.setattr(_dispatch, "capability", lambda: 8.0)  # which has no Mosaic kernels
-    monkeypatch.setattr(_triton, "_import_patched_jax_triton", lambda: None)  # needs CUDA on JAX 0.10
+    monkeypatch.setattr(_triton, "_import_patched_jax_triton", lambda: None)
     monkeypatch.setattr(_triton, "unavailable_reason", _triton.unavailable_reason.__wrapped__)
     _dispatch._log_fallback.cache_clear()
     x = np.array([0.0, -3.0, 1.0, 3.0], np.float32)

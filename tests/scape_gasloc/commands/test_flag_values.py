@@ -1,5 +1,6 @@
 """What users type is understood, or named: values of flags, words that match nothing, aliases, and mistyped paths."""
 
+import dataclasses
 import json
 import sys
 
@@ -72,8 +73,11 @@ def test_unused_prepare_settings_warn(tmp_path):
     asked = prepare.Settings(
         source="notes", out=tmp_path / "out", workers=1, validation_fraction=0.5, **asked
     )
-    named = [remark.partition(" had no effect")[0] for remark in prepare.prepare(asked)["remarks"]]
-    assert named == ["--split test", "--column body", "--separator '<end>'"]
+    with pytest.raises(ValueError, match=r"--split test has no effect.* --column body has no effect"):
+        prepare.prepare(asked)
+    asked = dataclasses.replace(asked, column=prepare.Settings.column, split=prepare.Settings.split)
+    (remark,) = prepare.prepare(asked)["remarks"]
+    assert remark.startswith("--separator '<end>' has no effect")
     manifest = tmp_path / "out/manifest.json"
     json.loads(manifest.read_text(), parse_constant=pytest.fail)
     stored = manifest.read_text().replace('"inf"', "Infinity").replace('"format": 2', '"format": 1')
