@@ -175,7 +175,7 @@ test-libraries: .venv-libraries/.has-$(shell echo '$(JAX)' | tr -cd 'a-z0-9.')
 	$(LIBRARY_PIP) install --quiet ./libraries
 	$(LIBRARY_PIP) freeze | diff $(@D)/before.txt - | awk '{ print } /^</ { n = 9 } /^>/ { n++ } END { exit n > 4 }'
 	$(LIBRARY_PIP) check
-	$(LIBRARY_PIP) install --quiet -c constraints.txt pytest pytest-xdist hypothesis eclipse-zenoh
+	$(LIBRARY_PIP) install --quiet -c constraints.txt pytest pytest-xdist hypothesis eclipse-zenoh cryptography
 	@touch "$@"
 
 # The hook needs only torch, which would slow down mypy and every test process in the main environment. See `ecosystem` for

@@ -1,12 +1,15 @@
-"""Isolates this package's use of stack frames, on which only warnings depend, and of one private function of JAX."""
+"""Isolates this package's use of stack frames, on which only warnings depend, and of private names of JAX and NumPy."""
 
+import functools
 import inspect
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from types import FrameType, SimpleNamespace
 from typing import Any
 
 import jax
+
+from _scape_common.imports import api_error, try_import, warn_api_changed
 
 OUR_LIBRARIES = ("scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common")
 LIBRARIES = (*OUR_LIBRARIES, "optax", "jax", "flax", "equinox", "haiku", "jmp", "contextlib")
@@ -52,3 +55,31 @@ def discharge_references(closed: Any) -> tuple[Any, list[Any]]:
         eqns=pure.jaxpr.eqns,
     )
     return SimpleNamespace(jaxpr=view, consts=[*pure.consts, *closed.consts]), [x for x, _ in written]
+
+
+def coordination() -> tuple[Any, int, int] | None:
+    """Returns JAX's private (coordination client, rank, process count) without starting devices, or None if alone."""
+    if not jax.distributed.is_initialized():
+        return None
+    try:
+        state = try_import("jax._src.distributed").global_state
+        return state.client, state.process_id, state.num_processes
+    except AttributeError as error:
+        raise RuntimeError(api_error("JAX", "a run can have only one process")) from error
+
+
+def set_gloo_address(address: str) -> None:
+    """Makes gloo listen at this address, for which JAX has no setting."""
+    jaxlib = getattr(try_import("jax._src.lib"), "_jax", None)
+    if jaxlib is None or not hasattr(jaxlib, "make_gloo_tcp_collectives"):
+        warn_api_changed("JAX", "hosts reach each other only by what their names resolve to")
+        return
+    jaxlib.make_gloo_tcp_collectives = functools.partial(jaxlib.make_gloo_tcp_collectives, hostname=address)
+
+
+def cpu_features() -> Mapping[str, bool]:
+    """Returns the CPU's instruction set flags, or {} if unknown. NumPy's public API returns only some of them."""
+    if numpy := try_import("numpy._core._multiarray_umath", "__cpu_features__"):
+        return numpy.__cpu_features__
+    warn_api_changed("NumPy", "unlike processors may round differently")
+    return {}

@@ -1,4 +1,5 @@
 # Trains llama500m on eight pods with a GPU each. Replace IMAGE and CLAIM, a volume that all pods share.
+# First make their secret: kubectl create secret generic llama --from-literal=secret="$(head -c 32 /dev/urandom | base64)"
 apiVersion: v1
 kind: Service
 metadata: {name: workers}
@@ -35,4 +36,5 @@ spec:
         env:
         - {name: JAX_COORDINATOR_ADDRESS, value: "llama-0.workers:12345"}
         - {name: JAX_NUM_PROCESSES, value: "8"}
+        - {name: SCAPE_SECRET, valueFrom: {secretKeyRef: {name: llama, key: secret}}}
         resources: {limits: {nvidia.com/gpu: 1}}

@@ -4,7 +4,7 @@
     python examples/train_gasloc.py --hosts 2 --host 0 --coordinator FIRST_HOST:1234    # and --host 1 on the second
 
 Each host is one worker. On a single host each device is, and a CPU emulates four. If you stop the script, the same command
-resumes it.
+resumes it. Hosts that share no home folder need the same SCAPE_SECRET.
 """
 
 import argparse
@@ -28,16 +28,15 @@ parser.add_argument(
     "--folder", type=Path, default="runs/gasloc-example", help="for checkpoints, on a shared disk"
 )
 parser.add_argument("--text", type=Path, help="a text file to train on, equal on all hosts")
-parser.add_argument("--hosts", type=int, default=1, help="number of processes")
+parser.add_argument("--hosts", type=int, help="number of processes, which Slurm and Open MPI supply")
 parser.add_argument("--host", type=int, help="number of this process, which Slurm and Open MPI supply")
 parser.add_argument("--coordinator", help="HOST:PORT of process 0, which Slurm and Open MPI supply")
 args = parser.parse_args()
 
-jax.config.update("jax_num_cpu_devices", max(1, 4 // args.hosts))
-if args.hosts > 1:
-    jax.distributed.initialize(args.coordinator, args.hosts, args.host)
+jax.config.update("jax_num_cpu_devices", max(1, 4 // (args.hosts or 1)))
+hosts = gasloc_jax.join_hosts(args.coordinator, args.hosts, args.host)
 # The slow links lie along "data". The devices of a host share one, so together they are one worker.
-workers = args.hosts if args.hosts > 1 else jax.device_count()
+workers = hosts if hosts > 1 else jax.device_count()
 mesh = jax.sharding.Mesh(np.reshape(jax.devices(), (workers, -1)), ("data", "gpu"))
 jax.set_mesh(mesh)
 

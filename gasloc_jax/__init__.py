@@ -4,6 +4,7 @@ Start with `with_gossip`, which wraps your training step. To exchange in every s
 """
 
 from _scape_common.collectives.traffic import traffic
+from _scape_common.hosts.join import join_hosts
 from _scape_common.memory.heap import keep_heap
 from _scape_common.mesh.shared_mesh import SharedMesh, shared_mesh
 from _scape_common.pickles import Unpickler
@@ -67,6 +68,7 @@ __all__ = [
     "diloco",
     "exponential",
     "gasloc",
+    "join_hosts",
     "keep_heap",
     "layers_are_stacked",
     "local_dadam",

@@ -10,6 +10,7 @@ Start with `compress`, a 2-bit all-reduce for any optimizer, and `value_and_grad
 """
 
 from _scape_common.collectives.traffic import traffic
+from _scape_common.hosts.join import join_hosts
 from _scape_common.memory.heap import keep_heap
 from _scape_common.mesh.replica import make_replica
 from _scape_common.mesh.shared_mesh import SharedMesh, shared_mesh
@@ -73,6 +74,7 @@ __all__ = [
     "compress",
     "demo",
     "distributed_lion",
+    "join_hosts",
     "keep_heap",
     "loss_and_grads",
     "make_method",

@@ -17,6 +17,9 @@ os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin on the cores of other tests
 if "JAX_COMPILATION_CACHE_DIR" not in os.environ:  # pytest's workers inherit it
     compile_cache.use()
+# The secret and the consents of whoever runs the tests stay as they are.
+os.environ["XDG_CONFIG_HOME"] = str(compile_cache.FOLDER.with_name("config"))
+os.environ.pop("SCAPE_SECRET", None)
 # The figure of report.html takes a third of a small run. The fixture `figures` draws it.
 os.environ["_SCAPE_NO_FIGURE"] = "1"
 

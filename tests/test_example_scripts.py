@@ -16,7 +16,7 @@ EXAMPLES = Path(__file__).resolve().parents[1] / "examples"
 
 def validation_losses(method: str, folder: Path, hosts: int) -> dict[int, float]:
     """Runs 40 steps, with a checkpoint in the middle of a round."""
-    coordinator = str(free_address()).removeprefix("tcp/")
+    coordinator = str(free_address())
     command = [sys.executable, EXAMPLES / f"train_{method}.py", "--steps=40", "--every=22"]
     command += [f"--folder={folder}", f"--hosts={hosts}", f"--coordinator={coordinator}"]
     started = [

@@ -47,7 +47,7 @@ def losses_of(code: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> li
     path = folder / "pasted.py"
     # A swarm gets a port of its own, so that it cannot join one that trains on this machine, and does not sleep.
     code = code.replace('"127.0.0.1:7447", round_secs=0.5', f'"{free_address()}"')
-    assert "Swarm(" not in code or 'Swarm("tcp/' in code
+    assert "Swarm(" not in code or ":7447" not in code
     path.write_text(code, encoding="utf-8")
     runpy.run_path(str(path), run_name="__main__")
     return [float(x) for x in re.findall(r"loss (\d[\d.]*|nan)", capsys.readouterr().out)]

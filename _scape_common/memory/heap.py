@@ -23,7 +23,7 @@ _GROWTH_BYTES, _WATCH_SECS = 48 << 20, 0.025
 def keep_heap() -> bool:
     """Lets this process keep the memory that it frees, which makes steps on a CPU faster.
 
-    Call it before anything starts threads: before JAX computes, and before `jax.distributed.initialize`.
+    Call it before anything starts threads: before JAX computes, and before `join_hosts`.
     The resident size then stays somewhat above its peak. Whenever it reaches a new peak, a background thread trims the heap.
 
     Returns:

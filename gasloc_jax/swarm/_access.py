@@ -1,7 +1,9 @@
 """Parses a swarm member's addresses and credentials, and translates them into zenoh's settings."""
 
+import base64
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import ipaddress
 import os
@@ -12,27 +14,24 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from _scape_common.credentials import MAKE_SECRET, make_certificate, user_secret
+
 CERTIFICATE_FILES = ("authority.pem", "certificate.pem", "key.pem")
 LARGEST_MESSAGE_BYTES = 1 << 20  # zenoh ends a connection that brings a longer one
 LEASE_SECS = 10
 _SHORTEST_PASSWORD = 12
-_ADDRESS = re.compile(r"(?:(tcp|tls)/)?(\[[0-9a-fA-F:.]+\]|[\w.-]+):(\d{1,5})", re.ASCII)
+# Stored runs may name a protocol, as zenoh does.
+_ADDRESS = re.compile(r"(?:tcp/|tls/)?(\[[0-9a-fA-F:.]+\]|[\w.-]+):(\d{1,5})", re.ASCII)
 
 
 class Address(NamedTuple):
-    """Holds an address PROTOCOL/HOST:PORT, with an IPv6 host in brackets."""
+    """Holds an address HOST:PORT, with an IPv6 host in brackets."""
 
-    protocol: str
     host: str
     port: int
 
     def __str__(self) -> str:
-        return f"{self.protocol}/{self.host}:{self.port}"
-
-    @property
-    def endpoint(self) -> str:
-        """Returns the address in the form to which zenoh connects, where a TLS server name has no brackets."""
-        return f"tls/{self.host.strip('[]')}:{self.port}" if self.protocol == "tls" else str(self)
+        return f"{self.host}:{self.port}"
 
     @property
     def is_loopback(self) -> bool:
@@ -50,31 +49,30 @@ class Address(NamedTuple):
             return None
 
 
-def parse_address(text: Any, name: str = "address", protocol: str = "tcp") -> Address:
-    """Reads tcp/HOST:PORT, tls/HOST:PORT, or HOST:PORT, which has the given protocol."""
+def parse_address(text: Any, name: str = "address") -> Address:
+    """Reads HOST:PORT."""
     match = _ADDRESS.fullmatch(text.strip()) if isinstance(text, str) else None
-    if match is None or not 0 < int(match[3]) < 65536:
+    if match is None or not 0 < int(match[2]) < 65536:
         raise ValueError(
-            f"{name} must be HOST:PORT, tcp/HOST:PORT or tls/HOST:PORT with a port from 1 to 65535, got {text!r}. Write "
-            "one such as 127.0.0.1:7447."
+            f"{name} must be HOST:PORT with a port from 1 to 65535, got {text!r}. Write one such as 127.0.0.1:7447."
         )
     # Members must agree on which of localhost's addresses is meant.
-    return Address(match[1] or protocol, "127.0.0.1" if match[2] == "localhost" else match[2], int(match[3]))
+    return Address("127.0.0.1" if match[1] == "localhost" else match[1], int(match[2]))
 
 
-def free_address(protocol: str = "tcp") -> Address:
+def free_address() -> Address:
     """Returns a loopback address with an unused port."""
     with socket.create_server(("127.0.0.1", 0)) as server:
-        return Address(protocol, *server.getsockname())
+        return Address(*server.getsockname())
 
 
 @dataclasses.dataclass(frozen=True)
 class Access:
-    """Holds the credentials of a swarm.
+    """Holds the credentials of a swarm. Both ends of every connection show a certificate, and encrypt.
 
     Attributes:
-      password: proves membership at each connection, and encrypts nothing.
-      certificates: a folder with CERTIFICATE_FILES. Both ends then show a certificate of that authority, and encrypt.
+      password: from which the certificate is derived. None takes this user's secret, which suffices on loopback.
+      certificates: a folder with CERTIFICATE_FILES, in place of the derived one. A password is then asked for in addition.
     """
 
     password: str | None = dataclasses.field(default=None, repr=False)
@@ -84,32 +82,21 @@ class Access:
         password = self.password
         if password is not None and (not isinstance(password, str) or len(password) < _SHORTEST_PASSWORD):
             raise ValueError(
-                f'password must be a string of at least {_SHORTEST_PASSWORD} characters. Make one by python -c "import '
-                'secrets; print(secrets.token_urlsafe())".'
+                f"password must be a string of at least {_SHORTEST_PASSWORD} characters. Make one by {MAKE_SECRET}."
             )
         if missing := [path.name for path in self._certificate_paths() if not path.is_file()]:
             raise ValueError(
                 f"certificates must be a folder with {', '.join(CERTIFICATE_FILES)}, got {self.certificates} without "
-                f"{', '.join(missing)}. docs/swarm.md has the commands that make them."
+                f"{', '.join(missing)}. docs/security.md has the commands that make them."
             )
-
-    @property
-    def protocol(self) -> str:
-        return "tcp" if self.certificates is None else "tls"
 
     def address(self, text: Any, name: str) -> Address:
         """Reads an address, and raises ValueError unless it is protected."""
-        address = parse_address(text, name, self.protocol)
-        if address.protocol != self.protocol:
-            has = "without" if self.certificates is None else "with"
-            raise ValueError(
-                f"{name} must begin with {self.protocol}/ {has} certificates, got {text!r}. Write {address.host}:"
-                f"{address.port}, or change the certificates."
-            )
+        address = parse_address(text, name)
         if not address.is_loopback and self.password is None and self.certificates is None:
             raise ValueError(
-                f"{name} must be on loopback without a password or certificates, got {address}: whoever reaches a member "
-                "can read and change its model. Give all members the same password, or certificates."
+                f"{name} must be on loopback without a password or certificates, got {address}. Give all members "
+                "the same password, or certificates."
             )
         return address
 
@@ -123,8 +110,9 @@ class Access:
         """
         settings: dict[str, Any] = {
             "mode": "router" if is_relay else "client" if listen is None else "peer",
-            "listen/endpoints": [] if listen is None else [str(listen)],
-            "connect/endpoints": [address.endpoint for address in connect],
+            "listen/endpoints": [] if listen is None else [f"tls/{listen}"],
+            # The name of a TLS server has no brackets.
+            "connect/endpoints": [f"tls/{x.host.strip('[]')}:{x.port}" for x in connect],
             "connect/exit_on_failure": False,
             "connect/timeout_ms": -1 if listen else 0,
             "connect/retry": {"period_init_ms": 250, "period_max_ms": 2000, "period_increase_factor": 2},
@@ -132,31 +120,43 @@ class Access:
             # Without it, two members that join a third at the same moment may never hear of each other.
             "scouting/gossip/multihop": True,
             "scouting/delay": 0,
-            "transport/link/protocols": [self.protocol],
+            "transport/link/protocols": ["tls"],
             "transport/link/rx/max_message_size": LARGEST_MESSAGE_BYTES,
             "transport/link/tx/lease": 1000 * LEASE_SECS,
             "transport/shared_memory/enabled": False,  # a killed member would leave its segments behind
-        }
-        if self.certificates is not None:
-            authority, certificate, key = map(str, self._certificate_paths())
-            settings["transport/link/tls"] = {
-                "root_ca_certificate": authority,
+            "transport/link/tls": {
                 "enable_mtls": True,
                 # The swarm's own authority says who belongs; members meet at addresses that no certificate knows.
                 "verify_name_on_connect": False,
-                **{f"{end}_certificate": certificate for end in ("listen", "connect")},
-                **{f"{end}_private_key": key for end in ("listen", "connect")},
-            }
-        if self.password is None:
+                **{f"{name}_base64": base64.b64encode(pem).decode() for name, pem in self._pems().items()},
+            },
+        }
+        if self.password is None or self.certificates is None:
             yield settings
             return
-        # The challenge can be overheard, so guessing is made slow. Hexadecimal digits also suit zenoh's file.
-        secret = hashlib.pbkdf2_hmac("sha256", self.password.encode(), b"gasloc swarm", 200_000).hex()
+        secret = self._key.hex()  # hexadecimal digits suit zenoh's file
         with tempfile.TemporaryDirectory() as folder:
             users = Path(folder, "users")
             users.write_text(f"member:{secret}\n")
             login = {"user": "member", "password": secret, "dictionary_file": str(users)}
             yield settings | {"transport/auth/usrpwd": login}
+
+    @functools.cached_property
+    def _key(self) -> bytes:
+        # Whoever connects sees the certificate, so guessing is made slow.
+        return hashlib.pbkdf2_hmac(
+            "sha256", (self.password or user_secret()).encode(), b"gasloc swarm", 200_000
+        )
+
+    def _pems(self) -> dict[str, bytes]:
+        """Returns the authority, certificate and private key by zenoh's names."""
+        files = [path.read_bytes() for path in self._certificate_paths()]
+        authority, certificate, key = files or [make_certificate(self._key).encode()] * 3
+        return {
+            "root_ca_certificate": authority,
+            **{f"{end}_certificate": certificate for end in ("listen", "connect")},
+            **{f"{end}_private_key": key for end in ("listen", "connect")},
+        }
 
     def _certificate_paths(self) -> list[Path]:
         folder = self.certificates

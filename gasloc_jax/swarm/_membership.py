@@ -170,7 +170,7 @@ class Membership:
                 return False
             except OSError:  # a member is there already
                 pass
-        open_network(swarm.listen or (free_address(swarm.access.protocol) if is_local else None), swarm.join)
+        open_network(swarm.listen or (free_address() if is_local else None), swarm.join)
         return bool(swarm.join) and swarm.listen not in swarm.join
 
     def _join_swarm(self, must_find: bool) -> None:

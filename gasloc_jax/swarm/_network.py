@@ -151,7 +151,8 @@ class Network:
             reasons = [
                 obstacles[x]
                 or f"Port {x.port} of {x.host} is open, but the connection is not accepted. Use the same password or "
-                "certificates as the swarm, and check that the port is a member's."
+                "certificates as the swarm, which without them admits only the user who started it. Check that the port is "
+                "a member's, of the same version."
                 for x in self.join
             ]
         return f"no member answered at {', '.join(map(str, self.join))} in {secs:g} s. {' '.join(reasons)}"
@@ -202,7 +203,11 @@ class Network:
         listen, session = self._listen, self._session
         if listen is None or not listen.is_every_interface:
             return () if listen is None else (str(listen),)
-        hosts = {link.src.rpartition(":")[0] for link in session.info.links()} if session else set()
+        hosts = (
+            {link.src.removeprefix("tls/").rpartition(":")[0] for link in session.info.links()}
+            if session
+            else set()
+        )
         return tuple(f"{host}:{listen.port}" for host in sorted(hosts))
 
     def close(self) -> None:

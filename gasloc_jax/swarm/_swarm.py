@@ -39,11 +39,11 @@ class Swarm(Closing):
     Nothing is opened before the round's `init` or `join`. Close it, or use it in a `with` statement.
 
     Args:
-      join: addresses of members, such as "tcp/192.168.1.5:7447"; one that answers is enough. The first member to name a
+      join: addresses of members, such as "192.168.1.5:7447"; one that answers is enough. The first member to name a
         single address on loopback listens there itself, so that one command serves all on a machine.
       listen: this member's own address. None: a free port on loopback; or nowhere if `join` names another machine, which
         then passes its messages on.
-      password, certificates: one of them is needed beyond loopback, see docs/swarm.md.
+      password, certificates: one of them is needed beyond loopback, see docs/security.md.
       name: for people. None: the machine's, with a random ending.
       workers: what `make_round` would take as its mesh, if this member has several workers or devices.
       wait_for: members to wait for before the swarm's first round.

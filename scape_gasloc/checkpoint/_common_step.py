@@ -13,12 +13,12 @@ from typing import Any
 
 import jax
 
+from _scape_common.hosts.consistency import format_ranks
+from _scape_common.hosts.texts import of_all
 from scape_gasloc._files import Place
 from scape_gasloc.checkpoint import _integrity, _parameters
 from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.checkpoint._stores import open_store
-from scape_gasloc.distributed._consistency import format_ranks
-from scape_gasloc.distributed._host_collectives import of_all
 
 FOLLOWS = "follows"  # in the metadata on the disks that commit before rank 0: the step saved before, or -1
 

@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from _scape_common.hosts.texts import of_all
 from scape_gasloc.checkpoint._arrays import Block, StoredArray, block_of, shape_of, slices_in
 from scape_gasloc.checkpoint._leaves import parse_shape
-from scape_gasloc.distributed._host_collectives import of_all, permute_bytes
+from scape_gasloc.distributed._host_collectives import permute_bytes
 
 SHARDS = "shards"  # in the metadata: the blocks on this disk, by item and path. Without it, the disk has everything.
 

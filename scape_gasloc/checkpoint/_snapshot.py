@@ -12,9 +12,9 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, Sharding
 
+from _scape_common.hosts.texts import of_all
 from _scape_common.mesh.replica import axes_in
 from scape_gasloc._available_memory import available_bytes
-from scape_gasloc.distributed._host_collectives import of_all
 
 
 class Snapshot:

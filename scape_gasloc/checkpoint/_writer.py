@@ -22,6 +22,7 @@ from typing import Any
 
 import jax
 
+from _scape_common.hosts.texts import broadcast_text, gather_text, of_all
 from scape_gasloc import _buckets
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, names_below
@@ -31,13 +32,7 @@ from scape_gasloc.checkpoint._arrays import PART
 from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.checkpoint._run_lock import LockedFolder, TakenOver
 from scape_gasloc.checkpoint._stores import open_store
-from scape_gasloc.distributed._host_collectives import (
-    broadcast_text,
-    from_first,
-    gather_text,
-    is_first,
-    of_all,
-)
+from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._peer_errors import LostPeer, lost_peer
 
 _POLL_SECS = 0.05

@@ -15,8 +15,9 @@ from typing import Any
 
 import jax
 
+from _scape_common.hosts.texts import gather_text
+from _scape_common.imports import package_version
 from scape_gasloc._buckets import BucketPath
-from scape_gasloc._compat import package_version
 from scape_gasloc._files import ABOUT, Place, names_below, place, write_whole
 from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished_steps
@@ -26,7 +27,7 @@ from scape_gasloc.checkpoint._run_lock import lock_run as lock_run
 from scape_gasloc.config import Config, to_dict, update
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER
-from scape_gasloc.distributed._host_collectives import from_first, gather_text
+from scape_gasloc.distributed._host_collectives import from_first
 from scape_gasloc.migrations import SETTINGS_STAMP
 from scape_gasloc.report import CONFIG_FILE
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import Collection
 from pathlib import Path
 
+from _scape_common.hosts.texts import of_all
 from scape_gasloc._files import Place, place
 from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import runs
@@ -16,7 +17,7 @@ from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
 from scape_gasloc.distributed import peers
-from scape_gasloc.distributed._host_collectives import from_first, is_first, of_all
+from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.report._terminal import console_on

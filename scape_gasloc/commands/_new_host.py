@@ -4,11 +4,12 @@ import json
 import os
 from pathlib import Path
 
+from _scape_common.hosts.consistency import describe_mismatches
+from _scape_common.hosts.group import Flags, describe
+from _scape_common.hosts.texts import broadcast_text
 from scape_gasloc._files import Place
 from scape_gasloc.config import Config, dotted, to_dict, update
-from scape_gasloc.distributed._consistency import common_settings, describe_mismatches
-from scape_gasloc.distributed._group import Flags, describe
-from scape_gasloc.distributed._host_collectives import broadcast_text
+from scape_gasloc.distributed._join import common_settings
 from scape_gasloc.report import CONFIG_FILE
 
 

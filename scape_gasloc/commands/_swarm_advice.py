@@ -5,10 +5,10 @@ import shlex
 from collections.abc import Sequence
 from typing import Any
 
+from _scape_common.hosts.group import ADDRESS, Group
 from scape_gasloc._shell_commands import here, install
 from scape_gasloc.config import Config, dotted
 from scape_gasloc.config._outer_section import _ALL_TO_ALL, WITHOUT_STEP
-from scape_gasloc.distributed._group import ADDRESS, Group
 
 _NOT_IN_A_SWARM = (
     "outer.delay", "outer.adapt", "run.rollbacks", "optimizer.sharded", "link.bandwidth", "link.latency", "link.step_secs",
@@ -32,7 +32,7 @@ def swarm_commands(config: Config, arguments: Sequence[str], group: Group, picks
     port, own_folder = group.coordinator.rpartition(":")[2], " --run.folder ''" * bool(config.run.folder)
     return (
         f"Machines with different GPUs can train as a swarm. On each, run {install('swarm')}, and put the same secret of "
-        f"20 characters or more into password.txt. On the machine of process 0:\n"
+        f"20 characters or more into password.txt, with chmod 600. On the machine of process 0:\n"
         f"    {command} --swarm.listen {shlex.quote(_any_address(group.coordinator) + ':' + port)}\n"
         f"Then on each other machine:\n    {command}{own_folder} --swarm.join {shlex.quote(group.coordinator)}"
     )

@@ -6,8 +6,8 @@
 
 Each line of output begins with the worker's number. The first worker that fails ends all others, and its exit code becomes
 the launcher's. Ctrl-C and SIGTERM are passed on to the workers; a second one ends them at once. No processes or links remain
-afterwards. If links cannot be shaped (no Linux, no iproute2, no permission), the launcher says so, and the workers use plain
-loopback; a process that has left its worker's session (setsid) may then remain.
+afterwards. If links cannot be shaped (no Linux, no iproute2, no permission), a bandwidth or latency is refused. Without
+them the workers use plain loopback; a process that has left its worker's session (setsid) may then remain.
 """
 
 import argparse

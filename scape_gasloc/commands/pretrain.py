@@ -39,13 +39,15 @@ import jax
 from rich.console import Console
 from rich.table import Table
 
+from _scape_common.hosts.consistency import NO_SETTINGS, UnlikeDevices
+from _scape_common.hosts.group import Flags, describe
 from _scape_common.mesh.nodes import FLAT_MESH
 from scape_gasloc import config as settings
 from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here
 from scape_gasloc.checkpoint import _branch, finished_steps, runs
-from scape_gasloc.commands import _exit_immediately, _finetuning, _new_host
+from scape_gasloc.commands import _consent, _exit_immediately, _finetuning, _new_host
 from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._flag_values import parse_flags
 from scape_gasloc.commands._swarm_advice import swarm_commands
@@ -55,8 +57,6 @@ from scape_gasloc.config._resolution import Resolution
 from scape_gasloc.config._unused_settings import unused_settings
 from scape_gasloc.config.presets import _PAPER_RECIPES, PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
-from scape_gasloc.distributed._consistency import NO_SETTINGS, UnlikeDevices
-from scape_gasloc.distributed._group import Flags, describe
 from scape_gasloc.distributed._host_collectives import is_first
 from scape_gasloc.distributed._join import call_off
 from scape_gasloc.distributed._peer_errors import Missing, lost_peer
@@ -164,8 +164,10 @@ def _train_in_folder(setup: Setup, resumed: Place | None, step: int | None) -> O
         preflight.agree_on_kernels(config)
     if resumed and _branch.is_branch(resumed, config):
         with _branch.branch(resumed, step, config) as folder:
+            _consent.note_consent(config, folder)
             return train(setup, folder, resume=True)
     folder = resumed or runs._new_folder_for_all(config)
+    _consent.note_consent(config, folder)
     return train(setup, folder, resume=resumed is not None, rewind_to=step)
 
 
@@ -210,7 +212,10 @@ def _prepare_start(given: _Arguments, flags: Flags) -> tuple[_resolver.Request |
     if run is not None and _new_host.lacks_run(run, flags):
         return None, run
     request, resumed = _request(given)
-    source = _resolver.resolve(request).config.checkpoint.parameters_from
+    config = _resolver.resolve(request).config
+    if resumed and describe(os.environ, flags).index == 0:  # the others must have its settings
+        _consent.require_consent(config, resumed, given={*request.flags, *request.file.values})
+    source = config.checkpoint.parameters_from
     if not resumed and source and trained.is_hf(source):
         # The weights are fetched before other processes wait for this one.
         if not any(trained.hf_here(source).glob("*.safetensors")):

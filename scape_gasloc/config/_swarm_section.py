@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import gasloc_jax
+from _scape_common.credentials import read_private
 from gasloc_jax.swarm._access import parse_address
 from scape_gasloc.config._fields import Settings, record_problem, require
 from scape_gasloc.config._outer_section import OuterConfig
@@ -34,7 +35,7 @@ class SwarmConfig(Settings):
     password_file: str = ""
     """File with the swarm's password. The default is the variable SWARM_PASSWORD, if it is set."""
     certificates: str = ""
-    """Folder with authority.pem, certificate.pem and key.pem, for encrypted connections."""
+    """Folder with authority.pem, certificate.pem and key.pem, in place of a password or in addition."""
     wait_for: int = 1
     """Members to wait for before the swarm's first round."""
     max_age: int = 2
@@ -100,7 +101,7 @@ def read_password(file: str | Path | None) -> str | None:
     if not file:
         return os.environ.get(PASSWORD_VARIABLE, "").strip() or None
     try:
-        data = Path(file).read_bytes()
+        data = read_private(Path(file))
         # Windows' PowerShell writes UTF-16, and its editors may add a mark.
         encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
         if password := data.decode(encoding).strip():

@@ -1,6 +1,6 @@
 """Starts and coordinates multi-process runs."""
 
-from scape_gasloc.distributed._consistency import gpu_models, has_cuda_plugin
+from _scape_common.hosts.consistency import gpu_models, has_cuda_plugin
 from scape_gasloc.distributed._join import (
     START_TIMEOUT_SECS,
     Flags,

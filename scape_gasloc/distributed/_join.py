@@ -2,7 +2,7 @@
 
     count = distributed.join(settings={"density": "0.1"})
 
-All processes meet before JAX starts (`_rendezvous`). So every process that is there names one that is missing or differs,
+All processes meet before JAX starts (`rendezvous`). So every process that is there names one that is missing or differs,
 and no collective can hang at the start. From then on a lost process is named too (`_peers`).
 """
 
@@ -10,29 +10,28 @@ import argparse
 import atexit
 import contextlib
 import ctypes
-import ipaddress
 import os
 import signal
-import socket
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from pathlib import Path
 
 import jax
 
-from scape_gasloc import _compat
+from _scape_common._compat import OUR_LIBRARIES
+from _scape_common.hosts.consistency import CANNOT_START, UnlikeDevices, hash_files, installation_facts
+from _scape_common.hosts.group import NO_FLAGS, Flags, Group, describe
+from _scape_common.hosts.join import START_TIMEOUT_SECS, initialize
+from _scape_common.hosts.rendezvous import rendezvous
 from scape_gasloc._shell_commands import quote_path
-from scape_gasloc.distributed._consistency import CANNOT_START, UnlikeDevices, collect_facts
-from scape_gasloc.distributed._cpu_isa import use_common_instructions
-from scape_gasloc.distributed._group import NO_FLAGS, Flags, Group, describe
-from scape_gasloc.distributed._host_collectives import broadcast_text
-from scape_gasloc.distributed._peer_errors import Missing
 from scape_gasloc.distributed._peers import EXIT_CODE, Peers
-from scape_gasloc.distributed._rendezvous import rendezvous
 from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
 
-START_TIMEOUT_SECS = 300.0
+# Each host may keep its token files elsewhere, as in its own home folder. Their checksums are compared later.
+_PER_HOST_SETTINGS = ("data.source", "data.cache")
+_PACKAGES = ("scape_gasloc", *OUR_LIBRARIES)
 _CALL_OFF_SECS = 20.0
 _peers: Peers | None = None
 _joined = Group(), NO_FLAGS
@@ -79,16 +78,36 @@ def join(
         print(
             f"waiting for {group.count} processes at {group.coordinator} (by {group.source}) ...", flush=True
         )
-    links, names = rendezvous(group, collect_facts(settings or {}), timeout_secs)
+    meeting = rendezvous(group, collect_facts(settings or {}), timeout_secs)
     global _peers, _joined
     _joined = group, flags
-    _peers = Peers(group.index, links, names)
+    _peers = Peers(group.index, meeting.links, meeting.names)
     wait_before_aborts(_peers)
-    _initialize_jax_distributed(group, timeout_secs)
+    # JAX waits in one long call, in which Python runs no handlers, and leaves a handler of its own for SIGTERM.
+    handlers = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        # After 100 s JAX would abort all without naming the lost process. `_peers` and `_watchdog` come first and do.
+        initialize(group, meeting, timeout_secs, heartbeat_secs=AFTER_ALL_SECS)
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
     atexit.register(_notify_peers_at_exit)  # runs before JAX's own, which waits for the others
-    configure_gloo(links.values())
-    use_common_instructions()
     return group.count
+
+
+def common_settings(settings: Mapping[str, object]) -> dict[str, str]:
+    """Returns the settings that must be the same in all processes, as text."""
+    return {name: str(value) for name, value in settings.items() if name not in _PER_HOST_SETTINGS}
+
+
+def collect_facts(settings: Mapping[str, object]) -> dict[str, str]:
+    """Collects this process's settings, code hashes and versions for the rendezvous, without starting JAX's devices."""
+    facts = common_settings(settings)
+    on_cpu = "cpu" in (jax.config.jax_platforms, facts.get("mesh.platform"))
+    command = getattr(sys.modules["__main__"], "__file__", None)
+    if command:
+        facts["code of the command"] = hash_files(Path(command).parent, [Path(command)])
+    return facts | installation_facts(_PACKAGES, on_cpu)
 
 
 def call_off(flags: Flags, problem: str, timeout_secs: float) -> None:
@@ -155,40 +174,6 @@ def require_same_devices() -> None:
         )
 
 
-def _initialize_jax_distributed(group: Group, timeout_secs: float) -> None:
-    assert group.coordinator is not None
-    _exempt_from_proxy(group.coordinator.rpartition(":")[0])
-    # JAX waits in one long call, in which Python runs no handlers, and leaves a handler of its own for SIGTERM.
-    handlers = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
-        jax.distributed.initialize(
-            group.coordinator,
-            group.count,
-            group.index,
-            group.local_device_ids,
-            cluster_detection_method="deactivate",  # `describe` has decided
-            initialization_timeout=max(60, int(timeout_secs)),
-            # After 100 s JAX would abort all without naming the lost process. `_peers` and `_watchdog` come first and do.
-            heartbeat_timeout_seconds=int(AFTER_ALL_SECS),
-        )
-    except RuntimeError as error:
-        raise Missing(
-            f"JAX could not connect its {group.count} processes at {group.coordinator}: "
-            f"{str(error).splitlines()[0][:300]}. Start them again."
-        ) from error
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
-
-
-def _exempt_from_proxy(host: str) -> None:
-    """Keeps JAX's service from going through a web proxy that the environment names, where it would time out."""
-    if any(name.lower() in ("http_proxy", "https_proxy", "grpc_proxy") for name in os.environ):
-        spared = os.environ.get("no_grpc_proxy") or os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
-        os.environ["no_grpc_proxy"] = f"{host},{spared}" if spared else host
-        jax.config.update("jax_check_proxy_envs", False)  # which warns of exactly this
-
-
 def wait_before_aborts(peers: Peers) -> None:
     """Delays SIGABRT so that `peers` can report a lost process and exit. Other aborts proceed after 5 s.
 
@@ -208,21 +193,3 @@ def wait_before_aborts(peers: Peers) -> None:
     handler = ctypes.CFUNCTYPE(None, ctypes.c_int)(handle)
     _kept.append(handler)
     ctypes.CDLL(None).signal(int(signal.SIGABRT), handler)
-
-
-def configure_gloo(links: Iterable[socket.socket]) -> None:
-    """Binds gloo to the address that this host used for the rendezvous. All ranks call it before the devices start.
-
-    By default gloo resolves the host name: 127.0.1.1 on Debian, nothing in many containers. The rendezvous address works.
-    """
-    addresses = [link.getsockname()[0].removeprefix("::ffff:") for link in links]
-    if not addresses:
-        return
-    local = min(addresses, key=_is_loopback)
-    # A process that met process 0 on loopback is on its host, where processes of other hosts must reach it too.
-    rank_zero = broadcast_text("address", local)
-    _compat.set_gloo_address(rank_zero if _is_loopback(local) else local)
-
-
-def _is_loopback(address: str) -> bool:
-    return ipaddress.ip_address(address).is_loopback

@@ -7,6 +7,8 @@ Where an exchange or a wait for the others fails, JAX and Orbax raise what the l
 import re
 from collections.abc import Iterator
 
+from _scape_common.hosts.rendezvous import Missing
+
 _EXCHANGE = re.compile(
     r"\bGloo\b|\bNCCL\b|\bnccl[A-Z]\w+|CoordinationService|\bcoordination service\b|\b[Bb]arrier\b"
     r"|\bDEADLINE_EXCEEDED\b|\bUNAVAILABLE: |\bGetKeyValue\(\)|\b[Tt]imed out (after|while waiting)\b"
@@ -16,10 +18,6 @@ _MAX_CHARACTERS = 300
 
 class LostPeer(RuntimeError):
     """An exchange with the other processes, or a wait for them, failed."""
-
-
-class Missing(ValueError):
-    """A process did not come to the start: it was lost before, or is late. The other processes may be fine."""
 
 
 def lost_peer(error: BaseException) -> str | None:

@@ -2,7 +2,7 @@
 
 JAX's own service notices a lost process only after 100 s, and then ends the others without a message; an exchange over gloo
 fails with a closed connection, and one over NCCL waits. The connections are those over which the processes met at the start
-(`_rendezvous`). The kernel closes them when a process ends, in whatever way; TCP's keep-alive notices a host that vanished.
+(`rendezvous`). The kernel closes them when a process ends, in whatever way; TCP's keep-alive notices a host that vanished.
 A message is a line of JSON with a "kind".
 """
 

@@ -1,8 +1,9 @@
 """Runs notebook cells in a worker process: `python -m scape_gasloc.launch._cell_worker`.
 
 It joins the launcher's group, then reads lines of JSON from its standard input. {"number": n, "run": source} runs a cell in
-a namespace that all cells share, {"number": n, "fetch": expression} returns a value. The answer to each is {"number": n,
-"error": text or null, "value": by `encode`}. All other lines of output are what the cell printed.
+a namespace that all cells share, {"number": n, "fetch": expression} returns a value, and {"number": n, "assign": pickle}
+sets names. The answer to each is {"number": n, "error": text or null, "value": by `encode`}. All other lines of output are
+what the cell printed.
 """
 
 import ast
@@ -11,6 +12,7 @@ import contextlib
 import io
 import linecache
 import os
+import pickle
 import signal
 import sys
 import traceback
@@ -22,9 +24,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
+from _scape_common.hosts.gpu_cache import disable_unshared_cache
 from _scape_common.memory.heap import keep_heap
 from scape_gasloc.distributed import join, require_same_devices, take_flags
-from scape_gasloc.distributed._gpu_cache import disable_unshared_cache
 from scape_gasloc.launch.workers import answer, commands
 
 
@@ -82,7 +84,10 @@ class _CellRunner:
             self._running = True
             if "fetch" in command:
                 return None, encode(eval(command["fetch"], self.names))
-            self._exec_cell(command["run"], f"<%%workers cell {command['number']}>")
+            if "assign" in command:  # from the notebook, which may run any code here anyway
+                self.names.update(pickle.loads(base64.b64decode(command["assign"])))
+            else:
+                self._exec_cell(command["run"], f"<%%workers cell {command['number']}>")
             return None, None
         except BaseException as error:  # SystemExit too: the others may be waiting for this process
             self._running = False  # a further interrupt must not end the process here

@@ -11,6 +11,7 @@ stay. Does not import JAX.
 """
 
 import os
+import secrets
 import signal
 import socket
 import sys
@@ -19,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from _scape_common.closing import Closing
+from _scape_common.credentials import VARIABLE
 from scape_gasloc.launch._bandwidth import format_rate, parse_bandwidth, parse_latency
 from scape_gasloc.launch._network_namespaces import MAX_WORKERS, address
 from scape_gasloc.launch._output_lines import print_line
@@ -30,8 +32,8 @@ __all__ = ["Cluster", "parse_bandwidth"]
 class Cluster(Closing):
     """Runs `workers` processes on this machine. It is a context manager, whose `close` ends them.
 
-    If namespaces cannot be made (not Linux, no iproute2, no permission), workers run on plain loopback without limits. Then
-    `shaped` is False, and `note` says why.
+    If namespaces cannot be made (not Linux, no iproute2, no permission), workers run on plain loopback, which has no
+    limits. Then `shaped` is False, and `note` says why.
 
     Args:
       workers: 1 to 250.
@@ -43,7 +45,7 @@ class Cluster(Closing):
         internet.
 
     Raises:
-      ValueError: an argument is not as above, or a latency is given and cannot be had.
+      ValueError: an argument is not as above, or a bandwidth or latency cannot be enforced.
     """
 
     def __init__(
@@ -81,6 +83,9 @@ class Cluster(Closing):
         self.note = self._describe_links(self._channel.problem)
         self._reader = threading.Thread(target=self._event_loop, daemon=True, name="cluster-lines")
         self._reader.start()
+        if not self.shaped and (any(self.bandwidths) or self.latency_secs):
+            self.close()
+            raise self._cannot_shape()
 
     def start(
         self,
@@ -98,7 +103,8 @@ class Cluster(Closing):
         Args:
           command: program and arguments.
           environment: variables in addition to those of this process, or a list with each worker's. Each worker also gets
-            PYTHONUNBUFFERED, and to join the group JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID.
+            PYTHONUNBUFFERED, and to join the group JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID, and
+            a new SCAPE_SECRET.
           on_line: called as on_line(worker, text) from a thread for every line of output and of errors. None prints them
             with a prefix, `[0] `.
           takes_input: whether `send` will be used. Otherwise workers read an empty input.
@@ -110,8 +116,16 @@ class Cluster(Closing):
         _validate_command(command, added)
         host, port = (address(0), 20_000 + self._starts) if self.shaped else ("127.0.0.1", _free_port())
         group = {"JAX_COORDINATOR_ADDRESS": f"{host}:{port}", "JAX_NUM_PROCESSES": str(self.workers)}
+        secret = {VARIABLE: secrets.token_urlsafe()}  # so that no home folder is needed
         environments = [
-            {"PYTHONUNBUFFERED": "1", **os.environ, **variables, **group, "JAX_PROCESS_ID": str(worker)}
+            {
+                "PYTHONUNBUFFERED": "1",
+                **os.environ,
+                **secret,
+                **variables,
+                **group,
+                "JAX_PROCESS_ID": str(worker),
+            }
             for worker, variables in zip(range(self.workers), added, strict=True)
         ]
         if self._running:
@@ -141,9 +155,11 @@ class Cluster(Closing):
         self._channel.ask(do="send", text=text, worker=worker)
 
     def set_bandwidth(self, bandwidth: str | float | None, worker: int | None = None) -> None:
-        """Changes the link of one worker, or of all, before it returns. Does nothing on plain loopback."""
+        """Changes the link of one worker, or of all, before it returns. Raises ValueError on plain loopback."""
         self._check_worker_indices([] if worker is None else [worker])
         rate = None if bandwidth is None else parse_bandwidth(bandwidth)
+        if rate and not self.shaped:
+            raise self._cannot_shape()
         rates = {each: rate for each in (range(self.workers) if worker is None else [worker])}
         self._channel.ask(do="rate", rates=rates)
         for each in rates:
@@ -181,12 +197,16 @@ class Cluster(Closing):
         if threading.current_thread() is not self._reader:
             self._reader.join(10)
 
+    def _cannot_shape(self) -> ValueError:
+        return ValueError(
+            f"a bandwidth or latency cannot be enforced, since {self._channel.problem}. It needs network namespaces: Linux, "
+            "iproute2, and root or user namespaces. Leave it out to run on plain loopback."
+        )
+
     def _describe_links(self, problem: str) -> str:
         """Returns `note`. `problem` says why there are no namespaces, or is empty."""
         if problem:
-            is_limited = any(self.bandwidths) or self.latency_secs
-            ignored = ", and what was asked for is ignored," if is_limited else ""
-            return f"{self.workers} workers on plain loopback: links are not shaped{ignored} since {problem}"
+            return f"{self.workers} workers on plain loopback: links are not shaped since {problem}"
         rates = sorted(set(self.bandwidths), key=self.bandwidths.count, reverse=True)
         others = [f"worker {i} {format_rate(x)}" for i, x in enumerate(self.bandwidths) if x != rates[0]]
         latency = f", {self.latency_secs * 1e3:g} ms one way" if self.latency_secs else ""

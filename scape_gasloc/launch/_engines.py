@@ -9,6 +9,7 @@ import concurrent.futures
 import contextlib
 import ipaddress
 import os
+import secrets
 import socket
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,6 +17,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from _scape_common.credentials import VARIABLE
 from scape_gasloc.launch._cluster import Cluster, _describe_exit_status, _free_port
 from scape_gasloc.launch._gpus import divide_gpus, visible_gpus
 from scape_gasloc.launch._processes import Processes
@@ -139,10 +141,10 @@ class Engines:
         address = self._coordinator or (first.address if len(set(self.hosts)) > 1 else "127.0.0.1")
         # These flags override a scheduler's variables, which number the engines in another order.
         flags = [f"--coordinator={address}:{first.port}", f"--processes={self.workers}"]
+        secret = {VARIABLE: secrets.token_urlsafe()}  # the hosts need not share a home folder
         for rank, number in enumerate(places):
-            self._request(
-                [rank], "start", [*arguments, *flags, f"--process={rank}"], self._environments[number]
-            )
+            environment = {**self._environments[number], **secret}
+            self._request([rank], "start", [*arguments, *flags, f"--process={rank}"], environment)
 
     def send(self, text: str) -> None:
         self._request(range(self.workers), "send", text)

@@ -1,21 +1,32 @@
 """Lists a process's NVIDIA GPUs without starting JAX, which would take their memory, and divides them among workers."""
 
 import ctypes
+import subprocess
+import sys
 
 _NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE
 
 
 def visible_gpus() -> list[str]:
     """Returns the bus ids of the GPUs that CUDA_VISIBLE_DEVICES and the scheduler's cgroups leave to this process."""
+    # CUDA reads that variable once in a process, and a notebook may set it later.
+    child = subprocess.run([sys.executable, "-I", "-S", __file__], capture_output=True, text=True)
+    if child.returncode:
+        raise ValueError(
+            f"the NVIDIA driver fails with {child.stderr.strip() or 'a crash'}. Check nvidia-smi, or set JAX_PLATFORMS=cpu "
+            "to use no GPU."
+        )
+    return child.stdout.split()
+
+
+def _ask_driver() -> list[str]:
     try:
         driver = ctypes.CDLL("libcuda.so.1")
     except OSError:
         return []
     count, bus = ctypes.c_int(), ctypes.create_string_buffer(32)
     if (error := driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))) not in (0, _NO_DEVICE):
-        raise ValueError(
-            f"the NVIDIA driver fails with CUDA error {error}. Check nvidia-smi, or set JAX_PLATFORMS=cpu to use no GPU."
-        )
+        sys.exit(f"CUDA error {error}")
     bus_ids = []
     for ordinal in range(count.value):
         driver.cuDeviceGetPCIBusId(bus, len(bus), ordinal)
@@ -34,3 +45,7 @@ def divide_gpus(gpus: int, workers: int, host: str) -> list[dict[str, str]]:
     ordinals = (",".join(map(str, range(first, first + share))) for first in range(0, gpus, share))
     # With the platform named, a missing CUDA plugin is an error instead of a run on the CPU.
     return [{"JAX_PLATFORMS": "cuda,cpu", "JAX_LOCAL_DEVICE_IDS": ids} for ids in ordinals]
+
+
+if __name__ == "__main__":
+    print(*_ask_driver())

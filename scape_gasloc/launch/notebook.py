@@ -13,6 +13,7 @@ number) and `workers` (their count). JAX sees one group with the devices of all 
 """
 
 import atexit
+import base64
 import json
 import os
 import shlex
@@ -21,6 +22,8 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
+
+import cloudpickle
 
 from _scape_common.closing import Closing
 from scape_gasloc.launch._cell_worker import decode
@@ -96,6 +99,16 @@ class CellWorkers(Closing):
         self._send_command(self._timeout_secs if timeout_secs is None else timeout_secs, run=source)
         if setup:
             self._setup[source if setup is True else setup] = source, timeout_secs
+
+    def send(self, /, **values: Any) -> None:
+        """Gives every worker a copy of each value under its name, as in `group.send(rate=0.01)`. A restart loses them.
+
+        Values are whatever cloudpickle can copy, and tens of MB at most, since they travel as text.
+
+        Raises:
+          CellError: as for `run`.
+        """
+        self._send_command(self._timeout_secs, assign=base64.b64encode(cloudpickle.dumps(values)).decode())
 
     def fetch(self, expression: str) -> list[Any]:
         """Returns the value of an expression in each worker: arrays, numbers, strings, and lists and dicts of them.
@@ -283,7 +296,7 @@ def start(
         default, since NCCL takes workers in network namespaces for separate hosts.
 
     Raises:
-      ValueError: an argument does not fit.
+      ValueError: an argument does not fit, or a bandwidth or latency cannot be enforced.
       CellError: the workers did not start.
     """
     global _running

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from scape_gasloc._compat import package_version
+from _scape_common.imports import package_version
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import jax
 
+from _scape_common.hosts.texts import of_all
+from _scape_common.imports import package_version
 from _scape_common.mesh.nodes import FLAT_MESH, count_nodes
 from _scape_common.mesh.shared_mesh import largest_divisor
 from scape_gasloc import models
-from scape_gasloc._compat import package_version
 from scape_gasloc.config import Config
 from scape_gasloc.config._resolution import Resolution, as_flags
 from scape_gasloc.distributed import gpu_models
-from scape_gasloc.distributed._host_collectives import of_all
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import count_accelerators
 from scape_jax._optax.node_traffic import flat_mesh_factor

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from scape_gasloc.distributed._host_collectives import broadcast_text
+from _scape_common.hosts.texts import broadcast_text
 from scape_gasloc.report.metrics import MetricsWriter, NoWriter
 from scape_gasloc.report.progress import Progress
 from scape_gasloc.train._communication_share import CommunicationShare

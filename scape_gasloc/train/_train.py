@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
+from _scape_common.hosts.texts import of_all
 from scape_gasloc import _json, report
 from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished_steps, runs
@@ -22,7 +23,7 @@ from scape_gasloc.checkpoint._branch import require_step
 from scape_gasloc.checkpoint._common_step import require_first_is_newest
 from scape_gasloc.checkpoint._writer import NotWritten, explain_save_error
 from scape_gasloc.config import dotted
-from scape_gasloc.distributed._host_collectives import NotSame, from_first, is_first, of_all
+from scape_gasloc.distributed._host_collectives import NotSame, from_first, is_first
 from scape_gasloc.evaluate import Evaluation, trained
 from scape_gasloc.report import metrics, trackers
 from scape_gasloc.report.progress import announce_if_slow

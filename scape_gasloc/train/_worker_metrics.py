@@ -12,8 +12,8 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from _scape_common.hosts.texts import Gathering
 from scape_gasloc.config import WORKER_AXIS
-from scape_gasloc.distributed._host_collectives import Gathering
 from scape_gasloc.train.method import Collected
 from scape_jax._core.exchange import step_stats
 

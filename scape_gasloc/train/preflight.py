@@ -11,6 +11,8 @@ from platform import python_version
 import jax
 import numpy as np
 
+from _scape_common.hosts.consistency import format_ranks
+from _scape_common.hosts.texts import of_all
 from pallas_kernels import _gram, _whiten, decoder, dense_pass, masked, one_bit
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability
 from scape_gasloc._files import place
@@ -24,8 +26,7 @@ from scape_gasloc.data._tokenizer_comparison import are_alike
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import tokenizer_of
-from scape_gasloc.distributed._consistency import format_ranks
-from scape_gasloc.distributed._host_collectives import all_gather, is_first, of_all
+from scape_gasloc.distributed._host_collectives import all_gather, is_first
 from scape_gasloc.report import trackers
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train.optimizers import make_optimizer

@@ -74,7 +74,9 @@ train() {
     else
         set -- --config "$CONFIG" --data.source "$DATA" "${platform[@]}" "$@"
     fi
-    # srun ignores the job's --cpus-per-task (Slurm 22.05 and later), so a task would have one core.
+    # The tasks inherit a secret, so they need no home folder.
+    export SCAPE_SECRET=${SCAPE_SECRET:-$(head -c 32 /dev/urandom | base64)}
+    # In Slurm 22.05 and 23.02, srun ignores the job's --cpus-per-task, so a task would have one core.
     local cores=(${SLURM_CPUS_PER_TASK:+"--cpus-per-task=$SLURM_CPUS_PER_TASK"})
     # --wait: seconds after the end of the first task until the others are ended.
     srun "${cores[@]}" --wait=300 --open-mode=append --output=task-%t.log "$PYTHON" "$CODE/scripts/pretrain.py" "$@" || code=$?

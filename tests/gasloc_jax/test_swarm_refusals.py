@@ -37,7 +37,6 @@ PASSWORD = "correct horse battery"
         ({"join": "udp/127.0.0.1:7447"}, "join must be HOST:PORT"),
         ({"join": "127.0.0.1:7447#iface=eth0"}, "join must be HOST:PORT"),
         ({"listen": "127.0.0.1:70000"}, "listen must be HOST:PORT"),
-        ({"join": "tls/127.0.0.1:7447"}, "join must begin with tcp/ without certificates"),
         ({"password": "short"}, "at least 12 characters"),
         ({"certificates": "nowhere"}, "without authority.pem, certificate.pem, key.pem"),
         ({"name": "a b"}, "name must be"),
@@ -70,7 +69,7 @@ def test_rounds_that_need_everybody_are_refused(outer, options, message):
 
 def test_round_after_leaving_the_swarm_is_refused(member):
     a = member().start()
-    assert a.swarm.status.addresses[0].startswith("tcp/127.0.0.1:")
+    assert a.swarm.status.addresses[0].startswith("127.0.0.1:")
     a.swarm.close()
     with pytest.raises(ValueError, match="has not joined"):
         a.round(a.state, make_batches(1, H), H)
@@ -188,6 +187,15 @@ def test_wrong_password_is_refused(member, address):
     a.sees(b)
 
 
+def test_without_a_password_only_the_same_user_is_admitted(member, address, monkeypatch, tmp_path):
+    member().start()
+    with gj.Onlooker(address) as own:
+        assert len(own.members()) == 1
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    with pytest.raises(ConnectionError, match="only the user who started it"):
+        gj.Onlooker(address, join_secs=0.3)
+
+
 def test_errors_distinguish_closed_port_from_unknown_name(address, monkeypatch):
     with pytest.raises(ConnectionError, match=r"Port \d+ of 127.0.0.1 is closed. Start the first member"):
         gj.Onlooker(address, join_secs=0.1)
@@ -212,16 +220,19 @@ def has_ipv6():
 def test_documented_certificates_work(member, address, tmp_path, pytestconfig, host):
     if ":" in host and not has_ipv6():
         pytest.skip("loopback has no IPv6")
-    page = (pytestconfig.rootpath / "docs" / "swarm.md").read_text(encoding="utf-8")
+    page = (pytestconfig.rootpath / "docs" / "security.md").read_text(encoding="utf-8")
     (script,) = [block for block in page.split("```") if block.startswith("sh\n") and "openssl" in block]
     for name in ("ours", "theirs"):
         (tmp_path / name).mkdir()
         subprocess.run(["sh", "-ec", script[3:]], cwd=tmp_path / name, check=True, capture_output=True)
     ours, theirs = tmp_path / "ours/certificates", tmp_path / "theirs/certificates"
-    join = address.replace("tcp/127.0.0.1", host)
+    join = address.replace("127.0.0.1", host)
     a, b = (member(join=join, certificates=ours).start() for _ in range(2))
     a.sees(b)
-    assert a.swarm.status.addresses == (f"tls/{join}",)
+    assert a.swarm.status.addresses == (join,)
+    with pytest.raises(ConnectionError):
+        locked = member(join=(), certificates=ours, password=PASSWORD).start()
+        gj.Onlooker(locked.swarm.status.addresses, certificates=ours, join_secs=1.0)
     shutil.copy(ours / "authority.pem", theirs)  # it trusts the swarm, which does not trust it
     for wrong in (theirs, None):
         with pytest.raises(ConnectionError):

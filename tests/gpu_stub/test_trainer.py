@@ -93,7 +93,7 @@ def test_two_hosts_train_with_one_cache_and_resume_with_caches_on_separate_disks
         ),
         ("train --resume run --run.steps 5", "empty"),
     ):
-        flags = f"{start} --coordinator {str(free_address()).removeprefix('tcp/')} --processes 2 --process"
+        flags = f"{start} --coordinator {free_address()} --processes 2 --process"
         main = "import os; os.environ['JAX_COMPILATION_CACHE_DIR'] = %r; import scape_gasloc.__main__ as m; m.main()"
         (first_code, first), (second_code, second) = machine.run_all(
             *(["-c", main % str(x), *flags.split(), rank] for rank, x in enumerate((cache_folder(), disk)))

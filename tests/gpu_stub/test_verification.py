@@ -46,7 +46,7 @@ def test_a_toolkit_of_cuda_12_on_the_path_is_passed_over(machine, monkeypatch):
 def two_hosts(machine, fault, *flags):
     """Runs two processes, of which the second has the fault."""
     machine.is_cached = False  # a rank that loads a program would leave waiting one that compiles it
-    flags += "--coordinator", str(free_address()).removeprefix("tcp/")
+    flags += "--coordinator", str(free_address())
     return machine.run_all(*([*PLANTED, x, "--rank", rank, *flags] for rank, x in enumerate(("none", fault))))
 
 

@@ -7,13 +7,14 @@ import types
 import jax
 import numpy as np
 import pytest
-from jax._src import cache_key, compiler, distributed
+from jax._src import cache_key, distributed
 from jax._src.cudnn import fused_attention_stablehlo as cudnn
 from jax._src.lib import _jax
 from numpy._core import _multiarray_umath
 
+from _scape_common import _compat as common
+from _scape_common.hosts import cpu_isa, texts
 from scape_gasloc import _compat
-from scape_gasloc.distributed import _cpu_isa, _host_collectives, programs
 from scape_gasloc.report.trackers import TensorBoard
 from scape_gasloc.simulate import gpu_compiler
 from tests.scape_gasloc.runs_for_tests import python
@@ -43,62 +44,48 @@ def test_compat_imports_neither_jax_nor_numpy(tmp_path):
 
 def test_without_the_service_one_process_continues_and_several_are_told(monkeypatch):
     monkeypatch.setattr(jax.distributed, "is_initialized", lambda: True)
-    assert _compat.coordination() == (None, 0, 1)
+    assert common.coordination() == (None, 0, 1)
     monkeypatch.delattr(distributed, "global_state")
     with pytest.raises(RuntimeError, match="can have only one process"):
-        _host_collectives.of_all("topic", "text")
+        texts.of_all("topic", "text")
     monkeypatch.setattr(jax.distributed, "is_initialized", lambda: False)
-    assert _host_collectives.of_all("topic", "text") == ["text"]
+    assert texts.of_all("topic", "text") == ["text"]
 
 
 def test_gloo_gets_its_address_or_a_warning_says_so(monkeypatch):
     assert "hostname" in _jax.make_gloo_tcp_collectives.__doc__
-    _compat.set_gloo_address("127.0.0.1")
+    common.set_gloo_address("127.0.0.1")
     assert _jax.make_gloo_tcp_collectives.keywords == {"hostname": "127.0.0.1"}
     monkeypatch.delattr(_jax, "make_gloo_tcp_collectives")
     with pytest.warns(UserWarning, match="only by what their names resolve to"):
-        _compat.set_gloo_address("127.0.0.1")
+        common.set_gloo_address("127.0.0.1")
 
 
 def test_the_key_to_a_program_has_the_processor():
     keys = []
     for processor in ("old", "new", "old"):
-        assert _compat.set_cache_key_processor(processor)
+        _compat.set_cache_key_processor(processor)
         cache_key._hash_accelerator_config(digest := hashlib.sha256(), np.array(jax.devices()))
         keys.append(digest.digest())
     assert keys[0] == keys[2] != keys[1]
 
 
-@pytest.mark.parametrize(
-    "gone",
-    [
-        "cache_key._hash_accelerator_config", "cache_key._hash_devices", "compiler._cache_read",
-        "compilation_cache._get_cache", "compilation_cache.extract_executable_and_time", "an argument",
-    ],
-)  # fmt: skip
-def test_without_the_caches_names_nothing_is_kept_or_shared(gone, monkeypatch, tmp_path):
-    """Under JAX's own key, the other processes would wait for a program that never comes."""
-    if "." in gone:
-        monkeypatch.delattr(f"jax._src.{gone}")
-    else:
-        monkeypatch.setattr(compiler, "_cache_read", lambda key, backend, executable_devices: None)
-    changed = []
-    monkeypatch.setattr(jax.config, "update", lambda name, value: changed.append(name))
-    with pytest.warns(UserWarning, match="each process compiles for itself"):
-        programs.compile_once(tmp_path)
-    assert not changed
+def test_without_that_name_the_cache_works_for_the_first_process(monkeypatch):
+    monkeypatch.delattr(cache_key, "_hash_accelerator_config")
+    with pytest.warns(UserWarning, match="all processes but the first compile"):
+        _compat.set_cache_key_processor("any")
 
 
 def test_without_numpys_features_no_two_hosts_count_as_alike(monkeypatch):
     def of_hosts():
         for name in ("ada", "bob"):
             monkeypatch.setattr("platform.node", lambda name=name: name)
-            yield _cpu_isa.fingerprint.__wrapped__()
+            yield cpu_isa.fingerprint.__wrapped__()
 
     assert len(set(of_hosts())) == 1
     monkeypatch.delattr(_multiarray_umath, "__cpu_features__")
-    with pytest.warns(UserWarning, match="hosts share no programs"):
-        _cpu_isa.use_common_instructions()
+    with pytest.warns(UserWarning, match="unlike processors may round differently"):
+        cpu_isa.use_common_instructions()
         assert len(set(of_hosts())) == 2
 
 

@@ -10,7 +10,7 @@ from tests.scape_gasloc.runs_for_tests import ROOT, environment
 
 
 def need_links():
-    with Cluster(2, bandwidth="1gbit") as cluster:
+    with Cluster(2) as cluster:
         if not cluster.shaped:
             pytest.skip(cluster.note)
 

@@ -21,7 +21,10 @@ def require_among(name: str, given: Iterable[Any], known: Collection[Any]) -> No
 
 def make_links(workers: int, **links: Any) -> Cluster:
     """Returns a cluster with links of a known speed, or raises SystemExit if this machine cannot make them."""
-    cluster = Cluster(workers, **links)
+    try:
+        cluster = Cluster(workers, **links)
+    except ValueError as error:
+        raise SystemExit(str(error)) from None
     if not cluster.shaped:
         cluster.close()
         raise SystemExit(f"{cluster.note}\nWithout links of a known speed there is nothing to measure.")

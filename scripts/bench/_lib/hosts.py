@@ -3,10 +3,12 @@
 import dataclasses
 import functools
 import pathlib
+import secrets
 import subprocess
 import uuid
 from collections.abc import Mapping, Sequence
 
+_SECRET = secrets.token_urlsafe()  # the hosts share no home folder
 _UNSHARE = ("unshare", "--map-root-user", "--mount", "--uts")
 _ENTER = """
 mount --bind "$HOME/boot_id" /proc/sys/kernel/random/boot_id
@@ -51,6 +53,7 @@ class Host:
         (home / "boot_id").write_text(f"{uuid.uuid4()}\n")
         (home / "hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {home.name}\n")  # as Debian writes it
         own = {"HOME": str(home), "XDG_CACHE_HOME": str(home / ".cache"), "TMPDIR": str(home / "tmp")}
+        own |= {"XDG_CONFIG_HOME": str(home / ".config"), "SCAPE_SECRET": _SECRET}
         entered = [*self.outside, *_UNSHARE, "sh", "-ec", _ENTER, home.name, *self.inside, *command]
         return start_logged(entered, self.shared or home, {**environment, **own, **self.variables}, log)
 

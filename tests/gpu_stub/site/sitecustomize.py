@@ -56,7 +56,7 @@ def answer(name, value):
 
 AFTER_IMPORT = {
     "jax._src.hardware_utils": answer("has_visible_nvidia_gpu", True),
-    "scape_gasloc.distributed._consistency": answer("gpu_models", {os.environ["STUB_NAME"]}),
+    "_scape_common.hosts.consistency": answer("gpu_models", {os.environ["STUB_NAME"]}),
     **{f"pallas_kernels._{language}": log_signatures for language in ("pallas", "triton", "mosaic")},
 }
 if "STUB_CACHED" in os.environ:

@@ -231,23 +231,15 @@ def test_killed_at_any_moment_it_leaves_nothing(trace, why_not, kind):
 
 
 @long
-def test_without_permission_it_says_so_and_runs(trace):
+def test_without_permission_it_refuses_a_bandwidth_and_runs_without_one(trace):
     if os.geteuid() != 0 or shutil.which("setpriv") is None:
         pytest.skip("only root can give up what namespaces need, with setpriv")
     powerless = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"]
     done = launch(trace, "--workers", "2", "--bandwidth", "1mbit", "--", "echo", "alive", prefix=powerless)
+    assert (done.returncode, done.stdout) == (2, "") and "cannot be enforced, since unshare: " in done.stderr
+    done = launch(trace, "--workers", "2", "--", "echo", "alive", prefix=powerless)
     assert done.returncode == 0 and done.stdout.count("alive") == 2
-    assert re.search(
-        r"^2 workers on plain loopback: links are not shaped, and .* ignored, since unshare: ", done.stderr
-    )
-
-
-@long
-def test_loopback_says_what_it_ignores(trace):
-    done = launch(trace, "--workers", "1", "--loopback", "--latency", "1ms", "--", "echo", "alive")
-    assert (done.returncode, done.stdout) == (0, "[0] alive\n")
-    ending = "links are not shaped, and what was asked for is ignored, since loopback was asked for\n"
-    assert done.stderr == f"1 workers on plain loopback: {ending}"
+    assert done.stderr.startswith("2 workers on plain loopback: links are not shaped since unshare: ")
 
 
 JOINED = """

@@ -7,9 +7,9 @@ import shlex
 
 import pytest
 
+from _scape_common.hosts.group import Flags, describe
 from scape_gasloc.commands import pretrain
 from scape_gasloc.commands._swarm_advice import swarm_commands
-from scape_gasloc.distributed._group import Flags, describe
 from scripts.bench._lib.hosts import start_logged
 from scripts.bench._lib.processes import Group
 from tests.helpers import long
@@ -46,11 +46,12 @@ def test_the_printed_commands_train_one_model(tmp_path):
     pytest.importorskip("zenoh")
     save_model(tmp_path / "model"), save_chats(tmp_path / "chats.jsonl")
     (tmp_path / "password.txt").write_text("twenty characters ok")
+    (tmp_path / "password.txt").chmod(0o600)
     (tmp_path / "unlike.py").write_text(
         "import os, sys\n"
         "from scape_gasloc.commands import pretrain\n"
-        "from scape_gasloc.distributed import _consistency\n"
-        "_consistency.gpu_models = lambda: {'card ' + os.environ['JAX_PROCESS_ID']}\n"
+        "from _scape_common.hosts import consistency\n"
+        "consistency.gpu_models = lambda: {'card ' + os.environ['JAX_PROCESS_ID']}\n"
         "sys.exit(pretrain.command())\n"
     )
     flags = "--config finetune --checkpoint.parameters_from model --data.source chats.jsonl --data.cache data"

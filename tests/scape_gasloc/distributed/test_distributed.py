@@ -11,10 +11,12 @@ import time
 
 import pytest
 
+from _scape_common.hosts.launchers import expand_node_list
+from _scape_common.hosts.rendezvous import rendezvous
+from _scape_common.hosts.sockets import tls_context
 from scape_gasloc import distributed
-from scape_gasloc.distributed import Flags, Group, _rendezvous, describe, take_flags
-from scape_gasloc.distributed._consistency import collect_facts
-from scape_gasloc.distributed._launchers import expand_node_list
+from scape_gasloc.distributed import Flags, Group, describe, take_flags
+from scape_gasloc.distributed._join import collect_facts
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, free_port, options, pair, tiny, together
 
@@ -51,11 +53,11 @@ def without(environment, part):
         (SLURM, Flags(coordinator="n09:5"), ("n09:5", 3, 1, None)),
         (SLURM | {"JAX_COORDINATOR_ADDRESS": "n09:6"}, Flags(), ("n09:6", 3, 1, None)),
         (SLURM | PORT, Flags(), ("n09:99", 3, 1, None)),
-        (SLURM | {"SLURM_STEP_ID": "2", "SLURM_STEP_NODELIST": "k1"}, Flags(), ("k1:61649", 3, 1, (0,))),
-        (SLURM | {"SLURM_LOCALID": "1", "SLURM_STEP_NODELIST": "k1"}, Flags(), ("k1:61447", 3, 1, (1,))),
-        (SLURM | {"SLURM_STEP_NODELIST": "k1", "CUDA_VISIBLE_DEVICES": "0"}, Flags(), ("k1:61447", 3, 1, None)),
-        (SLURM | {"SLURM_STEP_NODELIST": "k1", "CUDA_VISIBLE_DEVICES": "0,1"}, Flags(), ("k1:61447", 3, 1, (0,))),
-        (SLURM | {"SLURM_STEP_NODELIST": "k1", "JAX_LOCAL_DEVICE_IDS": "2"}, Flags(), ("k1:61447", 3, 1, None)),
+        (SLURM | {"SLURM_STEP_ID": "2", "SLURM_STEP_NODELIST": "k1"}, Flags(), ("127.0.0.1:61649", 3, 1, (0,))),
+        (SLURM | {"SLURM_LOCALID": "1", "SLURM_STEP_NODELIST": "k1"}, Flags(), ("127.0.0.1:61447", 3, 1, (1,))),
+        (SLURM | {"SLURM_STEP_NODELIST": "k1", "CUDA_VISIBLE_DEVICES": "0"}, Flags(), ("127.0.0.1:61447", 3, 1, None)),
+        (SLURM | {"SLURM_STEP_NODELIST": "k1", "CUDA_VISIBLE_DEVICES": "0,1"}, Flags(), ("127.0.0.1:61447", 3, 1, (0,))),
+        (SLURM | {"SLURM_STEP_NODELIST": "k1", "JAX_LOCAL_DEVICE_IDS": "2"}, Flags(), ("127.0.0.1:61447", 3, 1, None)),
         # an interactive step of a larger job
         (SLURM | {"SLURM_STEP_NUM_TASKS": "1", "SLURM_PROCID": "0"}, Flags(), (None, 1, 0, None)),
         (without(SLURM, "STEP"), Flags(), (None, 1, 0, None)),  # a batch script
@@ -67,10 +69,10 @@ def without(environment, part):
             ("n09:61447", 5, 1, (0,)),
         ),
         (without(SLURM, "NODELIST") | JAX, Flags(), ("a:1", 4, 3, None)),
-        (SLURM | BOUND, Flags(), ("k1:61447", 3, 1, None)),
-        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2"}, Flags(), ("k1:61447", 3, 1, (0,))),
-        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2", "SLURM_GPUS_PER_TASK": "2"}, Flags(), ("k1:61447", 3, 1, None)),
-        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2", "SLURM_LOCALID": "2"}, Flags(), ("k1:61447", 3, 1, None)),
+        (SLURM | BOUND, Flags(), ("127.0.0.1:61447", 3, 1, None)),
+        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2"}, Flags(), ("127.0.0.1:61447", 3, 1, (0,))),
+        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2", "SLURM_GPUS_PER_TASK": "2"}, Flags(), ("127.0.0.1:61447", 3, 1, None)),
+        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2", "SLURM_LOCALID": "2"}, Flags(), ("127.0.0.1:61447", 3, 1, None)),
         (without(SLURM, "STEP") | JAX, Flags(), ("a:1", 4, 3, None)),  # a launcher in one
         (MPI, Flags(), ("10.96.0.1", 4, 2, (0,))),
         (MPI | SLURM, Flags(), ("10.96.0.1", 4, 2, (0,))),  # srun started mpirun's daemons
@@ -166,7 +168,7 @@ def met(*members, secs=30.0, apart_secs=0.0, port=None, within_secs=60):
     def run(number, index, facts, changes):
         group = Group(**{"count": len(members), "index": index, "coordinator": f"127.0.0.1:{port}"} | changes)
         try:
-            links, _ = _rendezvous.rendezvous(group, facts, secs)
+            links = rendezvous(group, facts, secs).links
             assert sorted(links) == [
                 other for other in range(group.count) if index == 0 < other or other == 0 < index
             ]
@@ -248,8 +250,8 @@ def test_invalid_process_ids_are_reported_to_all(changes, message):
     assert found[0] == found[1] and "got 2 in process 0 and 9 in process 1 (" in found[0]
 
 
-def test_strangers_do_not_disturb():
-    """A probe of the port, another program's words, and a process of another job that took the same port."""
+def test_the_same_users_other_programs_do_not_disturb():
+    """They know the secret: malformed greetings, and a process of another job that took the same port."""
     other = {"group": "Slurm step 9.0", "count": 2, "index": 1, "host": "h", "pid": 1, "facts": {}}
     ours = other | {"group": "Slurm step 8.0"}
     wrong = (
@@ -271,9 +273,7 @@ def test_strangers_do_not_disturb():
     port, answers = free_port(), []
 
     def run(index):
-        links, names = _rendezvous.rendezvous(
-            Group(2, index, f"127.0.0.1:{port}", name="Slurm step 8.0"), SAME, 30.0
-        )
+        links, names, *_ = rendezvous(Group(2, index, f"127.0.0.1:{port}", name="Slurm step 8.0"), SAME, 30.0)
         answers.append(list(names))
         for link in links.values():
             link.close()
@@ -281,12 +281,11 @@ def test_strangers_do_not_disturb():
     first = threading.Thread(target=run, args=(0,), daemon=True)
     first.start()
     for words in strangers:
-        with reached(port) as link:
+        with tls_context(is_server=False).wrap_socket(reached(port)) as link:
             answer = b""
-            with contextlib.suppress(ConnectionError):  # it closes on what is too long, which may be underway
+            with contextlib.suppress(OSError):  # it closes on what is too long, which may be underway
                 link.sendall(words)
-                link.shutdown(socket.SHUT_WR)
-                answer = link.recv(4096)
+                answer = link.recv(4096) if words else b""
     assert b"Slurm step 8.0 is already using" in answer and b"which Slurm step 9.0 needs" in answer
     run(1)
     first.join(60)
@@ -309,10 +308,10 @@ def test_a_silent_program_at_the_port_is_not_waited_for():
 
 
 def test_a_taken_port_is_named():
-    with socket.create_server(("", 0)) as taken:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(ValueError, match=f"cannot listen on port {port} of 127.0.0.1:{port} on .*in use"):
-            _rendezvous.rendezvous(Group(2, 0, f"127.0.0.1:{port}"), SAME, 5.0)
+        with pytest.raises(ValueError, match=f"cannot listen at 127.0.0.1:{port} on .*in use"):
+            rendezvous(Group(2, 0, f"127.0.0.1:{port}"), SAME, 5.0)
 
 
 @long
@@ -387,6 +386,6 @@ def test_the_code_of_the_trainer_is_compared_and_not_that_of_a_users_folders():
 
 def test_the_code_of_the_models_is_compared(monkeypatch):
     monkeypatch.setattr(
-        "scape_gasloc.distributed._consistency._hash_files", lambda folder, files: {x.name for x in files}
+        "_scape_common.hosts.consistency.hash_files", lambda folder, files: {x.name for x in files}
     )
     assert "_decoder.py" in collect_facts({})["code of scape_gasloc"]

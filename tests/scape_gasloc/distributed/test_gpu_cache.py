@@ -4,7 +4,8 @@ import jax
 import pytest
 from jax.experimental.compilation_cache import compilation_cache
 
-from scape_gasloc.distributed import _gpu_cache, programs
+from _scape_common.hosts import gpu_cache
+from scape_gasloc.distributed import programs
 
 
 def use_cache(folder):
@@ -23,13 +24,13 @@ def two_gpu_processes(monkeypatch):
 
 
 def cache_works():
-    return [_gpu_cache._compile_probe("step") for _ in range(2)] == [False, True]
+    return [gpu_cache._compile_probe("step") for _ in range(2)] == [False, True]
 
 
 @pytest.mark.parametrize("difference", [None, "folder", "disk", "flags", "unset"])
 def test_a_rank_that_would_miss_disables_the_cache(difference, tmp_path, monkeypatch):
     def receive_from_rank_zero(topic, name):
-        _gpu_cache._compile_probe(name)
+        gpu_cache._compile_probe(name)
         if difference == "disk":
             (tmp_path / "cache").rename(tmp_path / "out of reach")
         if difference == "flags":
@@ -37,16 +38,16 @@ def test_a_rank_that_would_miss_disables_the_cache(difference, tmp_path, monkeyp
         use_cache({"folder": tmp_path / "other", "unset": None}.get(difference, tmp_path / "cache"))
         return name
 
-    monkeypatch.setattr(_gpu_cache, "is_first", lambda: False)
-    monkeypatch.setattr(_gpu_cache, "broadcast_text", receive_from_rank_zero)
-    monkeypatch.setattr(_gpu_cache, "of_all", lambda topic, text: ["hit", text])
+    monkeypatch.setattr(jax, "process_index", lambda: 1)
+    monkeypatch.setattr(gpu_cache, "broadcast_text", receive_from_rank_zero)
+    monkeypatch.setattr(gpu_cache, "of_all", lambda topic, text: ["hit", text])
     use_cache(tmp_path / "cache")
     programs.compile_once("unused")
     assert jax.config.jax_enable_compilation_cache == cache_works() == (difference is None)
 
 
 def test_rank_zero_disables_its_working_cache_if_another_rank_misses(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(_gpu_cache, "of_all", lambda topic, text: [text, ""])
+    monkeypatch.setattr(gpu_cache, "of_all", lambda topic, text: [text, ""])
     use_cache(tmp_path)
     min_secs = jax.config.jax_persistent_cache_min_compile_time_secs
     programs.compile_once("unused")

@@ -127,7 +127,7 @@ FIRST_OF_A_KIND = {
 )
 def test_documented_scripts_agree_across_hosts(name, tmp_path):
     code = test_readme.SCRIPTS.get(name, test_readme.CHECKPOINTS)
-    start = "import os, jax\njax.distributed.initialize(None, 2, int(os.environ['JAX_PROCESS_ID']))\n"
+    start = "import jax, scape_jax\nscape_jax.join_hosts()\n"
     if '"fsdp"' in code:  # each host is a worker of two devices
         start += "jax.config.update('jax_num_cpu_devices', 2)\n"
     (tmp_path / "pasted.py").write_text(start + code)
@@ -141,8 +141,8 @@ def test_documented_scripts_agree_across_hosts(name, tmp_path):
 @long
 def test_own_steps_refuse_hosts_that_begin_from_other_parameters(tmp_path):
     (tmp_path / "pasted.py").write_text(
-        "import os, jax, numpy as np, scape_jax\n"
-        "jax.distributed.initialize(None, 2, int(os.environ['JAX_PROCESS_ID']))\n"
+        "import jax, numpy as np, scape_jax\n"
+        "scape_jax.join_hosts()\n"
         "params = {'w': np.random.default_rng(jax.process_index()).standard_normal((64, 64), np.float32)}\n"
         "with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ('data',))):\n"
         "    try:\n"
@@ -269,7 +269,7 @@ def test_delayed_shared_folder_gives_the_same_losses(corpus, tmp_path):
 @needs("ip")
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root for network namespaces")
 def test_hosts_whose_names_resolve_to_loopback_connect(corpus, tmp_path):
-    """Two networks and a cable. Each host's name is 127.0.1.1 to itself, as on Debian and Ubuntu."""
+    """Two networks and a cable, for the trainer and an example. Each host's name is 127.0.1.1 to itself, as on Debian."""
     names = [f"scape-test-{os.getpid()}-{index}" for index in range(2)]
 
     def ip(*words):
@@ -285,6 +285,8 @@ def test_hosts_whose_names_resolve_to_loopback_connect(corpus, tmp_path):
             ip("-n", name, "address", "add", f"10.203.0.{index + 1}/24", "dev", "net0")
             for link in ("lo", "net0"):
                 ip("-n", name, "link", "set", link, "up")
-            address = {"JAX_COORDINATOR_ADDRESS": "10.203.0.1:12345"}
+            address = {"JAX_COORDINATOR_ADDRESS": f"{'10.203.0.1' if index else 'host0'}:12345"}
             own.append({"outside": ["ip", "netns", "exec", name], "variables": address})
         trained(tmp_path, arguments_of(corpus, ADAMS), two(tmp_path, *own))
+        example = ROOT / "examples" / "train_gasloc.py"
+        assert "validation loss" in trained(tmp_path, ["--steps=20"], two(tmp_path, *own), program=example)[0]

@@ -267,11 +267,22 @@ def test_workers_end_with_their_owner_even_if_a_copy_of_it_lives(marker, loopbac
         ({"workers": 2, "links": {1: "1mb"}}, "got '1mb'"),
         ({"workers": 2, "latency": "5"}, "latency must be a number with us, ms or s, .* got '5'"),
         ({"workers": 2, "latency": 11}, "got 11"),
+        (
+            {"workers": 2, "loopback": True, "bandwidth": "1mbit"},
+            "cannot be enforced, since loopback was asked",
+        ),
+        ({"workers": 2, "loopback": True, "links": {1: "1mbit"}}, "cannot be enforced"),
+        ({"workers": 2, "loopback": True, "latency": "1ms"}, "cannot be enforced"),
     ],
 )
 def test_wrong_arguments_are_refused(arguments, message):
     with pytest.raises(ValueError, match=message):
         Cluster(**arguments)
+
+
+def test_loopback_refuses_a_later_bandwidth():
+    with Cluster(1, loopback=True) as cluster, pytest.raises(ValueError, match="cannot be enforced"):
+        cluster.set_bandwidth("1mbit")
 
 
 def test_wrong_use_is_refused(loopback):

@@ -50,11 +50,10 @@ else:
 
 
 def namespaces_or_skip(workers=2, **arguments):
-    cluster = Cluster(workers, **arguments)
-    if not cluster.shaped:
-        cluster.close()
-        pytest.skip(cluster.note)
-    return cluster
+    with Cluster(1) as plain:
+        if not plain.shaped:
+            pytest.skip(plain.note)
+    return Cluster(workers, **arguments)
 
 
 def transfer(cluster, sender, receiver, before_going=lambda: None):

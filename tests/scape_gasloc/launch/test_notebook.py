@@ -1,5 +1,7 @@
 """`%%workers`: what a cell prints and leaves, values that come back; no exception, hang or death keeps anyone waiting."""
 
+import shutil
+import subprocess
 import time
 
 import jax
@@ -7,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from scape_gasloc.launch import Cluster, _engines, notebook
+from scape_gasloc.launch import Cluster, _engines, _gpus, notebook
 from scape_gasloc.launch._cell_worker import decode, encode
 from scape_gasloc.launch.notebook import CellError, CellWorkers
 from tests.helpers import long
@@ -63,6 +65,45 @@ def test_jax_is_one_group(group):
     for array, own in zip(group.fetch("[y, total]"), (0, 1), strict=True):
         np.testing.assert_array_equal(array[0], [[own] * 3])  # of a global array its own part
         np.testing.assert_array_equal(array[1], [1] * 3)
+
+
+@long
+def test_values_are_sent_as_they_are(group):
+    offset, large = 3, np.arange(700_000)
+    group.send(pair={1: (2, jnp.ones(2, jnp.bfloat16))}, shift=lambda x: x + offset, large=large)
+    assert group.fetch("[type(pair[1]).__name__, str(pair[1][1].dtype)]") == [["tuple", "bfloat16"]] * 2
+    assert group.fetch("[shift(worker), int(large[-1])]") == [[3, 699_999], [4, 699_999]]
+
+
+# Like NVIDIA's, this driver of three GPUs reads the variable once in a process.
+DRIVER = """
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+static int count = -1;
+int cuInit(unsigned flags) {
+    const char *chosen = getenv("CUDA_VISIBLE_DEVICES");
+    if (count < 0) count = chosen ? (strlen(chosen) + 1) / 2 : 3;
+    return count > 3 ? 101 : 0;
+}
+int cuDeviceGetCount(int *n) { *n = count; return 0; }
+int cuDeviceGetPCIBusId(char *id, int size, int device) { snprintf(id, size, "bus%d", device); return 0; }
+"""
+
+
+@pytest.mark.skipif(not shutil.which("cc"), reason="the mock driver needs a C compiler")
+def test_gpus_can_be_chosen_after_a_first_look(tmp_path, monkeypatch):
+    command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", tmp_path / "libcuda.so.1"]
+    subprocess.run(command, input=DRIVER, text=True, check=True)
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    with pytest.raises(ValueError, match="the 3 GPUs of this machine cannot be divided"):
+        notebook.start(2, gpus=True)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    assert _gpus.visible_gpus() == ["bus0", "bus1"]
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3")
+    with pytest.raises(ValueError, match="driver fails with CUDA error 101"):
+        _gpus.visible_gpus()
 
 
 def test_fetched_values_round_trip():

@@ -8,8 +8,8 @@ import platform
 import re
 from pathlib import Path
 
-from scape_gasloc._compat import cpu_features
-from scape_gasloc.distributed._host_collectives import of_all
+from _scape_common._compat import cpu_features
+from _scape_common.hosts.texts import of_all
 
 # XLA's names of the levels of x86, from the lowest, and numpy's of what each adds.
 _LEVELS = {"SSE4_2": ("SSE42",), "AVX": ("AVX",), "AVX2": ("AVX2", "FMA3"), "AVX512": ("AVX512_SKX",)}

@@ -10,8 +10,8 @@ import uuid
 import jax
 from jax.experimental.compilation_cache import compilation_cache
 
-from scape_gasloc.distributed._consistency import format_ranks
-from scape_gasloc.distributed._host_collectives import broadcast_text, is_first, of_all
+from _scape_common.hosts.consistency import format_ranks
+from _scape_common.hosts.texts import broadcast_text, of_all
 
 _THRESHOLDS = "jax_persistent_cache_min_compile_time_secs", "jax_persistent_cache_min_entry_size_bytes"
 
@@ -23,17 +23,17 @@ def disable_unshared_cache() -> None:
     folder = jax.config.jax_enable_compilation_cache and jax.config.jax_compilation_cache_dir
     if not any(of_all("cache", str(folder or ""))):
         return
-    name = f"probe_{uuid.uuid4().hex}"
-    if is_first():
+    name, is_first = f"probe_{uuid.uuid4().hex}", jax.process_index() == 0
+    if is_first:
         _compile_probe(name)
     hits = of_all("cache", "hit" if _compile_probe(broadcast_text("cache", name)) else "")
-    if folder and is_first():
+    if folder and is_first:
         for file in pathlib.Path(folder).glob(f"*{name}*"):  # a bucket keeps these few KB
             file.unlink(missing_ok=True)
     if missed := [rank for rank, hit in enumerate(hits) if not hit]:
         jax.config.update("jax_enable_compilation_cache", False)
         compilation_cache.reset_cache()  # JAX reads that setting only once
-        if is_first():
+        if is_first:
             print(
                 f"the compilation cache is off, since {format_ranks(missed)} cannot load what process 0 compiles. To use "
                 "it, give all processes the same XLA_FLAGS and one shared, writable JAX_COMPILATION_CACHE_DIR."

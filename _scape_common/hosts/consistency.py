@@ -1,24 +1,17 @@
 """Checks that all processes have the same settings, code, package versions and GPU model."""
 
 import hashlib
-import importlib.metadata
 import importlib.util
 import os
 import platform
-import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-import jax
-
-from scape_gasloc._compat import package_version
+from _scape_common.imports import package_version
 
 CANNOT_START = "cannot start"  # the only fact of a process that calls the run off
 NO_SETTINGS = "no settings"  # a fact of a process that will take those of process 0
 GPU_MODELS = "GPUs of the node"
-# Each host may keep its token files elsewhere, as in its own home folder. Their checksums are compared later.
-_PER_HOST_SETTINGS = ("data.source", "data.cache")
-_PACKAGES = ("scape_gasloc", "scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common")
 _VERSIONS = ("jax", "jaxlib", "jax-cuda13-plugin", "jax-cuda12-plugin", "flax", "optax", "numpy")
 _GPUS = Path("/proc/driver/nvidia/gpus")
 _MAX_SHOWN = 8  # processes or differences in a message
@@ -29,19 +22,10 @@ class UnlikeDevices(ValueError):
     """The processes cannot run one program, since their devices differ in model or number."""
 
 
-def common_settings(settings: Mapping[str, object]) -> dict[str, str]:
-    """Returns the settings that must be the same in all processes, as text."""
-    return {name: str(value) for name, value in settings.items() if name not in _PER_HOST_SETTINGS}
-
-
-def collect_facts(settings: Mapping[str, object]) -> dict[str, str]:
-    """Collects this process's settings, code hashes and versions for the rendezvous, without starting JAX's devices."""
-    facts = common_settings(settings)
-    on_cpu = "cpu" in (jax.config.jax_platforms, facts.get("mesh.platform"))
-    command = getattr(sys.modules["__main__"], "__file__", None)
-    if command:
-        facts["code of the command"] = _hash_files(Path(command).parent, [Path(command)])
-    for package in _PACKAGES:
+def installation_facts(packages: Iterable[str], on_cpu: bool) -> dict[str, str]:
+    """Collects this process's code hashes, versions and GPUs for the rendezvous, without starting JAX's devices."""
+    facts = {}
+    for package in packages:
         spec = importlib.util.find_spec(package)
         if spec is not None and spec.origin:
             # Sources rather than a commit: they are what runs, also without git and after a change.
@@ -49,7 +33,7 @@ def collect_facts(settings: Mapping[str, object]) -> dict[str, str]:
             walk = os.walk(folder, followlinks=True)  # in a checkout, the models are behind a link
             files = sorted(Path(parent, name) for parent, _, names in walk for name in names)
             sources = [path for path in files if path.suffix in (".py", ".c", ".h")]
-            facts[f"code of {package}"] = _hash_files(folder, sources)
+            facts[f"code of {package}"] = hash_files(folder, sources)
     facts["Python"] = ".".join(platform.python_version_tuple()[:2])
     facts["kind of processor"] = platform.machine()
     for name in _VERSIONS:
@@ -60,7 +44,8 @@ def collect_facts(settings: Mapping[str, object]) -> dict[str, str]:
     return facts
 
 
-def _hash_files(folder: Path, files: list[Path]) -> str:
+def hash_files(folder: Path, files: list[Path]) -> str:
+    """Hashes the contents of files, and their names relative to `folder`."""
     digest = hashlib.sha256()
     for file in files:
         digest.update(file.relative_to(folder).as_posix().encode() + b"\0" + file.read_bytes() + b"\0")

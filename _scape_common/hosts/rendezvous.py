@@ -3,18 +3,23 @@
 JAX's own service cannot do this: it waits until every process is there, and then aborts without naming the missing one. So
 process 0 first listens here, at the address that JAX's service takes next. Each other process sends it one line of JSON and
 gets two back: at once, that this is process 0; once all are there, what is wrong, if anything, in the same words for all.
+
+These lines travel over TLS with the run's secret, and the last one brings the certificate for JAX's service.
 """
 
 import contextlib
 import json
 import os
+import secrets
 import selectors
 import socket
+import ssl
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
-from scape_gasloc.distributed._consistency import (
+from _scape_common.credentials import VARIABLE, make_certificate
+from _scape_common.hosts.consistency import (
     CANNOT_START,
     GPU_MODELS,
     NO_SETTINGS,
@@ -23,12 +28,15 @@ from scape_gasloc.distributed._consistency import (
     format_ranks,
     join_truncated,
 )
-from scape_gasloc.distributed._group import Group
-from scape_gasloc.distributed._peer_errors import Missing
+from _scape_common.hosts.group import Group
+from _scape_common.hosts.sockets import listen, tls_context
 
 _HELLO = {"group": str, "count": int, "index": int, "host": str, "pid": int, "facts": dict}
 _WELCOME = {"wait": str}
 _ANSWER = {"problem": str | None}
+# OpenSSL's alerts for a wrong pre-shared key, which changed between its versions.
+_WRONG_KEY = ("ALERT_DECRYPT_ERROR", "ALERT_ILLEGAL_PARAMETER")
+_MAX_STRANGERS = 256  # connections that have not greeted, which must not use up the file descriptors
 _MAX_BYTES = 1 << 20  # of a line; settings and versions take a few KB
 _REMIND_SECS = 30.0
 _RETRY_SECS = 0.2
@@ -36,29 +44,44 @@ _SEND_SECS = 10.0
 _LINGER_SECS = 10.0  # for processes that come after process 0 has found a problem
 
 
-def rendezvous(
-    group: Group, facts: Mapping[str, str], timeout_secs: float
-) -> tuple[dict[int, socket.socket], dict[int, str]]:
-    """Blocks until all processes have connected, and checks that their `facts` agree.
+class Missing(ValueError):
+    """A process did not come to the start: it was lost before, or is late. The other processes may be fine."""
 
-    Returns (sockets, display names) by rank: of all others on rank 0, and of rank 0 elsewhere. Each rank sends a few KB. All
-    raise Missing after rank 0's timeout, and ValueError for duplicate ranks or differing facts.
+
+class Meeting(NamedTuple):
+    """Holds the sockets and display names by rank: of all others on rank 0, and of rank 0 elsewhere."""
+
+    links: dict[int, socket.socket]
+    names: dict[int, str]
+    local_addresses: set[str]  # of this host, on these sockets
+    first_addresses: set[str]  # of process 0, likewise
+    certificate: str  # with its key, for this start alone
+
+
+def rendezvous(group: Group, facts: Mapping[str, str], timeout_secs: float) -> Meeting:
+    """Blocks until all processes have connected, and checks that their `facts` agree. Each rank sends a few KB.
+
+    All raise Missing after rank 0's timeout, and ValueError for duplicate ranks or differing facts. A process with another
+    secret raises ValueError alone.
     """
     values = (group.name, group.count, group.index, socket.gethostname(), os.getpid(), dict(facts))
     hello = dict(zip(_HELLO, values, strict=True))
     if group.index == 0:
         server = _RendezvousServer(group, hello)
-        problem, is_missing = server.wait(timeout_secs), server.is_missing
-        links = server.links
+        verdict, links = server.wait(timeout_secs), server.links
         names = {index: _host_and_pid(greeting) for index, greeting in server.present.items()}
     else:
-        problem, is_missing, links = _contact_coordinator(group, hello, timeout_secs)
+        verdict, links = _contact_coordinator(group, hello, timeout_secs)
         names = {0: str(group.coordinator)}
-    if problem and f"\n  {GPU_MODELS}: " in problem:
+    if (problem := verdict["problem"]) and f"\n  {GPU_MODELS}: " in problem:
         raise UnlikeDevices(problem)
     if problem:
-        raise (Missing if is_missing else ValueError)(problem)
-    return links, names
+        raise (Missing if verdict.get("missing") else ValueError)(problem)
+    # From here on they carry only signals, from several threads, which a connection of TLS does not allow.
+    links = {index: socket.socket(fileno=link.detach()) for index, link in links.items()}
+    local = {link.getsockname()[0].removeprefix("::ffff:") for link in links.values()} or {"127.0.0.1"}
+    first = {links[0].getpeername()[0]} if group.index else local
+    return Meeting(links, names, local, first, verdict["certificate"])
 
 
 class _RendezvousServer:
@@ -66,17 +89,18 @@ class _RendezvousServer:
 
     def __init__(self, group: Group, hello: dict[str, Any]):
         self._group, self.present = group, {0: hello}
+        self._tls, self._certificate = tls_context(is_server=True), make_certificate(secrets.token_bytes())
         self._selector = selectors.DefaultSelector()
         self._buffers: dict[socket.socket, bytearray] = {}
         self._ranks: dict[socket.socket, int] = {}
         self._problem: str | None = None
-        self.is_missing = False  # whether the only problem is that a process did not come
+        self._is_missing = False  # whether the only problem is that a process did not come
         self._answered: set[int] = set()
         self.links: dict[int, socket.socket] = {}  # to the processes that know that all are there
         self._count = group.count  # or the largest that any process gives
 
-    def wait(self, timeout_secs: float) -> str | None:
-        """Waits for all processes. Returns an error message, or None if all arrived and agree."""
+    def wait(self, timeout_secs: float) -> dict[str, Any]:
+        """Waits for all processes, and returns the verdict that they get."""
         group, began = self._group, time.monotonic()
         reminder, in_time = began + _REMIND_SECS, True
         with _listener(group) as listener, self._selector:
@@ -94,23 +118,31 @@ class _RendezvousServer:
                 # Those that are there may differ, too, which can be why the others did not come.
                 different = self._mismatch_message()
                 self._problem = "\n".join(filter(None, (self._problem, different))) or None
-                self.is_missing = not in_time and different is None
+                self._is_missing = not in_time and different is None
                 self._send_verdict()
                 if in_time:
                     self._answer_latecomers(time.monotonic() + min(timeout_secs, _LINGER_SECS))
             finally:
                 for link in list(self._buffers):
                     link.close()
-        return self._problem
+        return self._verdict()
+
+    def _verdict(self) -> dict[str, Any]:
+        if self._problem is None:
+            return {"problem": None, "certificate": self._certificate}
+        return {"problem": self._problem, "missing": self._is_missing}
 
     def _poll_sockets(self, secs: float) -> None:
         for key, _ in self._selector.select(secs):
             key.data(key.fileobj)
+        strangers = [link for link in self._buffers if link not in self._ranks]
+        for link in strangers[: -_MAX_STRANGERS - self._count]:
+            self._close_link(link)
 
     def _send_verdict(self) -> None:
         """Sends the problem, or None, to every waiting process. Without a problem, their connections move to `links`."""
         for link, index in list(self._ranks.items()):
-            _send(link, {"problem": self._problem, "missing": self.is_missing})
+            _send(link, self._verdict())
             self._answered.add(index)
             if self._problem is None:  # the connection stays, for `_peers`
                 self._selector.unregister(link)
@@ -127,7 +159,9 @@ class _RendezvousServer:
 
     def _accept_connection(self, listener: socket.socket) -> None:
         try:
-            link, _ = listener.accept()
+            link = self._tls.wrap_socket(
+                listener.accept()[0], server_side=True, do_handshake_on_connect=False
+            )
         except OSError:  # gone again
             return
         link.setblocking(False)
@@ -137,10 +171,10 @@ class _RendezvousServer:
     def _read_hello(self, link: socket.socket) -> None:
         """Reads from a connection: registers the process once its greeting is complete, and forgets one that has left."""
         try:
-            received = link.recv(1 << 16)
-        except BlockingIOError:
+            received = link.recv(1 << 16)  # which first completes the handshake
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return
-        except OSError:
+        except OSError:  # also without the secret
             received = b""
         buffer = self._buffers[link]
         buffer += received
@@ -152,7 +186,7 @@ class _RendezvousServer:
             self._close_link(link)
         elif buffer.endswith(b"\n"):
             hello = _parse_message(bytes(buffer), _HELLO)
-            if hello is None or not _is_valid_hello(hello):  # another program, such as one that probes ports
+            if hello is None or not _is_valid_hello(hello):
                 self._close_link(link)
             elif hello["group"] != self._group.name:
                 here, there = (x or "one without a scheduler" for x in (self._group.name, hello["group"]))
@@ -224,16 +258,19 @@ class _RendezvousServer:
 
 def _contact_coordinator(
     group: Group, hello: dict[str, Any], timeout_secs: float
-) -> tuple[str | None, bool, dict[int, socket.socket]]:
-    """Retries rank 0 until it answers. Returns (error or None, whether only a rank is missing, the links on success)."""
+) -> tuple[dict[str, Any], dict[int, socket.socket]]:
+    """Retries rank 0 until it answers. Returns its verdict, and the link to it on success."""
     assert group.coordinator is not None
     host, _, port = group.coordinator.rpartition(":")
     deadline, failure = time.monotonic() + timeout_secs, "no time to try"
+    tls = tls_context(is_server=False)
     while (left := deadline - time.monotonic()) > 0:
         try:
             with contextlib.ExitStack() as stack:
                 address = (host.strip("[]"), int(port))
-                link = stack.enter_context(socket.create_connection(address, min(left, _SEND_SECS)))
+                link = stack.enter_context(
+                    tls.wrap_socket(socket.create_connection(address, min(left, _SEND_SECS)))
+                )
                 _send(link, hello)
                 link.settimeout(max(0.01, deadline - time.monotonic()))
                 # It is unbuffered, since the connection is used further.
@@ -246,13 +283,19 @@ def _contact_coordinator(
                 answer = _parse_message(line, _ANSWER)
                 if answer is not None:
                     if answer["problem"]:
-                        return answer["problem"], bool(answer.get("missing")), {}
+                        return answer, {}
                     stack.pop_all()
-                    return None, False, {0: link}
+                    return answer, {0: link}
             failure = "what is there closed the connection or is no process of ours"
         except TimeoutError:
             failure = "timed out; a firewall or another program may be there"
         except OSError as error:
+            if any(alert in str(error) for alert in _WRONG_KEY):
+                raise ValueError(
+                    f"process 0 at {group.coordinator} has another secret, and is still waiting. Start this process again "
+                    f"with {VARIABLE} set to its value there, or if it has none, to the content of its file "
+                    "~/.config/scape-gasloc/secret."
+                ) from None
             failure = str(error)
         time.sleep(min(_RETRY_SECS, max(0.0, deadline - time.monotonic())))
     problem = (
@@ -260,22 +303,16 @@ def _contact_coordinator(
         f"gives no answer ({failure}). Look at process 0: was it started, did it fail, is that its address? "
         "--start-timeout SECS waits longer."
     )
-    return problem, True, {}
+    return {"problem": problem, "missing": True}, {}
 
 
 def _listener(group: Group) -> socket.socket:
-    """Listens on all addresses of the node, as JAX's service does afterwards."""
     assert group.coordinator is not None
-    port, backlog = int(group.coordinator.rpartition(":")[2]), group.count + 16
     try:
-        if socket.has_dualstack_ipv6():
-            return socket.create_server(
-                ("::", port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True
-            )
-        return socket.create_server(("", port), backlog=backlog)
+        return listen(group.coordinator)
     except OSError as error:
         raise ValueError(
-            f"process 0 cannot listen on port {port} of {group.coordinator} on {socket.gethostname()}: {error.strerror}. "
+            f"process 0 cannot listen at {group.coordinator} on {socket.gethostname()}: {error.strerror}. "
             "Choose another port for all processes (JAX_COORDINATOR_PORT under a scheduler)."
         ) from error
 

@@ -90,7 +90,7 @@ def _detect_slurm(environment: Mapping[str, str]) -> Launcher | None:
     device = _local_device_ids(environment, "SLURM_LOCALID", tasks > len(hosts))
     nodes = hosts if len(hosts) == tasks else ()
     group = Group(source="Slurm", name=f"Slurm step {job}.{step}", local_device_ids=device, hosts=nodes)
-    address = f"{hosts[0]}:{environment.get(PORT) or port}"
+    address = f"{hosts[0] if len(hosts) > 1 else '127.0.0.1'}:{environment.get(PORT) or port}"
     return Launcher((name, tasks), ("SLURM_PROCID", index), address, group)
 
 

@@ -1,6 +1,6 @@
 """Reads from flags and environment variables which group of processes this one belongs to. Starts nothing.
 
-`describe` knows explicit flags, JAX's three variables, and what schedulers set (`_launchers`). A scheduler that has started
+`describe` knows explicit flags, JAX's three variables, and what schedulers set (`launchers`). A scheduler that has started
 several tasks but does not say how they reach each other is an error: otherwise each task would train alone.
 """
 
@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from scape_gasloc.distributed._launchers import Group, Launcher, detect_launcher, parse_int
+from _scape_common.hosts.launchers import Group, Launcher, detect_launcher, parse_int
 
 ADDRESS, COUNT, INDEX = _VARIABLES = "JAX_COORDINATOR_ADDRESS", "JAX_NUM_PROCESSES", "JAX_PROCESS_ID"
 _FLAGS = "--coordinator", "--processes", "--process"

@@ -1,0 +1,80 @@
+"""Keeps a run's folder, which may come from anybody, from making the trainer import code or open connections.
+
+Such settings count only if this user gave them, now or at an earlier start in the same folder. Starts are noted in the
+user's home, where the folder's author cannot write.
+"""
+
+import contextlib
+import hashlib
+import json
+import shlex
+from collections.abc import Collection
+from pathlib import Path
+
+from _scape_common.credentials import config_folder
+from scape_gasloc._files import Place, place
+from scape_gasloc.checkpoint import finished_steps
+from scape_gasloc.config import Config, dotted
+
+_SWARM = ("swarm.join", "swarm.listen", "swarm.password_file", "swarm.certificates")
+_WITHOUT = {
+    "log.trackers": " --log.trackers",
+    "swarm.join": " --swarm.join ''",
+    "swarm.listen": " --swarm.listen ''",
+}
+_START = "checkpoint.parameters_from"
+
+
+def require_consent(config: Config, folder: Place, given: Collection[str]) -> None:
+    """Raises ValueError if resuming `folder` would import or connect to something that only the folder names."""
+    unasked = {
+        key: words
+        for key, words in _outward_settings(config, folder).items()
+        if key not in given and not _note(folder, key, words).exists()
+    }
+    if _START in unasked and finished_steps(folder):  # which is then not read
+        del unasked[_START]
+    if unasked:
+        flags = shlex.join(word for key, words in unasked.items() for word in (f"--{key}", *words))
+        alone = "".join(_WITHOUT.get(key, "") for key in unasked)
+        raise ValueError(
+            f"the run in {folder} would import code or open connections that you have not asked for in this folder. If you "
+            f"trust these settings, repeat them once: {flags}"
+            + (f"\nTo go on without them:{alone}" if alone else "")
+        )
+
+
+def note_consent(config: Config, folder: Place) -> None:
+    """Notes that this user has started the run in `folder` with these settings."""
+    for key, words in _outward_settings(config, folder).items():
+        with contextlib.suppress(OSError):  # without a home, each resume repeats the flags
+            note = _note(folder, key, words)
+            note.parent.mkdir(0o700, parents=True, exist_ok=True)
+            note.touch()
+
+
+def _outward_settings(config: Config, folder: Place) -> dict[str, list[str]]:
+    """Returns the settings that reach beyond this machine's data and the run's own bucket, each as words of its flag."""
+    values = dotted(config)
+    keys = ["log.trackers", *(_SWARM if config.swarm.is_on else ())]
+    if any(_is_other_bucket(place(source), folder) for source in config.data.sources):
+        keys.append("data.source")
+    start = place(values[_START])
+    if _is_other_bucket(start, folder) or (
+        isinstance(start, Path) and not start.exists()
+    ):  # then a name on the hub
+        keys.append(_START)
+    return {
+        key: [values[key]] if isinstance(values[key], str) else [*values[key]] for key in keys if values[key]
+    }
+
+
+def _is_other_bucket(source: Place, folder: Place) -> bool:
+    if isinstance(source, Path):
+        return False
+    return isinstance(folder, Path) or (source.scheme, source.bucket) != (folder.scheme, folder.bucket)
+
+
+def _note(folder: Place, key: str, words: list[str]) -> Path:
+    text = json.dumps([str(folder.resolve() if isinstance(folder, Path) else folder), key, words])
+    return config_folder() / "consents" / hashlib.sha256(text.encode()).hexdigest()
