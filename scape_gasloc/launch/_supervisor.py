@@ -46,7 +46,7 @@ class _Worker:
 
 
 class Supervisor:
-    def __init__(self, control: socket.socket, parent: int | None, links: Links | None):
+    def __init__(self, control: socket.socket, links: Links | None):
         self._control, self._links = control, links
         self._workers: dict[int, _Worker] = {}  # by process id
         self._failed: _Worker | None = None
@@ -56,8 +56,6 @@ class Supervisor:
         self._requests = b""
         self._selector = selectors.DefaultSelector()
         self._selector.register(control, selectors.EVENT_READ, self._read_requests)
-        if parent is not None:
-            self._selector.register(parent, selectors.EVENT_READ, self.end)
         wake, self._wake_writer = socket.socketpair()
         for end in (wake, self._wake_writer):
             end.setblocking(False)
@@ -278,9 +276,7 @@ def main() -> NoReturn:
     setting = json.loads(sys.argv[1])
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     control = socket.socket(fileno=setting["control"])
-    for fd in (setting["control"], setting["parent"]):
-        if fd is not None:
-            os.set_inheritable(fd, False)
+    control.set_inheritable(False)
     ready: dict[str, Any] = {"answer": "done"}
     links = None
     try:
@@ -296,7 +292,7 @@ def main() -> NoReturn:
     control.sendall(json.dumps(ready).encode() + b"\n")
     if ready["answer"] != "done":
         sys.exit(1)
-    Supervisor(control, setting["parent"], links).run()
+    Supervisor(control, links).run()
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ _END_SECS = 10.0
 # Beyond this a slow reader of lines holds up the workers, rather than fill this process's memory.
 _MAX_EVENTS = 10_000
 _GONE = "the supervisor of the workers is gone, and all workers with it"
+_sockets = weakref.WeakSet[socket.socket]()
 
 
 class SupervisorClient:
@@ -77,8 +79,8 @@ class SupervisorClient:
     def _launch(self, prefix: Sequence[str], setting: Mapping[str, Any]) -> str:
         """Starts the supervisor by `prefix`. Returns why it could not make its namespaces, or ""."""
         self._socket, theirs = socket.socketpair()
-        parent = _open_pidfd()
-        argument = {**setting, "control": theirs.fileno(), "parent": parent, "namespaces": bool(prefix)}
+        _sockets.add(self._socket)
+        argument = {**setting, "control": theirs.fileno(), "namespaces": bool(prefix)}
         # -S: the standard library is enough, and starts sooner. -P: nothing is imported from the user's folder.
         supervisor = [sys.executable, "-S", "-P", "-m", "scape_gasloc.launch._supervisor"]
         self._errors = tempfile.TemporaryFile()
@@ -88,12 +90,10 @@ class SupervisorClient:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=self._errors,
-            pass_fds=[fd for fd in (theirs.fileno(), parent) if fd is not None],
+            pass_fds=[theirs.fileno()],
             start_new_session=True,  # a terminal sends Ctrl-C to the launcher alone, which passes it on
         )
         theirs.close()
-        if parent is not None:
-            os.close(parent)
         try:
             answer = self._read_startup_reply()
         except BaseException:  # Ctrl-C too: in a notebook the process lives on
@@ -144,9 +144,11 @@ class SupervisorClient:
         return (self._errors.read().decode(errors="replace").strip().splitlines() or [""])[-1]
 
 
-def _open_pidfd() -> int | None:
-    """Returns a descriptor that becomes readable when this process exits, even if a fork keeps the socket open."""
-    try:
-        return os.pidfd_open(os.getpid())
-    except AttributeError, OSError:  # not Linux, or an old kernel; the closed socket must do
-        return None
+def _close_in_fork() -> None:
+    """A supervisor ends when its socket closes, which a fork of its owner, such as a data loader's, would prevent."""
+    for inherited in _sockets:
+        if inherited.fileno() >= 0:
+            os.close(inherited.detach())
+
+
+os.register_at_fork(after_in_child=_close_in_fork)
