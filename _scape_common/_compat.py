@@ -1,9 +1,9 @@
-"""Isolates this package's use of stack frames, on which only warnings depend, and of private names of JAX and NumPy."""
+"""Isolates this package's use of stack frames, on which only warnings depend, and of private names of JAX."""
 
 import functools
 import inspect
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from types import FrameType, SimpleNamespace
 from typing import Any
 
@@ -75,11 +75,3 @@ def set_gloo_address(address: str) -> None:
         warn_api_changed("JAX", "hosts reach each other only by what their names resolve to")
         return
     jaxlib.make_gloo_tcp_collectives = functools.partial(jaxlib.make_gloo_tcp_collectives, hostname=address)
-
-
-def cpu_features() -> Mapping[str, bool]:
-    """Returns the CPU's instruction set flags, or {} if unknown. NumPy's public API returns only some of them."""
-    if numpy := try_import("numpy._core._multiarray_umath", "__cpu_features__"):
-        return numpy.__cpu_features__
-    warn_api_changed("NumPy", "unlike processors may round differently")
-    return {}

@@ -48,9 +48,7 @@ def run_secret() -> str:
 
 def _require_long(secret: str, source: object) -> str:
     if len(secret) < _SHORTEST:
-        raise ValueError(
-            f"{source} must have at least {_SHORTEST} characters. Make a secret by {MAKE_SECRET}."
-        )
+        raise ValueError(f"{source} must have at least {_SHORTEST} characters. Make one by {MAKE_SECRET}.")
     return secret
 
 

@@ -1,35 +1,39 @@
 """Detects the CPU's instruction set, since a program that XLA compiled for another one dies of SIGILL."""
 
-import contextlib
-import functools
-import hashlib
+import itertools
 import os
 import platform
 import re
 from pathlib import Path
 
-from _scape_common._compat import cpu_features
 from _scape_common.hosts.texts import of_all
 
-# XLA's names of the levels of x86, from the lowest, and numpy's of what each adds.
-_LEVELS = {"SSE4_2": ("SSE42",), "AVX": ("AVX",), "AVX2": ("AVX2", "FMA3"), "AVX512": ("AVX512_SKX",)}
+# XLA's names of the levels of x86, from the lowest, and Linux's of what each adds.
+_LEVELS = {
+    "SSE4_2": {"sse4_2"},
+    "AVX": {"avx"},
+    "AVX2": {"avx2", "fma"},
+    "AVX512": {"avx512f", "avx512cd", "avx512vl", "avx512bw", "avx512dq"},
+}
 _FLAG = "--xla_cpu_max_isa"
+_CPU_INFO = Path("/proc/cpuinfo")
 
 
-@functools.cache
+def _features() -> set[str]:
+    text = _CPU_INFO.read_text() if _CPU_INFO.exists() else ""
+    listed = re.search(r"^(?:flags|Features)\s*:(.*)", text, re.MULTILINE)
+    return set(listed[1].split() if listed else ())
+
+
 def fingerprint() -> str:
-    """Hashes the CPU's features. Hosts with equal hashes can run each other's compiled programs."""
-    features = {name for name, is_there in cpu_features().items() if is_there} or {platform.node()}
-    with contextlib.suppress(OSError):  # Linux knows more of them
-        listed = re.search(r"^(?:flags|Features)\s*:(.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-        features.update(listed[1].split() if listed else ())
-    return hashlib.sha256(repr((platform.machine(), sorted(features))).encode()).hexdigest()[:16]
+    """Describes the CPU's features, or else names the host. Hosts that agree can run each other's compiled programs."""
+    return " ".join(sorted(_features())) or platform.node()
 
 
 def use_common_instructions() -> None:
     """Limits XLA to the instructions of all hosts, so replicas round alike. All ranks call it before devices start."""
-    features = cpu_features()
-    supported = [level for level, needs in _LEVELS.items() if all(features.get(name) for name in needs)]
+    features = _features()
+    supported = list(itertools.takewhile(lambda level: _LEVELS[level] <= features, _LEVELS))
     levels = set(of_all("instructions", supported[-1] if supported else ""))
     flags = os.environ.get("XLA_FLAGS", "")
     if len(levels) > 1 and _FLAG not in flags:

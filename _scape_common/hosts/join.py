@@ -27,7 +27,7 @@ def join_hosts(
     *,
     timeout_secs: float = START_TIMEOUT_SECS,
 ) -> int:
-    """Joins the script's other processes as the trainer does, in place of `jax.distributed.initialize`.
+    """Joins a script's processes as the trainer does, in place of `jax.distributed.initialize`, and returns their number.
 
     Call it after your settings of JAX, and before JAX computes. Slurm, Open MPI, `scape-gasloc launch` or JAX's variables
     supply the arguments that are left out. Without any of them it does nothing. A process that is alone on its node uses all
@@ -38,9 +38,6 @@ def join_hosts(
       processes: their number.
       process: the index of this one.
       timeout_secs: how long to wait for the others.
-
-    Returns:
-      The number of processes.
 
     Raises:
       ValueError: a process is missing, has another secret, or differs in its libraries or GPUs.

@@ -31,13 +31,9 @@ from _scape_common.hosts.consistency import (
 from _scape_common.hosts.group import Group
 from _scape_common.hosts.sockets import listen, tls_context
 
-_HELLO = {"group": str, "count": int, "index": int, "host": str, "pid": int, "facts": dict}
-_WELCOME = {"wait": str}
-_ANSWER = {"problem": str | None}
 # OpenSSL's alerts for a wrong pre-shared key, which changed between its versions.
 _WRONG_KEY = ("ALERT_DECRYPT_ERROR", "ALERT_ILLEGAL_PARAMETER")
 _MAX_STRANGERS = 256  # connections that have not greeted, which must not use up the file descriptors
-_MAX_BYTES = 1 << 20  # of a line; settings and versions take a few KB
 _REMIND_SECS = 30.0
 _RETRY_SECS = 0.2
 _SEND_SECS = 10.0
@@ -64,8 +60,8 @@ def rendezvous(group: Group, facts: Mapping[str, str], timeout_secs: float) -> M
     All raise Missing after rank 0's timeout, and ValueError for duplicate ranks or differing facts. A process with another
     secret raises ValueError alone.
     """
-    values = (group.name, group.count, group.index, socket.gethostname(), os.getpid(), dict(facts))
-    hello = dict(zip(_HELLO, values, strict=True))
+    hello = {"group": group.name, "count": group.count, "index": group.index, "facts": dict(facts)}
+    hello |= {"host": socket.gethostname(), "pid": os.getpid()}
     if group.index == 0:
         server = _RendezvousServer(group, hello)
         verdict, links = server.wait(timeout_secs), server.links
@@ -103,7 +99,7 @@ class _RendezvousServer:
         """Waits for all processes, and returns the verdict that they get."""
         group, began = self._group, time.monotonic()
         reminder, in_time = began + _REMIND_SECS, True
-        with _listener(group) as listener, self._selector:
+        with listen(str(group.coordinator)) as listener, self._selector:
             self._selector.register(listener, selectors.EVENT_READ, self._accept_connection)
             try:
                 while len(self.present) < group.count and self._problem is None:
@@ -128,9 +124,7 @@ class _RendezvousServer:
         return self._verdict()
 
     def _verdict(self) -> dict[str, Any]:
-        if self._problem is None:
-            return {"problem": None, "certificate": self._certificate}
-        return {"problem": self._problem, "missing": self._is_missing}
+        return {"problem": self._problem, "missing": self._is_missing, "certificate": self._certificate}
 
     def _poll_sockets(self, secs: float) -> None:
         for key, _ in self._selector.select(secs):
@@ -178,17 +172,13 @@ class _RendezvousServer:
             received = b""
         buffer = self._buffers[link]
         buffer += received
-        if link in self._ranks:
-            if not received:  # it ended while it waited, and may be started again
+        if not received:
+            if link in self._ranks:  # it ended while it waited, and may be started again
                 self.present.pop(self._ranks[link], None)
-                self._close_link(link)
-        elif not received or len(buffer) > _MAX_BYTES:
             self._close_link(link)
         elif buffer.endswith(b"\n"):
-            hello = _parse_message(bytes(buffer), _HELLO)
-            if hello is None or not _is_valid_hello(hello):
-                self._close_link(link)
-            elif hello["group"] != self._group.name:
+            hello = json.loads(buffer)
+            if hello["group"] != self._group.name:
                 here, there = (x or "one without a scheduler" for x in (self._group.name, hello["group"]))
                 text = f"{here} is already using {self._group.coordinator}, which {there} needs. Choose another port."
                 _send(link, {"problem": text})
@@ -273,20 +263,16 @@ def _contact_coordinator(
                 )
                 _send(link, hello)
                 link.settimeout(max(0.01, deadline - time.monotonic()))
-                # It is unbuffered, since the connection is used further.
-                with link.makefile("rb", buffering=0) as lines:
-                    line = lines.readline(_MAX_BYTES)
-                    if _parse_message(line, _WELCOME):
-                        # Process 0 may have come just now, and waits for its own time.
-                        link.settimeout(timeout_secs + _REMIND_SECS)
-                        line = lines.readline(_MAX_BYTES)
-                answer = _parse_message(line, _ANSWER)
-                if answer is not None:
-                    if answer["problem"]:
-                        return answer, {}
-                    stack.pop_all()
-                    return answer, {0: link}
-            failure = "what is there closed the connection or is no process of ours"
+                with link.makefile("rb") as lines:
+                    for answer in (json.loads(line) for line in lines if line.endswith(b"\n")):
+                        if "wait" in answer:  # process 0 may have come just now, and waits for its own time
+                            link.settimeout(timeout_secs + _REMIND_SECS)
+                        elif answer["problem"]:
+                            return answer, {}
+                        else:
+                            stack.pop_all()
+                            return answer, {0: link}
+            failure = "it closed the connection"
         except TimeoutError:
             failure = "timed out; a firewall or another program may be there"
         except OSError as error:
@@ -306,37 +292,10 @@ def _contact_coordinator(
     return {"problem": problem, "missing": True}, {}
 
 
-def _listener(group: Group) -> socket.socket:
-    assert group.coordinator is not None
-    try:
-        return listen(group.coordinator)
-    except OSError as error:
-        raise ValueError(
-            f"process 0 cannot listen at {group.coordinator} on {socket.gethostname()}: {error.strerror}. "
-            "Choose another port for all processes (JAX_COORDINATOR_PORT under a scheduler)."
-        ) from error
-
-
 def _send(link: socket.socket, message: dict[str, Any]) -> None:
     with contextlib.suppress(OSError):  # it is gone, which is noticed where its answer is read
         link.settimeout(_SEND_SECS)
         link.sendall(json.dumps(message).encode() + b"\n")
-
-
-def _parse_message(line: bytes, types: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Parses a JSON line, or returns None if fields are missing or mistyped, since any program may connect."""
-    try:
-        values = json.loads(line)
-    except ValueError, RecursionError:
-        return None
-    if not isinstance(values, dict) or not values.keys() >= types.keys():
-        return None
-    fit = all(isinstance(values[k], kind) and not isinstance(values[k], bool) for k, kind in types.items())
-    return values if fit else None
-
-
-def _is_valid_hello(hello: Mapping[str, Any]) -> bool:
-    return 0 < hello["index"] < hello["count"] and all(isinstance(v, str) for v in hello["facts"].values())
 
 
 def _host_and_pid(hello: Mapping[str, Any]) -> str:

@@ -26,16 +26,21 @@ def tls_context(is_server: bool) -> ssl.SSLContext:
 def listen(coordinator: str) -> socket.socket:
     """Listens at the coordinator's address alone, or at all addresses if the others may arrive at another one."""
     host, _, port = coordinator.rpartition(":")
-    try:
-        if (address := _only_address(host.strip("[]"))) is not None:
-            family = socket.AF_INET6 if ":" in address else socket.AF_INET
-            return socket.create_server((address, int(port)), family=family, backlog=socket.SOMAXCONN)
-    except OSError as error:
-        if error.errno != errno.EADDRNOTAVAIL:  # the address of a router that forwards the port
-            raise
-    both = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if both else socket.AF_INET
-    return socket.create_server(("", int(port)), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=both)
+    anywhere = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+    for address in filter(None, (_only_address(host.strip("[]")), anywhere)):
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        try:
+            return socket.create_server(
+                (address, int(port)), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=address == "::"
+            )
+        except OSError as error:
+            reason = error.strerror
+            if error.errno != errno.EADDRNOTAVAIL:  # as for the address of a router that forwards the port
+                break
+    raise ValueError(
+        f"process 0 cannot listen at {coordinator} on {socket.gethostname()}: {reason}. "
+        "Choose another port for all processes (JAX_COORDINATOR_PORT under a scheduler)."
+    )
 
 
 def _only_address(host: str) -> str | None:

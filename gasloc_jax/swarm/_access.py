@@ -1,7 +1,6 @@
 """Parses a swarm member's addresses and credentials, and translates them into zenoh's settings."""
 
 import base64
-import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -9,8 +8,7 @@ import ipaddress
 import os
 import re
 import socket
-import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -72,7 +70,7 @@ class Access:
 
     Attributes:
       password: from which the certificate is derived. None takes this user's secret, which suffices on loopback.
-      certificates: a folder with CERTIFICATE_FILES, in place of the derived one. A password is then asked for in addition.
+      certificates: a folder with CERTIFICATE_FILES, in place of the derived one.
     """
 
     password: str | None = dataclasses.field(default=None, repr=False)
@@ -83,6 +81,10 @@ class Access:
         if password is not None and (not isinstance(password, str) or len(password) < _SHORTEST_PASSWORD):
             raise ValueError(
                 f"password must be a string of at least {_SHORTEST_PASSWORD} characters. Make one by {MAKE_SECRET}."
+            )
+        if password is not None and self.certificates is not None:
+            raise ValueError(
+                "password and certificates exclude each other, since either one encrypts. Leave one out."
             )
         if missing := [path.name for path in self._certificate_paths() if not path.is_file()]:
             raise ValueError(
@@ -100,15 +102,14 @@ class Access:
             )
         return address
 
-    @contextlib.contextmanager
     def settings(
         self, listen: Address | None, connect: Sequence[Address], is_relay: bool = False
-    ) -> Iterator[dict[str, Any]]:
-        """Yields zenoh's settings by path. Open the session inside the context, which deletes the password file on exit.
+    ) -> dict[str, Any]:
+        """Returns zenoh's settings by path.
 
         Whoever does not listen is a client, whose messages the member at the other end passes on.
         """
-        settings: dict[str, Any] = {
+        return {
             "mode": "router" if is_relay else "client" if listen is None else "peer",
             "listen/endpoints": [] if listen is None else [f"tls/{listen}"],
             # The name of a TLS server has no brackets.
@@ -131,22 +132,11 @@ class Access:
                 **{f"{name}_base64": base64.b64encode(pem).decode() for name, pem in self._pems().items()},
             },
         }
-        if self.password is None or self.certificates is None:
-            yield settings
-            return
-        secret = self._key.hex()  # hexadecimal digits suit zenoh's file
-        with tempfile.TemporaryDirectory() as folder:
-            users = Path(folder, "users")
-            users.write_text(f"member:{secret}\n")
-            login = {"user": "member", "password": secret, "dictionary_file": str(users)}
-            yield settings | {"transport/auth/usrpwd": login}
 
     @functools.cached_property
     def _key(self) -> bytes:
-        # Whoever connects sees the certificate, so guessing is made slow.
-        return hashlib.pbkdf2_hmac(
-            "sha256", (self.password or user_secret()).encode(), b"gasloc swarm", 200_000
-        )
+        secret = (self.password or user_secret()).encode()
+        return hashlib.pbkdf2_hmac("sha256", secret, b"gasloc swarm", 200_000)  # slow, against guessing
 
     def _pems(self) -> dict[str, bytes]:
         """Returns the authority, certificate and private key by zenoh's names."""

@@ -46,17 +46,16 @@ def open_session(
     """
     zenoh = _import_zenoh()
     config = zenoh.Config()
-    with access.settings(listen, connect, is_relay) as settings:
-        for path, value in settings.items():
-            config.insert_json5(path, json.dumps(value))
-        try:
-            return zenoh.open(config)
-        except zenoh.ZError as error:
-            if listen is None:
-                return None
-            reason = str(error).partition(" at /")[0].rpartition(": ")[2]
-            who = "a relay" if is_relay else "a member"
-            raise OSError(f"{who} cannot listen on {listen}: {reason}.") from None
+    for path, value in access.settings(listen, connect, is_relay).items():
+        config.insert_json5(path, json.dumps(value))
+    try:
+        return zenoh.open(config)
+    except zenoh.ZError as error:
+        if listen is None:
+            return None
+        reason = str(error).partition(" at /")[0].rpartition(": ")[2]
+        who = "a relay" if is_relay else "a member"
+        raise OSError(f"{who} cannot listen on {listen}: {reason}.") from None
 
 
 def wait_until(condition: Callable[[], bool], secs: float) -> bool:
@@ -203,11 +202,8 @@ class Network:
         listen, session = self._listen, self._session
         if listen is None or not listen.is_every_interface:
             return () if listen is None else (str(listen),)
-        hosts = (
-            {link.src.removeprefix("tls/").rpartition(":")[0] for link in session.info.links()}
-            if session
-            else set()
-        )
+        links = session.info.links() if session else ()
+        hosts = {link.src.removeprefix("tls/").rpartition(":")[0] for link in links}
         return tuple(f"{host}:{listen.port}" for host in sorted(hosts))
 
     def close(self) -> None:

@@ -17,11 +17,6 @@ from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.config import Config, dotted
 
 _SWARM = ("swarm.join", "swarm.listen", "swarm.password_file", "swarm.certificates")
-_WITHOUT = {
-    "log.trackers": " --log.trackers",
-    "swarm.join": " --swarm.join ''",
-    "swarm.listen": " --swarm.listen ''",
-}
 _START = "checkpoint.parameters_from"
 
 
@@ -36,11 +31,10 @@ def require_consent(config: Config, folder: Place, given: Collection[str]) -> No
         del unasked[_START]
     if unasked:
         flags = shlex.join(word for key, words in unasked.items() for word in (f"--{key}", *words))
-        alone = "".join(_WITHOUT.get(key, "") for key in unasked)
         raise ValueError(
             f"the run in {folder} would import code or open connections that you have not asked for in this folder. If you "
-            f"trust these settings, repeat them once: {flags}"
-            + (f"\nTo go on without them:{alone}" if alone else "")
+            f"trust these settings, repeat them once: {flags}\n"
+            "To go on without trackers or a swarm: --log.trackers --swarm.join '' --swarm.listen ''"
         )
 
 
@@ -60,13 +54,10 @@ def _outward_settings(config: Config, folder: Place) -> dict[str, list[str]]:
     if any(_is_other_bucket(place(source), folder) for source in config.data.sources):
         keys.append("data.source")
     start = place(values[_START])
-    if _is_other_bucket(start, folder) or (
-        isinstance(start, Path) and not start.exists()
-    ):  # then a name on the hub
+    may_be_on_hub = isinstance(start, Path) and not start.exists()
+    if may_be_on_hub or _is_other_bucket(start, folder):
         keys.append(_START)
-    return {
-        key: [values[key]] if isinstance(values[key], str) else [*values[key]] for key in keys if values[key]
-    }
+    return {key: [x] if isinstance(x, str) else [*x] for key in keys if (x := values[key])}
 
 
 def _is_other_bucket(source: Place, folder: Place) -> bool:

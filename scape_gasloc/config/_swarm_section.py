@@ -35,7 +35,7 @@ class SwarmConfig(Settings):
     password_file: str = ""
     """File with the swarm's password. The default is the variable SWARM_PASSWORD, if it is set."""
     certificates: str = ""
-    """Folder with authority.pem, certificate.pem and key.pem, in place of a password or in addition."""
+    """Folder with authority.pem, certificate.pem and key.pem, in place of a password."""
     wait_for: int = 1
     """Members to wait for before the swarm's first round."""
     max_age: int = 2

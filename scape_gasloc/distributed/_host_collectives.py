@@ -1,22 +1,19 @@
 """Broadcasts, gathers and compares small host values across processes, of which only rank 0 prints and writes files."""
 
 import functools
-import hashlib
 import math
 import socket
 from collections.abc import Callable
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
 from _scape_common.collectives import low_latency
 from _scape_common.hosts.texts import of_all
 
-_MESSAGE_BYTES = 4096  # of a first message; a longer text follows in a second one
-_PIECE_BYTES = 1 << 22
+_MIN_PIECE_BYTES, _PIECE_BYTES = 1 << 12, 1 << 22
 
 
 def is_first() -> bool:
@@ -27,17 +24,12 @@ def is_first() -> bool:
 def from_first(make: Callable[[], str | None]) -> str:
     """Calls `make` on rank 0 and broadcasts the string that it returns. None counts as "".
 
-    All processes raise a ValueError or OSError of `make`. Communicates 4096 bytes, and more for a longer text.
+    All processes raise a ValueError or OSError of `make`.
     """
     if jax.process_count() == 1:
         return make() or ""
     reply, problem = _try_call(make if is_first() else str)
-    # The message is the text's length in 4 bytes, then the text. Only rank 0's counts.
-    data = np.frombuffer(len(reply.encode()).to_bytes(4, "little") + reply.encode(), np.uint8)
-    received = _broadcast_bytes(data, _MESSAGE_BYTES)
-    if (size := 4 + int.from_bytes(received[:4], "little")) > _MESSAGE_BYTES:
-        received = _broadcast_bytes(data, size + -size % _MESSAGE_BYTES)
-    return _result_or_raise(received[4:size].decode(), problem)
+    return _result_or_raise(of_all("first", reply)[0], problem)
 
 
 def from_all(make: Callable[[], str | None]) -> list[str]:
@@ -60,16 +52,12 @@ def _result_or_raise(reply: str, own_error: Exception | None = None) -> str:
     return reply[1:]
 
 
-def _broadcast_bytes(data: NDArray, size: int) -> bytes:
-    return multihost_utils.broadcast_one_to_all(np.resize(data, size).view(np.uint32)).tobytes()
-
-
 def permute_bytes(array: NDArray, size: int, pairs: tuple[tuple[int, int], ...]) -> NDArray:
     """Sends the first `size` bytes of each source's array to its target only. All pass the same (source, target) pairs."""
     sharding, permute = _make_permute(pairs)
     devices = jax.local_device_count()
     # Pieces of few sizes need few programs, and little of the devices' memory.
-    shape = (1, devices, min(_PIECE_BYTES, max(_MESSAGE_BYTES, 1 << ((size - 1) // devices).bit_length())))
+    shape = (1, devices, min(_PIECE_BYTES, max(_MIN_PIECE_BYTES, 1 << ((size - 1) // devices).bit_length())))
     data = array.ravel().view(np.uint8)[:size]
     data = np.pad(data, (0, size - data.size + -size % math.prod(shape)))
     for piece in data.reshape(-1, *shape):
@@ -95,10 +83,9 @@ class NotSame(ValueError):
 
 
 def require_same(what: str, text: str, advice: str = "Give all the same command.") -> None:
-    """Raises ValueError in all processes unless all of them pass the same text. Communicates 8 bytes a process."""
-    digest = np.frombuffer(hashlib.sha256(text.encode()).digest()[:8], np.int32)
-    digests = all_gather(digest[None])
-    different = np.flatnonzero((digests != digests[0]).any(axis=1)).tolist()
+    """Raises ValueError in all processes unless all of them pass the same text."""
+    texts = of_all("same", text)
+    different = [rank for rank, other in enumerate(texts) if other != texts[0]]
     if different:
         raise NotSame(
             f"{what} must be the same in all processes, got others in process {', '.join(map(str, different))} than in "

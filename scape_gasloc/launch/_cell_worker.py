@@ -1,7 +1,7 @@
 """Runs notebook cells in a worker process: `python -m scape_gasloc.launch._cell_worker`.
 
 It joins the launcher's group, then reads lines of JSON from its standard input. {"number": n, "run": source} runs a cell in
-a namespace that all cells share, {"number": n, "fetch": expression} returns a value, and {"number": n, "assign": pickle}
+a namespace that all cells share, {"number": n, "fetch": expression} returns a value, and {"number": n, "assign": names}
 sets names. The answer to each is {"number": n, "error": text or null, "value": by `encode`}. All other lines of output are
 what the cell printed.
 """
@@ -12,13 +12,13 @@ import contextlib
 import io
 import linecache
 import os
-import pickle
 import signal
 import sys
 import traceback
 import types
 from typing import Any
 
+import cloudpickle
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -30,38 +30,25 @@ from scape_gasloc.distributed import join, require_same_devices, take_flags
 from scape_gasloc.launch.workers import answer, commands
 
 
-def encode(value: Any) -> Any:
-    """Converts nested arrays and scalars to JSON, keeping a global array's local shard. Other types raise TypeError."""
-    if isinstance(value, jax.Array) and not value.is_fully_addressable:
-        value = value.addressable_data(0)
-    if isinstance(value, jax.Array | np.ndarray | np.generic):
-        array = np.asarray(value)
-        if array.dtype.kind == "V":  # bfloat16 and narrower, which NumPy's files do not support
-            array = array.astype(np.float32)
-        file = io.BytesIO()
-        np.save(file, array, allow_pickle=False)
-        return {"npy": base64.b64encode(file.getvalue()).decode()}
-    if isinstance(value, dict):
-        return {"dict": {str(key): encode(item) for key, item in value.items()}}
-    if isinstance(value, list | tuple):
-        return [encode(item) for item in value]
-    if value is None or isinstance(value, bool | int | float | str):
-        return value
-    raise TypeError(
-        f"a {type(value).__name__} cannot be fetched from a worker. Fetch only arrays, numbers, strings and containers of "
-        "them."
-    )
+class _Pickler(cloudpickle.Pickler):
+    """Turns JAX's arrays into NumPy's, so that the receiver starts no device. Of a global one it takes the first shard."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, jax.Array):
+            local = value if value.is_fully_addressable else value.addressable_data(0)
+            return np.asarray, (np.asarray(local),)
+        return super().reducer_override(value)
 
 
-def decode(value: Any) -> Any:
-    """Reverts `encode`. Tuples come back as lists, and JAX's arrays as NumPy's."""
-    if isinstance(value, list):
-        return [decode(item) for item in value]
-    if not isinstance(value, dict):
-        return value
-    if "npy" in value:
-        return np.load(io.BytesIO(base64.b64decode(value["npy"])), allow_pickle=False)
-    return {key: decode(item) for key, item in value["dict"].items()}
+def encode(value: Any) -> str:
+    """Pickles a value as text. A notebook and its workers trust each other, and talk over pipes or their engines."""
+    _Pickler(file := io.BytesIO()).dump(value)
+    return base64.b64encode(file.getvalue()).decode()
+
+
+def decode(text: str) -> Any:
+    """Reverts `encode`."""
+    return cloudpickle.loads(base64.b64decode(text))
 
 
 class _CellRunner:
@@ -84,8 +71,8 @@ class _CellRunner:
             self._running = True
             if "fetch" in command:
                 return None, encode(eval(command["fetch"], self.names))
-            if "assign" in command:  # from the notebook, which may run any code here anyway
-                self.names.update(pickle.loads(base64.b64decode(command["assign"])))
+            if "assign" in command:
+                self.names.update(decode(command["assign"]))
             else:
                 self._exec_cell(command["run"], f"<%%workers cell {command['number']}>")
             return None, None

@@ -26,8 +26,6 @@ from scape_gasloc.launch._network_namespaces import MAX_WORKERS, address
 from scape_gasloc.launch._output_lines import print_line
 from scape_gasloc.launch._supervisor_client import SupervisorClient
 
-__all__ = ["Cluster", "parse_bandwidth"]
-
 
 class Cluster(Closing):
     """Runs `workers` processes on this machine. It is a context manager, whose `close` ends them.
@@ -116,16 +114,9 @@ class Cluster(Closing):
         _validate_command(command, added)
         host, port = (address(0), 20_000 + self._starts) if self.shaped else ("127.0.0.1", _free_port())
         group = {"JAX_COORDINATOR_ADDRESS": f"{host}:{port}", "JAX_NUM_PROCESSES": str(self.workers)}
-        secret = {VARIABLE: secrets.token_urlsafe()}  # so that no home folder is needed
+        group[VARIABLE] = secrets.token_urlsafe()  # so that no home folder is needed
         environments = [
-            {
-                "PYTHONUNBUFFERED": "1",
-                **os.environ,
-                **secret,
-                **variables,
-                **group,
-                "JAX_PROCESS_ID": str(worker),
-            }
+            {"PYTHONUNBUFFERED": "1", **os.environ, **variables, **group, "JAX_PROCESS_ID": str(worker)}
             for worker, variables in zip(range(self.workers), added, strict=True)
         ]
         if self._running:

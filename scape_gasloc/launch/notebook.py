@@ -13,7 +13,6 @@ number) and `workers` (their count). JAX sees one group with the devices of all 
 """
 
 import atexit
-import base64
 import json
 import os
 import shlex
@@ -23,10 +22,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-import cloudpickle
-
 from _scape_common.closing import Closing
-from scape_gasloc.launch._cell_worker import decode
+from scape_gasloc.launch._cell_worker import decode, encode
 from scape_gasloc.launch._cluster import Cluster
 from scape_gasloc.launch._engines import Engines
 from scape_gasloc.launch._gpus import divide_gpus, visible_gpus
@@ -103,17 +100,17 @@ class CellWorkers(Closing):
     def send(self, /, **values: Any) -> None:
         """Gives every worker a copy of each value under its name, as in `group.send(rate=0.01)`. A restart loses them.
 
-        Values are whatever cloudpickle can copy, and tens of MB at most, since they travel as text.
+        Values travel as for `fetch`.
 
         Raises:
           CellError: as for `run`.
         """
-        self._send_command(self._timeout_secs, assign=base64.b64encode(cloudpickle.dumps(values)).decode())
+        self._send_command(self._timeout_secs, assign=encode(values))
 
     def fetch(self, expression: str) -> list[Any]:
-        """Returns the value of an expression in each worker: arrays, numbers, strings, and lists and dicts of them.
+        """Returns the value of an expression in each worker, which may be whatever cloudpickle can copy.
 
-        Of a global array, each returns its first shard. Meant for tens of MB at most, since the value travels as text.
+        JAX's arrays arrive as NumPy's, and of a global one each returns its first shard. Meant for tens of MB at most.
 
         Raises:
           CellError: as for `run`.

@@ -110,9 +110,9 @@ def test_a_server_with_a_certificate_in_place_of_the_secret_is_told_nothing(tmp_
         ("localhost", [], ["127.0.0.1"]),
         ("[::1]", [], ["::1"]),
         ("node", ["10.0.0.1"], ["10.0.0.1"]),
-        ("node", ["127.0.1.1"], [""]),
-        ("node", ["10.0.0.1", "10.1.0.1"], [""]),
-        ("192.0.2.1", [], ["192.0.2.1", ""]),  # a router's
+        ("node", ["127.0.1.1"], ["::"]),
+        ("node", ["10.0.0.1", "10.1.0.1"], ["::"]),
+        ("192.0.2.1", [], ["192.0.2.1", "::"]),  # a router's
     ],
 )
 def test_process_0_listens_everywhere_only_if_it_cannot_know_its_address(host, resolved, bound, monkeypatch):
@@ -123,6 +123,7 @@ def test_process_0_listens_everywhere_only_if_it_cannot_know_its_address(host, r
         if address[0] == "192.0.2.1":
             raise OSError(sockets.errno.EADDRNOTAVAIL, "not here")
 
+    monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: True)
     monkeypatch.setattr(socket, "create_server", create_server)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [(0, 0, 0, "", (x, 0)) for x in resolved])
     sockets.listen(f"{host}:1")
@@ -142,7 +143,8 @@ import os, sys, jax, numpy as np, scape_jax
 from jax.experimental import multihost_utils
 scape_jax.join_hosts()
 ranks = multihost_utils.process_allgather(np.array(jax.process_index()))
-print("joined", ranks, jax.config.read('jax_cuda_visible_devices'), os.environ["NCCL_SOCKET_IFNAME"], file=sys.stderr, flush=True)
+gpus = jax.config.read("jax_cuda_visible_devices")
+print("joined", ranks, gpus, os.environ["NCCL_SOCKET_IFNAME"], file=sys.stderr, flush=True)
 sys.stdin.read()
 """
 

@@ -37,6 +37,7 @@ PASSWORD = "correct horse battery"
         ({"join": "udp/127.0.0.1:7447"}, "join must be HOST:PORT"),
         ({"join": "127.0.0.1:7447#iface=eth0"}, "join must be HOST:PORT"),
         ({"listen": "127.0.0.1:70000"}, "listen must be HOST:PORT"),
+        ({"password": PASSWORD, "certificates": "any"}, "exclude each other"),
         ({"password": "short"}, "at least 12 characters"),
         ({"certificates": "nowhere"}, "without authority.pem, certificate.pem, key.pem"),
         ({"name": "a b"}, "name must be"),
@@ -230,9 +231,6 @@ def test_documented_certificates_work(member, address, tmp_path, pytestconfig, h
     a, b = (member(join=join, certificates=ours).start() for _ in range(2))
     a.sees(b)
     assert a.swarm.status.addresses == (join,)
-    with pytest.raises(ConnectionError):
-        locked = member(join=(), certificates=ours, password=PASSWORD).start()
-        gj.Onlooker(locked.swarm.status.addresses, certificates=ours, join_secs=1.0)
     shutil.copy(ours / "authority.pem", theirs)  # it trusts the swarm, which does not trust it
     for wrong in (theirs, None):
         with pytest.raises(ConnectionError):

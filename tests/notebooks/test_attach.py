@@ -128,7 +128,7 @@ def test_a_worker_alone_in_a_collective_is_ended_and_a_restart_runs_the_setup(gr
     with pytest.raises(CellError, match=rf"(?s)worker 0 did not finish on {HOST} within 2 s.*group.restart"):
         group.run("if worker == 0:\n    gather(np.zeros(3))", 2)
     group.restart()
-    assert group.fetch("'kept' in dir(), int(gather(np.array(worker)).sum())") == [[False, 1]] * 2
+    assert group.fetch("'kept' in dir(), int(gather(np.array(worker)).sum())") == [(False, 1)] * 2
 
 
 @long

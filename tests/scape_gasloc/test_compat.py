@@ -10,10 +10,9 @@ import pytest
 from jax._src import cache_key, distributed
 from jax._src.cudnn import fused_attention_stablehlo as cudnn
 from jax._src.lib import _jax
-from numpy._core import _multiarray_umath
 
 from _scape_common import _compat as common
-from _scape_common.hosts import cpu_isa, texts
+from _scape_common.hosts import texts
 from scape_gasloc import _compat
 from scape_gasloc.report.trackers import TensorBoard
 from scape_gasloc.simulate import gpu_compiler
@@ -74,19 +73,6 @@ def test_without_that_name_the_cache_works_for_the_first_process(monkeypatch):
     monkeypatch.delattr(cache_key, "_hash_accelerator_config")
     with pytest.warns(UserWarning, match="all processes but the first compile"):
         _compat.set_cache_key_processor("any")
-
-
-def test_without_numpys_features_no_two_hosts_count_as_alike(monkeypatch):
-    def of_hosts():
-        for name in ("ada", "bob"):
-            monkeypatch.setattr("platform.node", lambda name=name: name)
-            yield cpu_isa.fingerprint.__wrapped__()
-
-    assert len(set(of_hosts())) == 1
-    monkeypatch.delattr(_multiarray_umath, "__cpu_features__")
-    with pytest.warns(UserWarning, match="unlike processors may round differently"):
-        cpu_isa.use_common_instructions()
-        assert len(set(of_hosts())) == 2
 
 
 @pytest.mark.parametrize("gone", CHECKS)

@@ -52,11 +52,12 @@ def test_stored_settings_are_refused_until_they_are_confirmed_for_that_folder(ch
     config, folder = stored(changes)
     with pytest.raises(ValueError, match="you have not asked for") as refusal:
         prepare("run")
-    confirm, *without = (shlex.split(x.partition(": ")[2]) for x in str(refusal.value).splitlines())
+    confirm, without = (shlex.split(x.partition(": ")[2]) for x in str(refusal.value).splitlines())
     assert {x[2:] for x in confirm if x.startswith("--")} == changes.keys() - {"mesh.worker"}
     assert pretrain.parse(["--resume", "run", *confirm])[0] == config
-    for flags in (confirm, *without):
-        prepare("run", *flags)
+    prepare("run", *confirm)
+    if not changes.keys() & {"data.source", "checkpoint.parameters_from"}:
+        prepare("run", *without)
     _consent.note_consent(config, folder)
     prepare("run")
     shutil.copytree("run", "received")

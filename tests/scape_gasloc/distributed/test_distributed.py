@@ -1,7 +1,7 @@
 """How a group of processes starts: who describes it, what is a conflict, who is told of one that is missing or differs."""
 
-import contextlib
-import json
+import os
+import platform
 import re
 import socket
 import subprocess
@@ -11,9 +11,9 @@ import time
 
 import pytest
 
+from _scape_common.hosts import cpu_isa
 from _scape_common.hosts.launchers import expand_node_list
 from _scape_common.hosts.rendezvous import rendezvous
-from _scape_common.hosts.sockets import tls_context
 from scape_gasloc import distributed
 from scape_gasloc.distributed import Flags, Group, describe, take_flags
 from scape_gasloc.distributed._join import collect_facts
@@ -250,54 +250,11 @@ def test_invalid_process_ids_are_reported_to_all(changes, message):
     assert found[0] == found[1] and "got 2 in process 0 and 9 in process 1 (" in found[0]
 
 
-def test_the_same_users_other_programs_do_not_disturb():
-    """They know the secret: malformed greetings, and a process of another job that took the same port."""
-    other = {"group": "Slurm step 9.0", "count": 2, "index": 1, "host": "h", "pid": 1, "facts": {}}
-    ours = other | {"group": "Slurm step 8.0"}
-    wrong = (
-        {"index": [1], "count": True, "pid": None, "facts": []},
-        {"facts": {"a": 1}},
-        {"index": -1},
-        {"index": 2},
-    )
-    strangers = [
-        b"",
-        b"GET / HTTP/1.1\r\n\r\n",
-        b"[1]\n",
-        b'{"index": 1}\n',
-        b"[" * 100_000 + b"\n",
-        b"1" * (1 << 20) + b"1",  # without an end
-        *(json.dumps(ours | {n: v}).encode() + b"\n" for values in wrong for n, v in values.items()),
-        json.dumps(other).encode() + b"\n",
-    ]
-    port, answers = free_port(), []
-
-    def run(index):
-        links, names, *_ = rendezvous(Group(2, index, f"127.0.0.1:{port}", name="Slurm step 8.0"), SAME, 30.0)
-        answers.append(list(names))
-        for link in links.values():
-            link.close()
-
-    first = threading.Thread(target=run, args=(0,), daemon=True)
-    first.start()
-    for words in strangers:
-        with tls_context(is_server=False).wrap_socket(reached(port)) as link:
-            answer = b""
-            with contextlib.suppress(OSError):  # it closes on what is too long, which may be underway
-                link.sendall(words)
-                answer = link.recv(4096) if words else b""
-    assert b"Slurm step 8.0 is already using" in answer and b"which Slurm step 9.0 needs" in answer
-    run(1)
-    first.join(60)
-    assert sorted(answers) == [[0], [0, 1]]
-
-
-def reached(port):
-    for _ in range(200):
-        with contextlib.suppress(ConnectionRefusedError):
-            return socket.create_connection(("127.0.0.1", port), 30)
-        time.sleep(0.05)
-    raise AssertionError("nobody listens")
+def test_a_process_of_another_job_on_the_same_port_is_told_and_does_not_disturb():
+    ours, other = ({"count": 2, "name": f"Slurm step {job}.0"} for job in (8, 9))
+    first, stray, second = met((0, SAME, ours), (1, SAME, other), (1, SAME, ours), apart_secs=0.5)
+    assert first is None and second is None
+    assert stray.startswith("Slurm step 8.0 is already using") and "which Slurm step 9.0 needs" in stray
 
 
 def test_a_silent_program_at_the_port_is_not_waited_for():
@@ -389,3 +346,13 @@ def test_the_code_of_the_models_is_compared(monkeypatch):
         "_scape_common.hosts.consistency.hash_files", lambda folder, files: {x.name for x in files}
     )
     assert "_decoder.py" in collect_facts({})["code of scape_gasloc"]
+
+
+def test_hosts_use_the_instructions_that_all_have(monkeypatch, tmp_path):
+    monkeypatch.setattr(cpu_isa, "_CPU_INFO", tmp_path / "cpuinfo")
+    assert cpu_isa.fingerprint() == platform.node()  # no other host counts as alike
+    (tmp_path / "cpuinfo").write_text("flags : sse4_2 avx fma avx512f avx512cd avx512vl avx512bw avx512dq\n")
+    monkeypatch.setattr(cpu_isa, "of_all", lambda topic, level: ["AVX2", level])
+    monkeypatch.setenv("XLA_FLAGS", "")
+    cpu_isa.use_common_instructions()
+    assert os.environ["XLA_FLAGS"] == "--xla_cpu_max_isa=AVX" and "fma" in cpu_isa.fingerprint()

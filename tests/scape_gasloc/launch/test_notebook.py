@@ -111,9 +111,9 @@ def test_fetched_values_round_trip():
     found = decode(encode(value))
     assert found["a"] == value["a"] and found["b"]["c"] == np.float32(0.1)
     assert found["b"]["d"].shape == (2, 0) and found["b"]["d"].dtype == np.int8
-    assert decode(encode(jnp.asarray([1.5], jnp.bfloat16))).dtype == np.float32
-    with pytest.raises(TypeError, match="object cannot be fetched"):
-        encode({"x": object()})
+    assert type(found["b"]["d"]) is np.ndarray
+    with pytest.raises(TypeError, match="key_data"):
+        encode(jax.random.key(1))
     assert jax.devices()[0].platform == "cpu"
 
 
@@ -140,8 +140,8 @@ def test_an_exception_is_shown_with_its_worker_and_line_and_all_continue(group):
         group.run("x = = 1")
     with pytest.raises(CellError, match="SystemExit"):
         group.run("raise SystemExit(3)")
-    with pytest.raises(CellError, match="cannot be fetched"):
-        group.fetch("print")
+    with pytest.raises(CellError, match="cannot pickle"):
+        group.fetch("(x for x in ())")
     assert "".join(caught.value._render_traceback_()) == text.replace("\n", "")
 
 
