@@ -7,7 +7,7 @@ A small run in rounds or of SCAPE trains on several processes of this machine, a
 process is killed, all are killed, one is stopped, one gets SIGTERM, one finds the disk full, the run's folder disappears,
 the newest checkpoint is cut short, or one of its bits flips. After each fault all processes must end by themselves, and the
 run resumes from the last whole checkpoint. At the end the losses of all steps must equal those of the undisturbed run, bit
-for bit. The same seed draws the same faults.
+for bit. The same seed draws the same faults. The command also times the way from each fault to the next step.
 
 With --method two-machines the commands of docs/cluster.md fine-tune a tiny model on two hosts with separate disks, and
 every fault kills one host or both.
@@ -20,6 +20,7 @@ The command prints each promise, and exits with 1 if one was broken.
 """
 
 import shutil
+import statistics
 import sys
 
 from scape_gasloc.commands import _cli
@@ -63,6 +64,9 @@ def main(settings: Settings) -> Row:
     save(settings.out / "chaos.json", result)
     for promise, is_kept in verdicts(result).items():
         print(f"{promise}: {'yes' if is_kept else 'NO'}")
+    if times := [x["secs"] + x["restart_secs"] for x in result["faults"] if "restart_secs" in x]:
+        spread = f"{min(times):.1f} to {max(times):.1f}"
+        print(f"From a fault to the next step: a median of {statistics.median(times):.1f} s ({spread})")
     if result["kept"]:  # otherwise the processes' output tells why
         shutil.rmtree(settings.work)
     return result

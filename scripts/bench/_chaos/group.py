@@ -47,6 +47,7 @@ def run(settings: Settings) -> dict[str, Any]:
         print(faults[-1], flush=True)
     steps = (last_step(disturbed / "run") + settings.checkpoint_every) // 2 * 2
     with _start(settings, disturbed, steps) as group:
+        _time_restart(faults, group)
         group.finish(START_SECS + steps)
         check_resumed_step(faults, group)
     with _start(settings, undisturbed, steps) as group:
@@ -78,6 +79,7 @@ def _train_into_fault(
     # The watchdog needs some steps to know how long one takes.
     at = last_step(run_folder) + (max(steps, 24) if kind == "stop one" else steps)
     with _start(settings, folder, _ENDLESS) as group:
+        _time_restart(earlier, group)
         group.wait_until(functools.partial(is_ready, group, run_folder, at, kind), START_SECS)
         time.sleep(rng.random() * 0.3)
         reached = last_step(run_folder)
@@ -101,6 +103,14 @@ def _train_into_fault(
         "lost_steps": max(0, reached - going_on),
         "as_documented": has_documented_codes(kind, hit, codes) and reached - going_on <= most_lost,
     }
+
+
+def _time_restart(faults: list[dict[str, Any]], group: Group) -> None:
+    """Records the seconds from the start after the last fault to the end of its first step."""
+    began = time.monotonic()
+    group.wait_until(lambda: "first step after" in group.output(0), START_SECS)
+    if faults:
+        faults[-1]["restart_secs"] = round(time.monotonic() - began, 2)
 
 
 def _continue_after_the_others(group: Group, stopped: int) -> None:
