@@ -300,7 +300,7 @@ def test_a_member_that_lost_everybody_looks_where_it_knew_them(member):
 @long
 def test_members_that_cannot_listen_meet_through_one_that_does(member, monkeypatch):
     """As behind two home routers."""
-    monkeypatch.setattr(_membership, "free_address", lambda protocol: None)
+    monkeypatch.setattr(_membership, "free_address", lambda: None)
     start = lambda name: member(MEAN(gj.complete()), name=name, **SYNCHRONOUS).start()  # noqa: E731
     a, b, c = map(start, "abc")
     a.sees(b, c), b.sees(a, c), c.sees(a, b)
