@@ -128,7 +128,7 @@ def test_a_synchronous_swarm_matches_make_round(start, count, topology, fragment
 
 @long
 def test_the_complete_graph_works_through_a_relaying_member_of_two_workers(start, monkeypatch):
-    monkeypatch.setattr(_membership, "free_address", lambda protocol: None)
+    monkeypatch.setattr(_membership, "free_address", lambda: None)
     a = start(MEAN(gj.complete(), axis_name="worker"), workers=2, name="a", **SYNCHRONOUS)
     b, c = (start(MEAN(gj.complete()), name=name, **SYNCHRONOUS) for name in "bc")
     a.sees(b, c), b.sees(a, c), c.sees(a, b)
