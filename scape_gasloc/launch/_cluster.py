@@ -102,7 +102,7 @@ class Cluster(Closing):
           command: program and arguments.
           environment: variables in addition to those of this process, or a list with each worker's. Each worker also gets
             PYTHONUNBUFFERED, and to join the group JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID, and
-            a new SCAPE_SECRET.
+            a new SCAPE_SECRET unless `environment` has one.
           on_line: called as on_line(worker, text) from a thread for every line of output and of errors. None prints them
             with a prefix, `[0] `.
           takes_input: whether `send` will be used. Otherwise workers read an empty input.
@@ -114,9 +114,9 @@ class Cluster(Closing):
         _validate_command(command, added)
         host, port = (address(0), 20_000 + self._starts) if self.shaped else ("127.0.0.1", _free_port())
         group = {"JAX_COORDINATOR_ADDRESS": f"{host}:{port}", "JAX_NUM_PROCESSES": str(self.workers)}
-        group[VARIABLE] = secrets.token_urlsafe()  # so that no home folder is needed
+        defaults = {"PYTHONUNBUFFERED": "1", **os.environ, VARIABLE: secrets.token_urlsafe()}
         environments = [
-            {"PYTHONUNBUFFERED": "1", **os.environ, **variables, **group, "JAX_PROCESS_ID": str(worker)}
+            {**defaults, **variables, **group, "JAX_PROCESS_ID": str(worker)}
             for worker, variables in zip(range(self.workers), added, strict=True)
         ]
         if self._running:

@@ -280,6 +280,17 @@ def test_wrong_arguments_are_refused(arguments, message):
         Cluster(**arguments)
 
 
+def test_workers_share_a_new_secret_unless_they_are_given_one():
+    said = []
+    with Cluster(2, loopback=True) as cluster:
+        for given in ({}, {}, {"SCAPE_SECRET": "that of other hosts"}):
+            cluster.start(
+                ["printenv", "SCAPE_SECRET"], environment=given, on_line=lambda _, text: said.append(text)
+            )
+            assert cluster.wait(20) == 0
+    assert said[0] == said[1] != said[2] == said[3] and said[4:] == ["that of other hosts"] * 2
+
+
 def test_loopback_refuses_a_later_bandwidth():
     with Cluster(1, loopback=True) as cluster, pytest.raises(ValueError, match="cannot be enforced"):
         cluster.set_bandwidth("1mbit")
