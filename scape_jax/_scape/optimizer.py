@@ -52,7 +52,7 @@ def scale_by_scape(density: float | None = None, **options: Any) -> optax.Gradie
 
 
 def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: optax.ScalarOrSchedule) -> Optimizer:
-    return auto_shard_map(
+    optimizer = auto_shard_map(
         tx,
         opts.axis_name,
         learning_rate,
@@ -60,6 +60,8 @@ def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: optax.Scalar
         final_level=0 if opts.compensates else opts.densities.last,
         final_count=opts.densities.final_count,
     )
+    optimizer.update.exchanges_over = opts.axis_name  # on the function, which every wrapper replaces
+    return optimizer
 
 
 def _take_step(opts: ScapeOptions, *arguments: Any) -> tuple[Any, Any]:

@@ -182,6 +182,8 @@ class StepLayout:
           ValueError: `tx` does not exchange gradients, or leaves workers with different parameters.
         """
         state, param_specs = self._unchecked_state, self.param_specs
+        if getattr(self._tx.update, "exchanges_over", None) == self.axis_name:
+            return state  # the check would trace SCAPE once more, which takes a sixth of a restart
         extra = {"level": getattr(self.tx, "final_level", 0) or None, "parts": self.parts}
         update = functools.partial(
             self.update, **{name: value for name, value in extra.items() if value is not None}

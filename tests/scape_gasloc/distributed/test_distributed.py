@@ -12,10 +12,11 @@ import time
 import pytest
 
 from _scape_common.hosts import cpu_isa
+from _scape_common.hosts.group import Flags, Group, describe
+from _scape_common.hosts.join import START_TIMEOUT_SECS
 from _scape_common.hosts.launchers import expand_node_list
 from _scape_common.hosts.rendezvous import rendezvous
-from scape_gasloc import distributed
-from scape_gasloc.distributed import Flags, Group, describe, take_flags
+from scape_gasloc.distributed import take_flags
 from scape_gasloc.distributed._join import collect_facts
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, free_port, options, pair, tiny, together
@@ -155,7 +156,7 @@ def test_flags_are_taken_from_a_command_line():
         "--config demo --process 1 --processes=2 --coordinator h:1 --start-timeout 7 --processed 3".split()
     )
     assert take_flags(words) == (Flags("h:1", 2, 1), 7.0, ["--config", "demo", "--processed", "3"])
-    assert take_flags([]) == (Flags(), distributed.START_TIMEOUT_SECS, [])
+    assert take_flags([]) == (Flags(), START_TIMEOUT_SECS, [])
     with pytest.raises(ValueError, match="positive seconds, got 0"):
         take_flags(["--start-timeout", "0"])
 
