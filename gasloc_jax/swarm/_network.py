@@ -46,17 +46,16 @@ def open_session(
     """
     zenoh = _import_zenoh()
     config = zenoh.Config()
-    with access.settings(listen, connect, is_relay) as settings:
-        for path, value in settings.items():
-            config.insert_json5(path, json.dumps(value))
-        try:
-            return zenoh.open(config)
-        except zenoh.ZError as error:
-            if listen is None:
-                return None
-            reason = str(error).partition(" at /")[0].rpartition(": ")[2]
-            who = "a relay" if is_relay else "a member"
-            raise OSError(f"{who} cannot listen on {listen}: {reason}.") from None
+    for path, value in access.settings(listen, connect, is_relay).items():
+        config.insert_json5(path, json.dumps(value))
+    try:
+        return zenoh.open(config)
+    except zenoh.ZError as error:
+        if listen is None:
+            return None
+        reason = str(error).partition(" at /")[0].rpartition(": ")[2]
+        who = "a relay" if is_relay else "a member"
+        raise OSError(f"{who} cannot listen on {listen}: {reason}.") from None
 
 
 def wait_until(condition: Callable[[], bool], secs: float) -> bool:
@@ -151,7 +150,8 @@ class Network:
             reasons = [
                 obstacles[x]
                 or f"Port {x.port} of {x.host} is open, but the connection is not accepted. Use the same password or "
-                "certificates as the swarm, and check that the port is a member's."
+                "certificates as the swarm, which without them admits only the user who started it. Check that the port is "
+                "a member's, of the same version."
                 for x in self.join
             ]
         return f"no member answered at {', '.join(map(str, self.join))} in {secs:g} s. {' '.join(reasons)}"
@@ -202,7 +202,8 @@ class Network:
         listen, session = self._listen, self._session
         if listen is None or not listen.is_every_interface:
             return () if listen is None else (str(listen),)
-        hosts = {link.src.rpartition(":")[0] for link in session.info.links()} if session else set()
+        links = session.info.links() if session else ()
+        hosts = {link.src.removeprefix("tls/").rpartition(":")[0] for link in links}
         return tuple(f"{host}:{listen.port}" for host in sorted(hosts))
 
     def close(self) -> None:

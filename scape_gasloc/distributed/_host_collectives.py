@@ -1,33 +1,19 @@
-"""Broadcasts, gathers and compares small host values across processes, of which only rank 0 prints and writes files.
+"""Broadcasts, gathers and compares small host values across processes, of which only rank 0 prints and writes files."""
 
-The functions with a `topic` exchange short strings through the key-value store of JAX's coordination service. This works
-before the devices start, and from threads. All ranks must use each topic equally often; topics may overlap.
-"""
-
-import collections
 import functools
-import hashlib
-import itertools
-import json
 import math
 import socket
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
 from _scape_common.collectives import low_latency
-from scape_gasloc._compat import coordination
-from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
+from _scape_common.hosts.texts import of_all
 
-_MESSAGE_BYTES = 4096  # of a first message; a longer text follows in a second one
-_PIECE_BYTES = 1 << 22
-_TIMEOUT_MS = int(1000 * AFTER_ALL_SECS)
-_uses: dict[str, Iterator[int]] = collections.defaultdict(itertools.count)
+_MIN_PIECE_BYTES, _PIECE_BYTES = 1 << 12, 1 << 22
 
 
 def is_first() -> bool:
@@ -38,17 +24,12 @@ def is_first() -> bool:
 def from_first(make: Callable[[], str | None]) -> str:
     """Calls `make` on rank 0 and broadcasts the string that it returns. None counts as "".
 
-    All processes raise a ValueError or OSError of `make`. Communicates 4096 bytes, and more for a longer text.
+    All processes raise a ValueError or OSError of `make`.
     """
     if jax.process_count() == 1:
         return make() or ""
     reply, problem = _try_call(make if is_first() else str)
-    # The message is the text's length in 4 bytes, then the text. Only rank 0's counts.
-    data = np.frombuffer(len(reply.encode()).to_bytes(4, "little") + reply.encode(), np.uint8)
-    received = _broadcast_bytes(data, _MESSAGE_BYTES)
-    if (size := 4 + int.from_bytes(received[:4], "little")) > _MESSAGE_BYTES:
-        received = _broadcast_bytes(data, size + -size % _MESSAGE_BYTES)
-    return _result_or_raise(received[4:size].decode(), problem)
+    return _result_or_raise(of_all("first", reply)[0], problem)
 
 
 def from_all(make: Callable[[], str | None]) -> list[str]:
@@ -71,16 +52,12 @@ def _result_or_raise(reply: str, own_error: Exception | None = None) -> str:
     return reply[1:]
 
 
-def _broadcast_bytes(data: NDArray, size: int) -> bytes:
-    return multihost_utils.broadcast_one_to_all(np.resize(data, size).view(np.uint32)).tobytes()
-
-
 def permute_bytes(array: NDArray, size: int, pairs: tuple[tuple[int, int], ...]) -> NDArray:
     """Sends the first `size` bytes of each source's array to its target only. All pass the same (source, target) pairs."""
     sharding, permute = _make_permute(pairs)
     devices = jax.local_device_count()
     # Pieces of few sizes need few programs, and little of the devices' memory.
-    shape = (1, devices, min(_PIECE_BYTES, max(_MESSAGE_BYTES, 1 << ((size - 1) // devices).bit_length())))
+    shape = (1, devices, min(_PIECE_BYTES, max(_MIN_PIECE_BYTES, 1 << ((size - 1) // devices).bit_length())))
     data = array.ravel().view(np.uint8)[:size]
     data = np.pad(data, (0, size - data.size + -size % math.prod(shape)))
     for piece in data.reshape(-1, *shape):
@@ -106,10 +83,9 @@ class NotSame(ValueError):
 
 
 def require_same(what: str, text: str, advice: str = "Give all the same command.") -> None:
-    """Raises ValueError in all processes unless all of them pass the same text. Communicates 8 bytes a process."""
-    digest = np.frombuffer(hashlib.sha256(text.encode()).digest()[:8], np.int32)
-    digests = all_gather(digest[None])
-    different = np.flatnonzero((digests != digests[0]).any(axis=1)).tolist()
+    """Raises ValueError in all processes unless all of them pass the same text."""
+    texts = of_all("same", text)
+    different = [rank for rank, other in enumerate(texts) if other != texts[0]]
     if different:
         raise NotSame(
             f"{what} must be the same in all processes, got others in process {', '.join(map(str, different))} than in "
@@ -137,55 +113,3 @@ def _make_all_gather() -> tuple[NamedSharding, Callable[[jax.Array], jax.Array]]
     rows, replicated = PartitionSpec("process"), PartitionSpec()
     mapped = jax.shard_map(gather, mesh=mesh, in_specs=rows, out_specs=replicated, check_vma=False)
     return NamedSharding(mesh, rows), jax.jit(mapped)
-
-
-class Gathering:
-    """Gathers a string from every process on rank 0. Creating it sends this process's string, and waits for nobody."""
-
-    def __init__(self, topic: str, text: str):
-        self._text, self._key = text, _next_topic_key(f"to-first/{topic}")
-        service: tuple[Any, int, int] = coordination() or (None, 0, 1)
-        self._client, self._index, self._count = service
-        if self._index:
-            self._client.key_value_set(f"{self._key}/{self._index}", text)
-
-    def is_complete(self) -> bool:
-        """Returns whether this is rank 0, and has all strings."""
-        if self._index or self._count == 1:
-            return not self._index
-        return len(self._client.key_value_dir_get(self._key)) == self._count - 1
-
-    def texts(self) -> list[str]:
-        """Waits for all strings on rank 0. The other ranks get [] at once."""
-        if self._index:
-            return []
-        keys = [f"{self._key}/{i}" for i in range(1, self._count)]
-        others = [self._client.blocking_key_value_get(key, _TIMEOUT_MS) for key in keys]
-        if others:
-            self._client.key_value_delete(self._key)
-        return [self._text, *others]
-
-
-def gather_text(topic: str, text: str) -> list[str]:
-    """Gathers a string from every process on rank 0. The other ranks get [] at once."""
-    return Gathering(topic, text).texts()
-
-
-def broadcast_text(topic: str, text: str) -> str:
-    """Broadcasts rank 0's string to all processes."""
-    if (service := coordination()) is None:
-        return text
-    (client, index, _), key = service, _next_topic_key(f"to-all/{topic}")
-    if index:
-        return client.blocking_key_value_get(key, _TIMEOUT_MS)
-    client.key_value_set(key, text)
-    return text
-
-
-def of_all(topic: str, text: str) -> list[str]:
-    """All-gathers a string from every process."""
-    return json.loads(broadcast_text(topic, json.dumps(gather_text(topic, text))))
-
-
-def _next_topic_key(topic: str) -> str:
-    return f"scape-gasloc/{topic}/{next(_uses[topic])}"

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from _scape_common.closing import Closing
-from scape_gasloc.launch._cell_worker import decode
+from scape_gasloc.launch._cell_worker import decode, encode
 from scape_gasloc.launch._cluster import Cluster
 from scape_gasloc.launch._engines import Engines
 from scape_gasloc.launch._gpus import divide_gpus, visible_gpus
@@ -97,10 +97,20 @@ class CellWorkers(Closing):
         if setup:
             self._setup[source if setup is True else setup] = source, timeout_secs
 
-    def fetch(self, expression: str) -> list[Any]:
-        """Returns the value of an expression in each worker: arrays, numbers, strings, and lists and dicts of them.
+    def send(self, /, **values: Any) -> None:
+        """Gives every worker a copy of each value under its name, as in `group.send(rate=0.01)`. A restart loses them.
 
-        Of a global array, each returns its first shard. Meant for tens of MB at most, since the value travels as text.
+        Values travel as for `fetch`.
+
+        Raises:
+          CellError: as for `run`.
+        """
+        self._send_command(self._timeout_secs, assign=encode(values))
+
+    def fetch(self, expression: str) -> list[Any]:
+        """Returns the value of an expression in each worker, which may be whatever cloudpickle can copy.
+
+        JAX's arrays arrive as NumPy's, and of a global one each returns its first shard. Meant for tens of MB at most.
 
         Raises:
           CellError: as for `run`.
@@ -283,7 +293,7 @@ def start(
         default, since NCCL takes workers in network namespaces for separate hosts.
 
     Raises:
-      ValueError: an argument does not fit.
+      ValueError: an argument does not fit, or a bandwidth or latency cannot be enforced.
       CellError: the workers did not start.
     """
     global _running

@@ -1,7 +1,7 @@
 """How a group of processes starts: who describes it, what is a conflict, who is told of one that is missing or differs."""
 
-import contextlib
-import json
+import os
+import platform
 import re
 import socket
 import subprocess
@@ -11,10 +11,13 @@ import time
 
 import pytest
 
-from scape_gasloc import distributed
-from scape_gasloc.distributed import Flags, Group, _rendezvous, describe, take_flags
-from scape_gasloc.distributed._consistency import collect_facts
-from scape_gasloc.distributed._launchers import expand_node_list
+from _scape_common.hosts import cpu_isa
+from _scape_common.hosts.group import Flags, Group, describe
+from _scape_common.hosts.join import START_TIMEOUT_SECS
+from _scape_common.hosts.launchers import expand_node_list
+from _scape_common.hosts.rendezvous import rendezvous
+from scape_gasloc.distributed import take_flags
+from scape_gasloc.distributed._join import collect_facts
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, free_port, options, pair, tiny, together
 
@@ -51,11 +54,11 @@ def without(environment, part):
         (SLURM, Flags(coordinator="n09:5"), ("n09:5", 3, 1, None)),
         (SLURM | {"JAX_COORDINATOR_ADDRESS": "n09:6"}, Flags(), ("n09:6", 3, 1, None)),
         (SLURM | PORT, Flags(), ("n09:99", 3, 1, None)),
-        (SLURM | {"SLURM_STEP_ID": "2", "SLURM_STEP_NODELIST": "k1"}, Flags(), ("k1:61649", 3, 1, (0,))),
-        (SLURM | {"SLURM_LOCALID": "1", "SLURM_STEP_NODELIST": "k1"}, Flags(), ("k1:61447", 3, 1, (1,))),
-        (SLURM | {"SLURM_STEP_NODELIST": "k1", "CUDA_VISIBLE_DEVICES": "0"}, Flags(), ("k1:61447", 3, 1, None)),
-        (SLURM | {"SLURM_STEP_NODELIST": "k1", "CUDA_VISIBLE_DEVICES": "0,1"}, Flags(), ("k1:61447", 3, 1, (0,))),
-        (SLURM | {"SLURM_STEP_NODELIST": "k1", "JAX_LOCAL_DEVICE_IDS": "2"}, Flags(), ("k1:61447", 3, 1, None)),
+        (SLURM | {"SLURM_STEP_ID": "2", "SLURM_STEP_NODELIST": "k1"}, Flags(), ("127.0.0.1:61649", 3, 1, (0,))),
+        (SLURM | {"SLURM_LOCALID": "1", "SLURM_STEP_NODELIST": "k1"}, Flags(), ("127.0.0.1:61447", 3, 1, (1,))),
+        (SLURM | {"SLURM_STEP_NODELIST": "k1", "CUDA_VISIBLE_DEVICES": "0"}, Flags(), ("127.0.0.1:61447", 3, 1, None)),
+        (SLURM | {"SLURM_STEP_NODELIST": "k1", "CUDA_VISIBLE_DEVICES": "0,1"}, Flags(), ("127.0.0.1:61447", 3, 1, (0,))),
+        (SLURM | {"SLURM_STEP_NODELIST": "k1", "JAX_LOCAL_DEVICE_IDS": "2"}, Flags(), ("127.0.0.1:61447", 3, 1, None)),
         # an interactive step of a larger job
         (SLURM | {"SLURM_STEP_NUM_TASKS": "1", "SLURM_PROCID": "0"}, Flags(), (None, 1, 0, None)),
         (without(SLURM, "STEP"), Flags(), (None, 1, 0, None)),  # a batch script
@@ -67,10 +70,10 @@ def without(environment, part):
             ("n09:61447", 5, 1, (0,)),
         ),
         (without(SLURM, "NODELIST") | JAX, Flags(), ("a:1", 4, 3, None)),
-        (SLURM | BOUND, Flags(), ("k1:61447", 3, 1, None)),
-        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2"}, Flags(), ("k1:61447", 3, 1, (0,))),
-        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2", "SLURM_GPUS_PER_TASK": "2"}, Flags(), ("k1:61447", 3, 1, None)),
-        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2", "SLURM_LOCALID": "2"}, Flags(), ("k1:61447", 3, 1, None)),
+        (SLURM | BOUND, Flags(), ("127.0.0.1:61447", 3, 1, None)),
+        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2"}, Flags(), ("127.0.0.1:61447", 3, 1, (0,))),
+        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2", "SLURM_GPUS_PER_TASK": "2"}, Flags(), ("127.0.0.1:61447", 3, 1, None)),
+        (SLURM | BOUND | {"SLURM_GPUS_ON_NODE": "2", "SLURM_LOCALID": "2"}, Flags(), ("127.0.0.1:61447", 3, 1, None)),
         (without(SLURM, "STEP") | JAX, Flags(), ("a:1", 4, 3, None)),  # a launcher in one
         (MPI, Flags(), ("10.96.0.1", 4, 2, (0,))),
         (MPI | SLURM, Flags(), ("10.96.0.1", 4, 2, (0,))),  # srun started mpirun's daemons
@@ -153,7 +156,7 @@ def test_flags_are_taken_from_a_command_line():
         "--config demo --process 1 --processes=2 --coordinator h:1 --start-timeout 7 --processed 3".split()
     )
     assert take_flags(words) == (Flags("h:1", 2, 1), 7.0, ["--config", "demo", "--processed", "3"])
-    assert take_flags([]) == (Flags(), distributed.START_TIMEOUT_SECS, [])
+    assert take_flags([]) == (Flags(), START_TIMEOUT_SECS, [])
     with pytest.raises(ValueError, match="positive seconds, got 0"):
         take_flags(["--start-timeout", "0"])
 
@@ -166,7 +169,7 @@ def met(*members, secs=30.0, apart_secs=0.0, port=None, within_secs=60):
     def run(number, index, facts, changes):
         group = Group(**{"count": len(members), "index": index, "coordinator": f"127.0.0.1:{port}"} | changes)
         try:
-            links, _ = _rendezvous.rendezvous(group, facts, secs)
+            links = rendezvous(group, facts, secs).links
             assert sorted(links) == [
                 other for other in range(group.count) if index == 0 < other or other == 0 < index
             ]
@@ -248,57 +251,11 @@ def test_invalid_process_ids_are_reported_to_all(changes, message):
     assert found[0] == found[1] and "got 2 in process 0 and 9 in process 1 (" in found[0]
 
 
-def test_strangers_do_not_disturb():
-    """A probe of the port, another program's words, and a process of another job that took the same port."""
-    other = {"group": "Slurm step 9.0", "count": 2, "index": 1, "host": "h", "pid": 1, "facts": {}}
-    ours = other | {"group": "Slurm step 8.0"}
-    wrong = (
-        {"index": [1], "count": True, "pid": None, "facts": []},
-        {"facts": {"a": 1}},
-        {"index": -1},
-        {"index": 2},
-    )
-    strangers = [
-        b"",
-        b"GET / HTTP/1.1\r\n\r\n",
-        b"[1]\n",
-        b'{"index": 1}\n',
-        b"[" * 100_000 + b"\n",
-        b"1" * (1 << 20) + b"1",  # without an end
-        *(json.dumps(ours | {n: v}).encode() + b"\n" for values in wrong for n, v in values.items()),
-        json.dumps(other).encode() + b"\n",
-    ]
-    port, answers = free_port(), []
-
-    def run(index):
-        links, names = _rendezvous.rendezvous(
-            Group(2, index, f"127.0.0.1:{port}", name="Slurm step 8.0"), SAME, 30.0
-        )
-        answers.append(list(names))
-        for link in links.values():
-            link.close()
-
-    first = threading.Thread(target=run, args=(0,), daemon=True)
-    first.start()
-    for words in strangers:
-        with reached(port) as link:
-            answer = b""
-            with contextlib.suppress(ConnectionError):  # it closes on what is too long, which may be underway
-                link.sendall(words)
-                link.shutdown(socket.SHUT_WR)
-                answer = link.recv(4096)
-    assert b"Slurm step 8.0 is already using" in answer and b"which Slurm step 9.0 needs" in answer
-    run(1)
-    first.join(60)
-    assert sorted(answers) == [[0], [0, 1]]
-
-
-def reached(port):
-    for _ in range(200):
-        with contextlib.suppress(ConnectionRefusedError):
-            return socket.create_connection(("127.0.0.1", port), 30)
-        time.sleep(0.05)
-    raise AssertionError("nobody listens")
+def test_a_process_of_another_job_on_the_same_port_is_told_and_does_not_disturb():
+    ours, other = ({"count": 2, "name": f"Slurm step {job}.0"} for job in (8, 9))
+    first, stray, second = met((0, SAME, ours), (1, SAME, other), (1, SAME, ours), apart_secs=0.5)
+    assert first is None and second is None
+    assert stray.startswith("Slurm step 8.0 is already using") and "which Slurm step 9.0 needs" in stray
 
 
 def test_a_silent_program_at_the_port_is_not_waited_for():
@@ -309,10 +266,10 @@ def test_a_silent_program_at_the_port_is_not_waited_for():
 
 
 def test_a_taken_port_is_named():
-    with socket.create_server(("", 0)) as taken:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(ValueError, match=f"cannot listen on port {port} of 127.0.0.1:{port} on .*in use"):
-            _rendezvous.rendezvous(Group(2, 0, f"127.0.0.1:{port}"), SAME, 5.0)
+        with pytest.raises(ValueError, match=f"cannot listen at 127.0.0.1:{port} on .*in use"):
+            rendezvous(Group(2, 0, f"127.0.0.1:{port}"), SAME, 5.0)
 
 
 @long
@@ -387,6 +344,16 @@ def test_the_code_of_the_trainer_is_compared_and_not_that_of_a_users_folders():
 
 def test_the_code_of_the_models_is_compared(monkeypatch):
     monkeypatch.setattr(
-        "scape_gasloc.distributed._consistency._hash_files", lambda folder, files: {x.name for x in files}
+        "_scape_common.hosts.consistency.hash_files", lambda folder, files: {x.name for x in files}
     )
     assert "_decoder.py" in collect_facts({})["code of scape_gasloc"]
+
+
+def test_hosts_use_the_instructions_that_all_have(monkeypatch, tmp_path):
+    monkeypatch.setattr(cpu_isa, "_CPU_INFO", tmp_path / "cpuinfo")
+    assert cpu_isa.fingerprint() == platform.node()  # no other host counts as alike
+    (tmp_path / "cpuinfo").write_text("flags : sse4_2 avx fma avx512f avx512cd avx512vl avx512bw avx512dq\n")
+    monkeypatch.setattr(cpu_isa, "of_all", lambda topic, level: ["AVX2", level])
+    monkeypatch.setenv("XLA_FLAGS", "")
+    cpu_isa.use_common_instructions()
+    assert os.environ["XLA_FLAGS"] == "--xla_cpu_max_isa=AVX" and "fma" in cpu_isa.fingerprint()
