@@ -25,7 +25,7 @@ def iter_frames() -> Iterator[tuple[str, FrameType]]:
 
 
 def warn(message: str) -> None:
-    """Warns at the line of the user's code. Before Python 3.12 `warnings.warn` cannot skip frames by their package."""
+    """Warns at the line of the user's code. `skip_file_prefixes` would stop at a dataclass's generated methods."""
     depth = next((i for i, (package, _) in enumerate(list(iter_frames())) if package not in LIBRARIES), 1)
     warnings.warn(message, stacklevel=depth + 1)
 

@@ -134,7 +134,7 @@ def shard_map_workers(
             inner_specs[:] = map(typed_spec, jax.tree.leaves(results))
         return as_auto(results)
 
-    # Go through Auto axes: with Explicit ones beside manual ones, JAX 0.10 gathers every argument inside the worker.
+    # Go through Auto axes: with Explicit ones beside manual ones, XLA has gathered every argument inside the worker.
     def call(*args: Any) -> Any:
         with on_mesh(mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))):
             results = jax.shard_map(with_explicit_axes, in_specs=restrict_specs(in_specs, axes), **options)(
