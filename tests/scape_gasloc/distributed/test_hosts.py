@@ -167,17 +167,19 @@ def test_host_without_compiler_and_with_skewed_clock_trains(corpus, tmp_path):
 
 @long
 @needs("qemu-x86_64")
-@pytest.mark.skipif("avx2" not in Path("/proc/cpuinfo").read_text(), reason="needs a processor with AVX2")
+@pytest.mark.skipif(
+    "avx512f" not in Path("/proc/cpuinfo").read_text(), reason="needs AVX-512, since jaxlib needs AVX2"
+)
 def test_older_cpu_gets_no_unsupported_instructions(corpus, tmp_path):
     """It gets no program with instructions that it lacks, from the other host or the cache, and the replicas stay equal."""
     arguments = arguments_of(corpus, STEPS | {"run.steps": 2})
     trained(tmp_path, arguments, two(tmp_path))
     old = tmp_path / "cpuinfo"  # which QEMU leaves as it is
-    old.write_text(Path("/proc/cpuinfo").read_text().replace(" avx2", ""))
+    old.write_text(re.sub(r" avx512\w*", "", Path("/proc/cpuinfo").read_text()))
     emulated = [
         "sh",
         "-c",
-        f'mount --bind {old} /proc/cpuinfo && exec qemu-x86_64 -cpu SandyBridge "$@"',
+        f'mount --bind {old} /proc/cpuinfo && exec qemu-x86_64 -cpu Haswell "$@"',
         "sh",
     ]
     trained(tmp_path, ["--resume", "run", "--run.steps", "6"], two(tmp_path, second={"inside": emulated}))
