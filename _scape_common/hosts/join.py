@@ -41,6 +41,10 @@ def join_hosts(
 
     Raises:
       ValueError: a process is missing, has another secret, or differs in its libraries or GPUs.
+
+    Example:
+      >>> join_hosts()  # in a process that no launcher has started
+      1
     """
     try:
         group = describe(os.environ, Flags(coordinator, processes, process))

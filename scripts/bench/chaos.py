@@ -58,7 +58,7 @@ def main(settings: Settings) -> Row:
     require_among("kinds", settings.kinds, swarm.KINDS if settings.method == "swarm" else group.KINDS)
     shutil.rmtree(settings.work, ignore_errors=True)
     settings.work.mkdir(parents=True)
-    result = provenance("bench/chaos") | {"method": settings.method}
+    result: Row = provenance("bench/chaos") | {"method": settings.method}
     result |= swarm.run(settings) if settings.method == "swarm" else _compare_losses(settings)
     result["kept"] = all(verdicts(result).values())
     save(settings.out / "chaos.json", result)

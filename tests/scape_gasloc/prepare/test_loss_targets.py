@@ -211,7 +211,12 @@ def test_files_are_used_as_they_are_named(tmp_path, form):
     for word in ("train", "valid", "test"):
         data = FORMS[form](texts(word)) if form in FORMS else word.encode()
         (tmp_path / "set" / form.replace("a.", f"{word}.", 1)).write_bytes(data)
-    assert "not read: test." in make(tmp_path, "set", tokenizer="byte", max_text_mb=1e-6)["remarks"][-2]
+    with pytest.raises(ValueError, match="has no effect: there are files for validation"):
+        make(tmp_path, "set", tokenizer="byte")
+    manifest = make(
+        tmp_path, "set", tokenizer="byte", max_text_mb=1e-6, validation_fraction=Settings.validation_fraction
+    )
+    assert any("not read: test." in remark for remark in manifest["remarks"])
     for part, word in (("train", "train"), ("validation", "valid")):
         assert set(read(tmp_path, [part])[0]) <= set(f"{word} 0123456789")
     if form in FORMS:
@@ -276,7 +281,8 @@ def test_a_side_file_of_questions_stays_aside_and_a_split_may_have_another_forma
     }
     for name, data in (files | {"validation.csv": table(texts("v"))}).items():
         (folder / name).write_bytes(data)
-    assert [*make(tmp_path, "set", tokenizer="byte")["source"]["files"]] == ["validation.csv", "a.jsonl"]
+    manifest = make(tmp_path, "set", tokenizer="byte", validation_fraction=Settings.validation_fraction)
+    assert [*manifest["source"]["files"]] == ["validation.csv", "a.jsonl"]
 
 
 @pytest.mark.parametrize("chosen", ["CORK", [{"role": "assistant", "content": "CORK"}], None])
