@@ -153,7 +153,7 @@ def _prefill_and_decode(
     """Fills the key/value cache with the prompts in chunks, then yields each row's next token `steps` times."""
     longest = int(lengths.max())
     positions = min(_next_power_of_two(longest + steps, _SMALLEST_CACHE), config.max_length)
-    prefill, pick, step = _jit_decoding_fns(config, sampling.temperature == 0)
+    prefill, pick, step = _jit_decoding_fns(config, sampling.temperature == 0, int(sampling.top_k))
 
     # One sharding from the start: an array that gets it later would have the programs compiled twice.
     sharding = sharding or _replicated_sharding(params)
@@ -170,7 +170,7 @@ def _prefill_and_decode(
             part = ids[begin : begin + chunk]
             row[: part.size] = part
         cache, last_BxD = prefill(params, cache, last_BxD, place(tokens), start + begin, place(lengths))
-    key, settings = jax.random.key(seed), tuple(np.float32(x) for x in sampling)
+    key, settings = jax.random.key(seed), (np.float32(sampling.temperature), np.float32(sampling.top_p))
     token, at = pick(params, last_BxD, key, settings), place(lengths)
     for number in range(1, steps + 1):
         current = token
@@ -207,7 +207,7 @@ def _jit_empty_cache(config: Config, positions: int, sharding: jax.sharding.Shar
 
 
 @functools.lru_cache(maxsize=16)
-def _jit_decoding_fns(config: Config, greedy: bool) -> tuple[Any, Any, Any]:
+def _jit_decoding_fns(config: Config, greedy: bool, top_k: int) -> tuple[Any, Any, Any]:
     """Returns the jitted prefill, sampling and decode-step functions. They update the cache in place."""
 
     @functools.partial(jax.jit, donate_argnums=(1, 2))
@@ -225,7 +225,7 @@ def _jit_decoding_fns(config: Config, greedy: bool) -> tuple[Any, Any, Any]:
         logits_BxV = merge(config, params).logits(last_BxD[:, None])[:, 0]
         if greedy:
             return jnp.argmax(logits_BxV, axis=-1).astype(jnp.int32)
-        return sample(logits_BxV, key, *settings)
+        return sample(logits_BxV, key, *settings, top_k)
 
     @functools.partial(jax.jit, donate_argnums=1)
     def step(
@@ -237,14 +237,30 @@ def _jit_decoding_fns(config: Config, greedy: bool) -> tuple[Any, Any, Any]:
     return prefill, jax.jit(next_token), step
 
 
-def sample(logits_BxV: Array, key: Array, temperature: Array, top_k: Array, top_p: Array) -> Array:
-    """Draws a token for each row: from the k likeliest, and of these from the fewest whose probabilities add up to p."""
-    sorted_BxV, ids_BxV = jax.lax.top_k(logits_BxV / temperature, logits_BxV.shape[-1])
-    rank_1xV = jnp.arange(logits_BxV.shape[-1])[None]
-    sorted_BxV = jnp.where((rank_1xV < top_k) | (top_k == 0), sorted_BxV, -jnp.inf)
-    probs_BxV = jax.nn.softmax(sorted_BxV, axis=-1)
-    before_BxV = jnp.cumsum(probs_BxV, axis=-1) - probs_BxV
-    # The likeliest token always stays: a tiny p, or rounding, must not leave none.
-    sorted_BxV = jnp.where((before_BxV < top_p) | (rank_1xV == 0), sorted_BxV, -jnp.inf)
-    drawn_Bx1 = jax.random.categorical(key, sorted_BxV)[:, None]
-    return jnp.take_along_axis(ids_BxV, drawn_Bx1, axis=-1)[:, 0].astype(jnp.int32)
+def sample(logits_BxV: Array, key: Array, temperature: Array, top_p: Array, top_k: int = 0) -> Array:
+    """Draws a token for each row: from the k likeliest, and of these from the fewest whose probabilities add up to p.
+
+    Sorting the vocabulary would take as long as a small model's step. So the largest Gumbel-perturbed logit is
+    drawn, and if it lies outside the nucleus, the largest among the likelier ones. That takes about 1 - log(p) draws.
+    """
+    if 0 < top_k < logits_BxV.shape[-1]:
+        logits_BxK, ids_BxK = jax.lax.top_k(logits_BxV, top_k)
+        drawn_B = sample(logits_BxK, key, temperature, top_p)
+        return jnp.take_along_axis(ids_BxK, drawn_B[:, None], axis=-1)[:, 0]
+    logits_BxV = (logits_BxV - logits_BxV.max(-1, keepdims=True)) / temperature
+    probs_BxV = jax.nn.softmax(logits_BxV)
+    ids_1xV = jnp.arange(logits_BxV.shape[-1])[None]
+
+    def draw(scores_BxV: Array) -> tuple[Array, Array]:
+        """Returns the scores of the tokens that are left, and whether any row must draw again."""
+        drawn_Bx1 = jnp.argmax(scores_BxV, axis=-1, keepdims=True)
+        own_Bx1 = jnp.take_along_axis(logits_BxV, drawn_Bx1, axis=-1)
+        likelier_BxV = (logits_BxV > own_Bx1) | ((logits_BxV == own_Bx1) & (ids_1xV < drawn_Bx1))
+        before_Bx1 = jnp.sum(probs_BxV, axis=-1, where=likelier_BxV, keepdims=True)
+        # The likeliest token always stays, even if p rounds to 0.
+        outside_Bx1 = (before_Bx1 >= top_p) & (before_Bx1 > 0)
+        return jnp.where(outside_Bx1 & ~likelier_BxV, -jnp.inf, scores_BxV), outside_Bx1.any()
+
+    first = logits_BxV + jax.random.gumbel(key, logits_BxV.shape), jnp.bool(True)
+    scores_BxV, _ = jax.lax.while_loop(lambda x: x[1], lambda x: draw(x[0]), first)
+    return jnp.argmax(scores_BxV, axis=-1).astype(jnp.int32)

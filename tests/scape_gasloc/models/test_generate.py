@@ -55,10 +55,10 @@ def test_generation_works_in_bfloat16_and_sharded():
 
 def test_sampling_draws_from_the_allowed_tokens_only():
     logits = jnp.log(jnp.array([[0.4, 0.05, 0.3, 0.25]] * 4000))
-    draw = jax.jit(sample)
+    draw = jax.jit(sample, static_argnums=4)
 
     def shares(temperature=1.0, top_k=0, top_p=1.0):
-        tokens = draw(logits, jax.random.key(0), temperature, top_k, top_p)
+        tokens = draw(logits, jax.random.key(0), temperature, top_p, top_k)
         return np.bincount(tokens, minlength=4) / 4000
 
     np.testing.assert_allclose(shares(), [0.4, 0.05, 0.3, 0.25], atol=0.03)
@@ -69,6 +69,20 @@ def test_sampling_draws_from_the_allowed_tokens_only():
     np.testing.assert_allclose(shares(top_p=1e-9), [1, 0, 0, 0])
     squared = np.square([0.4, 0.05, 0.3, 0.25])
     np.testing.assert_allclose(shares(temperature=0.5), squared / squared.sum(), atol=0.03)
+
+
+@pytest.mark.parametrize("top_p", [1e-60, 0.013, 0.51, 0.95, 1.0])
+def test_a_draw_is_that_from_the_sorted_nucleus(top_p):
+    """The logits have many ties, of which the first tokens count as likelier, and tokens that are ruled out."""
+    logits = np.random.default_rng(0).normal(0, 2, (64, 300)).round().astype(np.float32)
+    logits[:, ::7] = -np.inf
+    order = np.argsort(-logits, axis=1, stable=True)
+    probs = np.exp(np.take_along_axis(logits, order, 1), dtype=np.float64)
+    before = (probs.cumsum(1) - probs) / probs.sum(1, keepdims=True)
+    nucleus = np.take_along_axis(before < top_p, order.argsort(1), 1)
+    key = jax.random.key(1)
+    expected = jax.random.categorical(key, np.where(nucleus, logits, -np.inf))
+    np.testing.assert_array_equal(jax.jit(sample)(logits, key, 1.0, top_p), expected)
 
 
 @pytest.mark.long
