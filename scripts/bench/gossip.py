@@ -24,17 +24,12 @@ _DILOCO = "DiLoCo in `int2`"
 # Name -> (graph, payload), the size of a group, and the outer momentum from which the search starts.
 _METHODS = {
     _DILOCO: (("complete", "int2"), 1, 0.9),
-    "GASLoC in groups of 4": (("exponential", "int4"), 4, 0.9),
-    "GASLoC in `int4`": (("random_pairs", "int4"), 1, 0.8),
+    "GASLoC in groups of 4, `exponential`": (("exponential", "int4"), 4, 0.9),
+    "GASLoC in groups of 4, `random_pairs`": (("random_pairs", "int4"), 4, 0.9),
+    "GASLoC in `int4`, `random_pairs`": (("random_pairs", "int4"), 1, 0.8),
 }
-_RATES = (
-    0.008,
-    0.016,
-    0.032,
-    0.064,
-    0.128,
-    0.256,
-)  # times what the outer step lengthens them by; see `Choice`
+# Inner learning rates, times the factor by which the outer step lengthens them; see `Choice`.
+_RATES = (0.008, 0.016, 0.032, 0.064, 0.128, 0.256)
 _START = Choice(0, ("", ""), "adamw", 0.032, momentum=0.8, outer_rate=0.7)
 
 
