@@ -1,4 +1,4 @@
-"""The site builds without a warning and is complete, and the commands of the quickstart work in their order."""
+"""The site builds without a warning and is complete, the trainer accepts its commands, and the quickstart works."""
 
 import re
 import shlex
@@ -11,9 +11,26 @@ import gasloc_jax
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc._shell_commands import NAMES
-from scape_gasloc.config import Config, dotted
+from scape_gasloc.commands import pretrain
+from scape_gasloc.config import Config, _resolver, dotted
+from scape_gasloc.config._unused_settings import harmless_settings, unused_settings
+from scape_gasloc.distributed import take_flags
 from tests.helpers import long
-from tests.test_project import ROOT, commands_of
+from tests.test_project import ROOT, commands_of, text_of
+from tests.test_readme import PAGES
+
+
+def test_every_setting_of_a_documented_run_has_an_effect():
+    """Otherwise the trainer would refuse the command, or warn of it. No model is fetched."""
+    demo = subprocess.check_output(["make", "--dry-run", "demo"], cwd=ROOT, text=True)
+    texts = [demo, *(text_of(page) for page in PAGES if page.name != "CHANGELOG.md")]
+    commands = {x for text in texts for x in re.findall(r"scape-gasloc train (--config [^`#\n]*)", text)}
+    assert len(commands) > 20
+    for command in sorted(x for x in commands if "--help" not in x):
+        *_, words = take_flags(shlex.split(command))
+        request, _ = pretrain._request(pretrain._read_arguments(words))
+        run = _resolver.resolve(request._replace(with_model=lambda config, *_: config))
+        assert not unused_settings(run.config, run.typed) + harmless_settings(run.config, run.typed), command
 
 
 @long
