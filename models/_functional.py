@@ -136,6 +136,9 @@ def loss_fn(config: Config, division: Partitioning | None = None) -> Callable[[P
     gives the total weight of a batch, by which workers and micro-batches are averaged, ``batch_on_host`` checks
     batches in host memory, where such ids are an error, and ``compute_dtype`` names what overlap may hold in bfloat16.
 
+    A batch on GPUs or spread over processes needs ``tokens[:, 1:] != -100`` as its weight. Transformers' ``input_ids``
+    and ``labels`` become ``{"tokens": input_ids, "weight": labels[:, 1:] != -100}``.
+
     division: how the parameters are sharded (see `param_specs`). A mesh with its axes must be set, as inside shard_map.
     """
     sums = loss_sums_fn(config, division)

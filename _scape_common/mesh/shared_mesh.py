@@ -52,6 +52,10 @@ def shared_mesh(
 ) -> SharedMesh:
     """Creates a mesh of any number of workers on the available devices, for `make_train_step` and `make_round`.
 
+    States have the same shapes as with one device per worker. With `together`, or if the loss function uses the workers'
+    axis, it runs under `jax.vmap`, which some operations do not support and which changes the numbers drawn from `rbg`
+    keys. On a CPU, call `keep_heap` first, and set `jax_num_cpu_devices` to the number of cores.
+
     Args:
       shape: workers along each axis, such as {"data": 8}, or {"worker": 4, "data": 2} for four islands of two.
       devices: of this process; the first axis is sharded over them. None takes all, but at most one for each entry of that

@@ -1,6 +1,8 @@
 """Refuses an outer step that drives the workers apart by itself, and finds one that does not.
 
-`_gossip/consensus.py` derives the growth of the consensus distance from a rule's linear recursion.
+`_gossip/consensus.py` derives the growth of the consensus distance from a rule's linear recursion. The check covers
+`nesterov_gossip`, `noloco` and SGD with momentum, and counts the noise of int4 only on the random graphs. A swarm only
+warns.
 """
 
 import contextlib

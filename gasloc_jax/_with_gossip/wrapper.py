@@ -61,6 +61,9 @@ def with_gossip(
       A step with the arguments and results of `step`. `init(*state)` gives every worker the state before the first call, and
       `mean(model)` returns the model to evaluate. After the first call, `print(step)` says what is exchanged.
 
+      Rows, gradients and `loss[None]` among the results are concatenated, with each worker's own. If the step has a
+      worker's batch size written in, integers that follow from the batch are added, and other scalars averaged.
+
     Raises:
       ValueError: `local_steps` is below 1, or not the number that `outer` is defined for.
       TypeError: `step` is not a function, or `outer` is not an optax transformation.

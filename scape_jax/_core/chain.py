@@ -29,6 +29,11 @@ class MasterWeightFns(NamedTuple):
 class Optimizer(optax.GradientTransformationExtraArgs):
     """Extends an optax transformation with metadata about its exchange, which wrapping it with optax discards.
 
+    Inside your own `jax.shard_map` it takes each worker's local gradients, such as those of `loss_and_grads`, and
+    `state_specs` shards its state. `apply` saves the 12 bytes of memory traffic per parameter with which `update` writes
+    and reads an update. With `onebit` or SCAPE's published rule, also pass `level=tx.final_level` after the density
+    warm-up. Otherwise the step chooses the density at run time, and copies buffers to do so.
+
     Attributes:
       apply: (grads, state, params, **extra) -> (new params, new state), update and apply_updates in one; or None.
       wire: (params, num_workers, step) -> WireBytes, by keyword; the closed form for these settings.

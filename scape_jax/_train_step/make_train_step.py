@@ -63,6 +63,8 @@ def make_train_step(
       local_statistics: as for `value_and_grad`.
 
     Each row draws its own random numbers from the model's keys, so a run that resumes from a checkpoint draws the same ones.
+    A masked mean needs no `batch_weight`. With one, a batch without targets has the loss 0, and momentum and decay still
+    act. Transformations before the exchange must be elementwise and linear, and all get the mean loss as `value`.
 
     Returns:
       A TrainStep: `opt_state = step.init(model)`, then `model, opt_state, metrics = step(model, opt_state, batch)`.
