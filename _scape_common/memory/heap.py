@@ -25,6 +25,9 @@ def keep_heap() -> bool:
 
     Call it before anything starts threads: before JAX computes, and before `join_hosts`.
     The resident size then stays somewhat above its peak. Whenever it reaches a new peak, a background thread trims the heap.
+    A step's scratch memory may briefly be held twice. If threads are already running, as in a notebook, blocks above 64 MiB
+    may still be released, unless the process starts with MALLOC_ARENA_MAX=1. Without this function,
+    GLIBC_TUNABLES=glibc.malloc.hugetlb=1 recovers part of the speed and keeps no memory.
 
     Returns:
       Whether it worked; only glibc has these settings.

@@ -12,6 +12,10 @@ Face models by folder or name. --tasks takes lm-eval's names of tasks, groups an
               WinoGrande, BoolQ, WiC, RTE, CB, ReCoRD, WSC, MultiRC, COPA (their data are downloaded by lm-eval)
     stdlib    four small tasks from Python's own library, one of each kind
 
+The table shows one metric of each task, with a row for each filter, and the members of a tag or of a group without a score.
+The mean is over the accuracies, with each task's first filter. --out gets all metrics, and is written after each model. Bits
+per byte are the loss of all tokens over the UTF-8 bytes of their text, in which the token that ends a document has none.
+
 Questions are spread over all devices. Needs: pip install -c constraints.txt -e ".[eval]"
 """
 

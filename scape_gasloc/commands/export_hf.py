@@ -8,7 +8,10 @@ holds config.json, generation_config.json, model.safetensors and the tokenizer's
 
     transformers.AutoModelForCausalLM.from_pretrained("exported"), transformers.AutoTokenizer.from_pretrained("exported")
 
-A fine-tuned model keeps its chat template, stop tokens and sampling settings.
+A fine-tuned model keeps its chat template, stop tokens and sampling settings. A model that was trained from scratch on plain
+text has its end token as both bos_token and eos_token, and its tokenizer adds nothing to a prompt, unless the text was
+prepared with --first-token. tokenizer.json is that of the training, though for some models transformers 5 replaces parts of
+it and cuts a few texts differently. A run of version 0.1.0 takes the tokenizer of its token files, or --tokenizer.
 """
 
 import dataclasses
@@ -41,7 +44,7 @@ class Settings:
     run: Annotated[Path, tyro.conf.Positional]
     """Folder of the run, on a disk or in a bucket, or RUN/checkpoints/STEP for an earlier checkpoint."""
     out: Path
-    """Folder for the model, also in a bucket; files of a model that is already there are replaced."""
+    """Folder for the model, also in a bucket. It replaces an earlier export of the same run, but no other model."""
     worker: int | None = None
     """Take this worker's parameters from a run in rounds, counted from 0. The default is the mean of all workers."""
     dtype: Literal["float32", "bfloat16"] = "float32"

@@ -7,7 +7,11 @@
 
 It takes the --config, --config-file, --resume and settings of scape-gasloc train, and plans the run that train makes of them
 on GPUs. No weights are fetched or allocated: bytes come from formulas, and times from a simulation. The speed of a worker is
-measured (--tokens-per-sec, --step-secs) or estimated from a data sheet.
+measured (--tokens-per-sec, --step-secs) or estimated from a data sheet. Exchanges inside a node are not counted. A GB is
+10^9 bytes, and most cards have up to 7 percent more.
+
+The steps to the dense loss come from runs of small models. One bit takes the factor of whitened onebit, and SCAPE has
+factors by density and length. Other sparse methods take that of its published rule, whitened, at density 0.1.
 
 Exit codes: 0 done; 2 wrong settings; 130 after Ctrl-C.
 """

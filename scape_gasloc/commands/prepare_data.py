@@ -6,13 +6,27 @@
     scape-gasloc prepare --source openwebtext --tokenizer gpt2 --out data/openwebtext
     scape-gasloc prepare --source chats.jsonl --tokenizer HuggingFaceTB/SmolLM2-135M-Instruct --out data/chats
     scape-gasloc prepare --source nanoGPT/data/openwebtext --tokenizer gpt2 --out data/converted
-    scape-gasloc train --config demo --data.source data/notes --model.vocab_size 257
+    scape-gasloc train --config demo --data.source data/notes
 
 After Ctrl-C, a kill or a crash, the same command resumes and repeats a few seconds of work at most. The files have the
 same bytes as without a break, with any number of --workers. Input that is no text is replaced or left out, counted, and
 reported with file and line. The folder then holds train.tokens and validation.tokens, the starts of their documents
 (.documents), the tokenizer (for transformers and scape_gasloc.data.tokenizer.get_tokenizer), and manifest.json with
-everything that is needed to make the same files again.
+everything that is needed to make the same files again. Chats add .prompts, which mark the tokens that the loss leaves out.
+
+JSON may have one record per line, an array, objects that span lines, records inside an object of up to 1 GB, or the columns
+that pandas writes. A .json file must be valid as a whole. Tables may have comma, semicolon, tab or pipe separators, quotes
+and title lines, and their header is the row that names --column. A .txt that holds a table or JSON with that column is read
+as such, unless you give --separator. Line endings of text files become \\n. The command fails if it skips more than it
+reads.
+
+The words train, valid and test count in the names of files and folders, in a column "split" and in the keys of a JSON
+object. dev and eval stand in for valid. Among books and source code, a word counts only as the whole name or beside a
+training file.
+
+Other trainers' token files keep every id, and their own split even if only the train file is named. A test file serves for
+validation if nothing else does. Documents are those of Megatron's index, or else end at the end-of-text token or begin at
+the tokenizer's first token. A .bin without a header that was cut short cannot be told from an intact one.
 """
 
 import signal

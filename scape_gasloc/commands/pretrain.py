@@ -12,6 +12,7 @@ listed below, override both. The results go to a new folder in runs/.
 Ctrl-C or SIGTERM saves a checkpoint after the current step and ends the run; a second one ends it at once. --resume FOLDER
 resumes a run from its newest checkpoint with its saved settings, and --resume alone resumes the newest run. --resume
 FOLDER/checkpoints/STEP rewinds it to that step. With another --run.folder, it goes on there and FOLDER stays as it is.
+A resume also looks for a relative --data.source in the folders above the run.
 --run.folder, --resume and --data.source also take s3://BUCKET/NAME and gs://BUCKET/NAME.
 
 To train on several machines, start the same command on each. They need not share a disk. Under srun and mpirun

@@ -50,7 +50,7 @@ class Settings:
     once: bool = False
     """Print the table once, also in a terminal."""
     export: Path | None = None
-    """Folder for the mean model; files of a model that is already there are replaced."""
+    """Folder for the mean model. It replaces an earlier export from the same address, but no other model."""
     dtype: Literal["float32", "bfloat16"] = "float32"
     """Type of the exported numbers."""
     tokenizer: str = ""

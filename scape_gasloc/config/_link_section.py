@@ -9,7 +9,13 @@ from scape_gasloc.launch._bandwidth import parse_bandwidth, parse_latency
 
 @dataclasses.dataclass(frozen=True)
 class LinkConfig(Settings):
-    """Describes the links over which the run's time is simulated. Training itself is neither changed nor delayed."""
+    """Describes the links over which the run's time is simulated. Training itself is neither changed nor delayed.
+
+    A worker's compute time is its share of the measured time, without compilation, evaluations and checkpoints. An
+    exchange among all workers is a ring that starts after the step, and only outer.delay and optimizer.overlap hide it.
+    In gossip a worker waits only for its peers. Links inside an island are free, and outer.adapt ignores simulated links.
+    Set the link from the first step on. After a resume, all workers start from the slowest one's clock.
+    """
 
     section: ClassVar[str] = "link"
 

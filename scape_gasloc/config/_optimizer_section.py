@@ -33,7 +33,8 @@ class OptimizerConfig(Settings):
     b1: float = 0.9
     """Decay of the first moment."""
     b2: float = 0.95
-    """Decay of the second moment. For distributed_lion it is the decay of the momentum, which its paper sets to 0.99."""
+    """Decay of the second moment. For distributed_lion it is the decay of the momentum, which its paper sets to 0.99.
+    Its short runs do better with b1 0.5 and b2 0.9."""
     eps: float = 1e-8
     """Added to the root of the second moment."""
     weight_decay: float = 0.1

@@ -182,7 +182,8 @@ class MeshConfig(Settings):
     """Which devices to use. auto uses what JAX finds."""
     workers_per_device: int = 0
     """Number of workers on each device. With 1, a CPU gets a virtual device for each worker. With 0, workers share devices
-    only if there are more workers than devices."""
+    only if there are more workers than devices. A small model without rounds takes a single CPU device if cores are short.
+    A resumed run keeps its number of virtual devices, so that its rounding stays the same."""
     together: bool | None = None
     """Compute the gradients of a device's workers at once instead of one after another. That is faster for small models, but
     holds all their activations. By default it is on for small models on a CPU, except in rounds."""
@@ -223,7 +224,11 @@ class MeshConfig(Settings):
 
 @dataclasses.dataclass(frozen=True)
 class EvalConfig(Settings):
-    """Schedules validation during the run. The loss is always measured at the end."""
+    """Schedules validation during the run. The loss is always measured at the end.
+
+    Runs that differ only in accumulation or layout are validated on the same tokens. A mixture also logs
+    validation_loss/NAME for each source, which doubles the time of an evaluation.
+    """
 
     section: ClassVar[str] = "eval"
 
