@@ -13,7 +13,7 @@ from jax import lax
 from pallas_kernels._dispatch import on_gpu
 from pallas_kernels.compact import in_turn, is_computed
 
-_MIN_REPEATS = 16  # of pieces whose size an earlier one has
+_MIN_REPEATS = 2  # of pieces whose size an earlier one has
 
 
 def share_trace(fn: Callable[..., Any]) -> Callable[..., Any]:
