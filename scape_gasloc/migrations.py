@@ -1,7 +1,17 @@
 """Turns the JSON that any release has stored into today's. Other modules see only that.
 
 Each function is pure, and its document's reader calls it, so the file stays as it is. To change a format, raise its
-number, and add a step for lower numbers.
+number, and add a step for lower numbers. Files that early runs lack are handled where they are read.
+tests/scape_gasloc/checkpoint/test_released.py resumes runs of every release.
+
+Nothing can migrate the libraries' states, which users restore themselves. So the modules that define states stay where they
+are, `Unpickler` finds the classes of older pickles, and these parts of the layout stay as they were stored:
+
+    scape_jax/_core/layout.py, matrices.py    which leaves are dense (`goes_by_name`, `is_unclear`)
+    scape_jax/_core/state_layout.py           the conversion of a leaf that was dense and is now compressed
+    scape_jax/_scape/state.py                 unused fields; migration.py beside it converts the layouts that are gone
+    scape_jax/_compress/layout.py             an unused vector
+    gasloc_jax/_with_gossip/state_args.py     the place of an `nnx.Rngs`
 """
 
 from collections.abc import Mapping

@@ -220,7 +220,18 @@ def compress_step(
         Z    = 0.8 Z + M^T A / |M|^2                a power iteration on the replicated mean, which costs no traffic
         Y    = 0.8 Y + (M - A V^T) B / |M|^2
 
-    docs/algorithms.md describes what `compress` adds for the first step, for weak rows and for non-finite gradients.
+    The library adds these details:
+
+    - Z and Y start from zero with a small random probe, and are updated in the first 16 steps and then in every fourth.
+    - An entry's step size is the product of its row's and its column's one-byte scales, and minimizes the squared error. An
+      unbiased one would raise Adam's second moment. A weak block in otherwise strong rows and columns gets their noise.
+    - An owner does not quantize its own blocks, so their slot in its residual holds the error of the all-gather.
+    - If the low-rank term at least doubles the norm of a row or column on every worker, its mean is 0, it stays in the
+      residual, and it leaves the subspace. This keeps unused rows exactly 0, and protects weak ones when others suddenly
+      grow. A row that suddenly shrinks keeps noise of its earlier size for tens of steps.
+    - A gradient whose norm exceeds eight times its recent peak drops the residual, which would drown the next gradients.
+    - Float32 is kept for vectors, the norm scales and biases of up to 128 stacked layers, and matrices with fewer than 256
+      entries or a side below 8. Stacked layers are separate matrices, and so are the shards of a worker's devices.
 
     Args:
       e, g: (W, m, n), where W divides m and n. e is 0 at first.

@@ -7,6 +7,13 @@
 Each row trains in runs/CONFIG/ROW, and all further flags are settings of `scape-gasloc train`. Repeating the command
 resumes unfinished rows, and skips those that are finished or in Slurm's queue. The exit code is 1 if a row failed, and 2 if
 the command was refused and nothing was started.
+
+A setting cannot override what defines a row, such as DAdam's single local step. A folder that holds a run with other
+settings is refused, except for those of logging, checkpoints, accumulation and the like. A row that fails does not stop the
+others, and is reported at the end, or under Slurm when you repeat the command. This trial takes a few minutes on a CPU:
+
+    python scripts/reproduce.py --config gasloc134m --out runs/trial --model.preset tiny --model.vocab_size 257 \\
+        --data.source stdlib --data.global_batch 8 --data.length 16 --run.steps 60
 """
 
 import argparse

@@ -1,6 +1,17 @@
 """Splits a function of the global batch over workers and micro-batches, so that its results stay the same.
 
-docs/architecture.md explains the rule. The function is traced at two batch sizes (`tracing`), and the traces are merged into
-a graph that knows where the rows are (`builder`). A `plan` says when each reduction over rows is completed, and each worker
-runs the graph on its rows (`evaluator`). `loss` is the entry point.
+1. The function is traced with its backward pass, at two batch sizes (`tracing`). A value has rows if its two shapes differ.
+2. An operation that takes rows and gives none is a reduction over rows. Each worker computes it on its own rows, and a sum
+   or a maximum over the workers completes it. Inside a user's `shard_map`, a `psum` over the workers is such a reduction.
+3. Operations on rows take the global form of every value, so that `len(x)` and a count are those of the whole batch. Only
+   indices into the rows, and the group sizes of `ragged_dot`, are local.
+4. Random bits with rows fold in the worker and the micro-batch.
+5. Whatever else brings different rows together is refused. The order of the rows is followed for that, so that sorting
+   tokens by expert and restoring them is allowed.
+
+A loss that has `batch_weight`, collectives of its own, or a fixed divisor under `pmap` says itself how the workers share it.
+Each then computes it on its own rows, and the results are averaged.
+
+`builder` merges the traces into a graph that knows where the rows are. A `plan` says when each reduction is completed, and
+each worker runs the graph on its rows (`evaluator`). `loss` is the entry point.
 """
