@@ -1,5 +1,6 @@
 # Trains llama500m on eight pods with a GPU each. Replace IMAGE and CLAIM, a volume that all pods share.
 # First make their secret: kubectl create secret generic llama --from-literal=secret="$(head -c 32 /dev/urandom | base64)"
+# Kubernetes can wait up to six minutes before it restarts a pod, which is why --start-timeout is raised.
 apiVersion: v1
 kind: Service
 metadata: {name: workers}

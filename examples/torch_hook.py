@@ -40,6 +40,7 @@ class CompressState:
       bits: 1, 2 or 4, for each entry of the remainder.
       group: the process group of the DDP model. In a subgroup, every rank is a worker.
       node: by default the host's name. If there are several nodes, each is one worker, whose first rank sends for it.
+        The groups for nodes inherit the timeout of `group`, and only one communicates at a time, as NCCL requires.
       compiled: whether to use torch.compile. If that fails, the hook warns and runs eagerly.
       overlap: whether to exchange during the backward pass, alike on all ranks. Only the last bucket then completes the
         futures, so a step hangs if a wrapping hook waits for one, or with DDP's `skip_all_reduce_unused_params`.

@@ -21,8 +21,8 @@ JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID. They wait for eac
 default. With --processes 1 each process trains on its own.
 
 The exit code is 0 when the run is done, 1 if too many steps were skipped or the final loss is not finite, 2 for wrong
-settings or missing memory or data, 74 if the run's folder cannot be written, 75 if a process was lost or hung (resume the
-run), 130 after Ctrl-C, 141 if the output is a closed pipe and 143 after SIGTERM.
+settings, missing memory or data, replicas that disagree or a folder in use, 74 if the run's folder cannot be written, 75 if
+a process was lost or hung (resume the run), 130 after Ctrl-C, 141 if the output is a closed pipe and 143 after SIGTERM.
 """
 
 import argparse

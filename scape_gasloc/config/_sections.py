@@ -294,7 +294,8 @@ class LogConfig(Settings):
     tensorboard: bool = True
     """Write TensorBoard files next to metrics.jsonl."""
     trackers: tuple[str, ...] = ()
-    """Also send the metrics to these trackers: wandb, or MODULE:FUNCTION for a user-defined one."""
+    """Also send the metrics to these trackers: wandb, or MODULE:FUNCTION for a user-defined one. That function gets the
+    run's folder and settings, and returns an object with write(step, metrics) and close()."""
 
     def check(self) -> None:
         self._require_min(1, every="1 writes a record for each step.")

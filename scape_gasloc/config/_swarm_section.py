@@ -21,6 +21,9 @@ class SwarmConfig(Settings):
     """Trains with other runs, which join and leave at any time (docs/swarm.md). `join` or `listen` turns this on.
 
     The run with all its workers is one member. data.global_batch is its local batch, and run.steps counts the swarm's steps.
+    A member waits if its proposal is more than max_age rounds late, or if it has no other peer. A wait of more than an hour
+    counts as a hang, unless run.hang_secs is longer. Payloads in int2 and int1 are refused: they carry differences rather
+    than parameters, so a member that missed one would never recover.
     """
 
     section: ClassVar[str] = "swarm"

@@ -3,7 +3,9 @@
 #
 #     sbatch scripts/slurm/llama500m.sbatch [--optimizer.weight_decay 0.05 ...]
 #
-# from the repository's folder, on a file system that all nodes see.
+# from the repository's folder, on a file system that all nodes see. The variables DATA, CONFIG, OUT, PYTHON and PLATFORM
+# override the defaults, and --resume FOLDER continues an earlier job's run. The job logs to NAME-JOB.log where you called
+# sbatch, and gives up after ten requeues in a row without a new checkpoint.
 #SBATCH --job-name=llama500m
 #SBATCH --nodes=8
 #SBATCH --ntasks-per-node=1
