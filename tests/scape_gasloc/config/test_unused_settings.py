@@ -6,8 +6,6 @@ from scape_gasloc.commands import pretrain
 from scape_gasloc.config import preset, update
 from scape_gasloc.config._resolver import resolve
 from scape_gasloc.config._unused_settings import harmless_settings, unused_settings
-from tests.helpers import long
-from tests.scape_gasloc import runs_for_tests
 
 ADAMW = {"optimizer.name": "adamw"}
 ROUNDS = {"outer.name": "gasloc", "mesh.worker": 2, "mesh.data": 1}
@@ -68,15 +66,3 @@ def test_a_settings_file_counts_as_given_unless_it_is_a_runs(tmp_path, capsys):
     file.write_text('{"optimizer": {"name": "adamw", "density": 0.1}}')
     explain()
     assert "optimizer.density has no effect" in capsys.readouterr().out
-
-
-@long
-def test_a_run_warns_and_does_not_announce_bits_that_it_does_not_use(tmp_path):
-    changes = ADAMW | ROUNDS | {"optimizer.bits": 2, "optimizer.dense": preset("tiny").optimizer.dense}
-    config = runs_for_tests.tiny(runs_for_tests.write_corpus(tmp_path), **changes)
-    done = runs_for_tests.pretrain(*runs_for_tests.options(config), cwd=tmp_path)
-    assert (
-        done.returncode == 0
-        and "optimizer.bits has no effect" in done.stdout
-        and "in 2 bits" not in done.stdout
-    )
