@@ -23,7 +23,7 @@ Codec = Literal["auto", "bitmap", "index"]
 Rule = Literal["compensated", "paper"]
 Score = Callable[[jax.Array, jax.Array], jax.Array]
 
-# The density warm-up of rule="compensated" unless one is given. docs/reproduce.md has what shorter ones cost.
+# The density warm-up of rule="compensated" unless one is given.
 COMPENSATED_WARMUP_STEPS = 800
 # Selection keeps an offset in the lowest bits of a float32 score, which must leave it some precision.
 _MIN_WINDOW_DENSITY = 2**-16

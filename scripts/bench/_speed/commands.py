@@ -27,12 +27,12 @@ _COMMANDS = {
     "`prepare`": r"prepare --source text.txt --separator \n\n\n --tokenizer train:1024 --out tokens",
     "`train` for two steps, with a save": _TRAIN,
     "`train --resume` for one, with a restore": "train --resume run --run.steps 3",
-    "`evaluate`": "evaluate run --tokens tokens --most-tokens 4096",
+    "`evaluate`": "evaluate run --tokens tokens/validation.tokens --most-tokens 4096",
     "`generate`": "generate run --tokens 16",
     "`export`": "export run --out exported",
     "`import`": "import exported",
     "`compare`": "compare run --out plot.png",
-    "`plan`": "plan --config llama500m --model.n_layers {layers}",
+    "`plan`": "plan --config llama500m --bandwidth 10gbit --model.n_layers {layers}",
 }
 _LIBRARY = pathlib.Path(sysconfig.get_path("stdlib"))
 _DECODERS = {"small": (4, 256, 8000), "large": (10, 512, 49152)}  # layers, width, vocabulary
