@@ -25,7 +25,6 @@ _DILOCO = "DiLoCo in `int2`"
 _METHODS = {
     _DILOCO: (("complete", "int2"), 1, 0.9),
     "GASLoC in groups of 4, `exponential`": (("exponential", "int4"), 4, 0.9),
-    "GASLoC in groups of 4, `random_pairs`": (("random_pairs", "int4"), 4, 0.9),
     "GASLoC in `int4`, `random_pairs`": (("random_pairs", "int4"), 1, 0.8),
 }
 # Inner learning rates, times the factor by which the outer step lengthens them; see `Choice`.

@@ -12,8 +12,6 @@ import tempfile
 from collections.abc import Iterator
 from typing import Any
 
-import jax
-
 from scape_gasloc import models
 from scripts.bench._speed.steps import cpu_secs
 
@@ -66,7 +64,7 @@ def _sampling(size: str) -> dict[str, Any]:
     config = models.LlamaConfig(
         vocab_size=vocabulary, n_layers=layers, width=width, ff_width=3 * width, n_heads=8, max_length=128
     )
-    params = models.init_params(config, jax.random.key(0))
+    params = models.init_params(config, 0)
 
     def secs(*sampling: Any) -> float:
         tokens = functools.partial(models.generate, config, params, [[1]], 64, models.Sampling(*sampling))
