@@ -165,6 +165,9 @@ class Checkpoints:
 
         def copy() -> None:
             copy_history(files, aside, sys.maxsize)
+            # Without a later checkpoint the undo needs this one, which the run is going to prune.
+            if self._store.committed_steps()[-1:] == [step]:
+                open_store(aside / CHECKPOINT_FOLDER).copy_in(self.folder / str(step), step)
             write_whole(aside / CONFIG_FILE, (files / CONFIG_FILE).read_bytes())
 
         aside = run / _REWOUND_FOLDER / (number := from_first(name_folder))

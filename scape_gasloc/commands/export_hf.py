@@ -30,8 +30,10 @@ from scape_gasloc._files import Place, names_below, place, write_whole
 from scape_gasloc.commands._cli import run
 from scape_gasloc.data import _hf_metadata
 from scape_gasloc.evaluate import trained
+from scape_gasloc.report import metrics
 from scape_gasloc.report.progress import amount
 
+_OF_A_MODEL = ("config.json", ".safetensors")
 _MARK = ".exported-from"
 
 
@@ -58,11 +60,17 @@ def main(settings: Settings) -> None:
         raise ValueError(
             f"{place(settings.run)} is in Hugging Face format already. Name the folder of a run to export."
         )
-    source = str(trained._run_and_step(settings.run)[0].absolute())
+    source = _identify(trained._run_and_step(settings.run)[0])
     check_out(settings.out, "--out", source)
     share_one_arena()  # so that the reading threads reuse each other's memory
     model = trained.load(settings.run, worker=settings.worker, tokenizer=settings.tokenizer)
     write(model, settings.out, settings.dtype, source)
+
+
+def _identify(run: Place) -> str:
+    """Returns a run's place and its first record, whose timings tell it from an earlier run of that name."""
+    first = next(metrics._stream_records(run), None)
+    return f"{run.resolve() if isinstance(run, Path) else run} {first}"
 
 
 def check_out(out: Place, flag: str, source: str) -> None:
@@ -74,7 +82,7 @@ def check_out(out: Place, flag: str, source: str) -> None:
         raise ValueError(f"{flag} must be a folder, but {out} is a file. Name another.")
     is_earlier_export = (out / _MARK).is_file() and (out / _MARK).read_bytes() == _digest(source)
     if not is_earlier_export and any(
-        name.endswith(".safetensors") for name in names_below(out) if "/" not in name
+        name.endswith(_OF_A_MODEL) for name in names_below(out) if "/" not in name
     ):
         raise ValueError(
             f"{flag} {out} holds another model, which would be lost. Name a new folder, or remove it."

@@ -27,6 +27,7 @@ a process was lost or hung (resume the run), 130 after Ctrl-C, 141 if the output
 
 import argparse
 import contextlib
+import dataclasses
 import functools
 import json
 import os
@@ -76,7 +77,7 @@ from scape_gasloc.train._gloo_warmup import connect
 from scape_gasloc.train._nodes import node_rule
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
-from scape_gasloc.train.continuation import continuation
+from scape_gasloc.train.continuation import continuation, describe_rates
 from scape_gasloc.train.summary import worse_warning
 
 _NEWEST = "newest"
@@ -162,7 +163,14 @@ def _start_devices(
 def _continue_from(run: Place, step: int | None, config: settings.Config) -> dict[str, Any]:
     """Returns the settings that follow from checkpoint `step`, by default the newest."""
     saved = runs.saved_config(run, step)
-    return continuation(saved[0], config, saved[1]) if saved else {}
+    if saved is None:
+        return {}
+    before, step = saved
+    derived = continuation(before, config, step)
+    now = settings.update(config, derived)
+    if (now.schedule, now.run.steps) != (before.schedule, before.run.steps):
+        print(describe_rates(now, step), flush=True)
+    return derived
 
 
 def _build_or_suggest(config: settings.Config, arguments: list[str], may_suggest: bool) -> Setup:
@@ -309,13 +317,20 @@ def _request(
         if arguments.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
         folder = runs.latest() if resume == _NEWEST else trained._run_and_step(resume)[0]
-        stored = stored or runs.load_config(folder)
+        stored = stored or _settings_to_resume(folder, arguments.checkpoint_step)
     start, with_model = stored or arguments.config or "demo", functools.cache(_finetuning.with_model)
     without_flags = _resolver.Request(start, arguments.file, flags={}, with_model=with_model)
     flags = _parse_or_show_help(arguments.flags, without_flags)
     if stored and folder:
         _refuse_other_parameters({**arguments.file.values, **flags}, stored, folder)
     return without_flags._replace(flags=flags), folder
+
+
+def _settings_to_resume(run: Place, step: int | None) -> settings.Config:
+    """Returns a run's newest settings. A named checkpoint keeps its own schedule, since a later one did not lead there."""
+    newest = runs.load_config(run)
+    saved = runs.saved_config(run, step) if step is not None else None
+    return dataclasses.replace(newest, schedule=saved[0].schedule) if saved else newest
 
 
 def _parse_or_show_help(words: list[str], base: _resolver.Request) -> dict[str, Any]:

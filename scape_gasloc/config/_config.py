@@ -180,7 +180,8 @@ class Config(Settings):
 
     @property
     def _density_warmup_steps(self) -> int:
-        if self.optimizer._compensates and not self.optimizer.density_warmup_fraction:
+        follows_switch = self.optimizer.name == "scape" and self.optimizer.switched_at
+        if (self.optimizer._compensates or follows_switch) and not self.optimizer.density_warmup_fraction:
             # A short run reaches its density too.
             return min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - self.optimizer.switched_at, 0) // 2)
         return round(self.optimizer.density_warmup_fraction * self.run.steps)

@@ -141,6 +141,8 @@ class ScheduleConfig(Settings):
     """Fraction of the peak from which the warm-up starts."""
     resumed: tuple[float, ...] = ()
     """The trainer sets this when a resume changes the schedule: the step, its rate, and the steps of a warm-up from it."""
+    restarted: tuple[int, ...] = ()
+    """The trainer sets this when a resume switches the optimizer: the step, and the steps of the rate's new warm-up."""
 
     def check(self) -> None:
         peak, end = self.learning_rate, self.end_learning_rate
@@ -155,6 +157,7 @@ class ScheduleConfig(Settings):
             )
         self._require_fractions("warmup_fraction", "decay_fraction", "warmup_from")
         require(len(self.resumed) in (0, 3), "schedule.resumed is set by the trainer. Leave it out.")
+        require(len(self.restarted) in (0, 2), "schedule.restarted is set by the trainer. Leave it out.")
         self._require_min(0, start_step="0 begins with the run.")
         require(
             self.end_step == 0 or self.end_step > max(0, self.start_step),

@@ -11,7 +11,7 @@ from scape_gasloc.config._optimizers import names_taking
 from scape_gasloc.config._outer_section import _ALL_TO_ALL, FEW_BITS, WITHOUT_STEP
 from scape_gasloc.config._unmatched_patterns import idle_words
 
-OF_A_RESUME = ("optimizer.switched_at", "schedule.resumed")
+OF_A_RESUME = ("optimizer.switched_at", "schedule.resumed", "schedule.restarted")
 Rule = tuple[str, str]  # a dotted setting or a whole section, and why it has no effect
 # Setting -> an argument that exactly those optimizers have which use it.
 _ARGUMENTS = {
@@ -105,6 +105,8 @@ def _of_run(config: Config) -> Iterator[Rule]:
     schedule = config.schedule
     for key in OF_A_RESUME:
         yield key, "since the trainer sets it"
+    if not config.checkpoint.every:
+        yield "checkpoint.keep_every", "with checkpoint.every 0, which saves only at the end"
     if not config.swarm.is_on:
         yield "swarm", "without swarm.join or swarm.listen"
     if schedule.name != "wsd":

@@ -181,10 +181,7 @@ class BatchLoader(Closing, Iterator[Batch]):
         keys, since = _file_keys(now), state["order"]["since"]
         cursors = {key: Cursor(*x) for key, x in state["order"]["files"].items()}
         if saved != now:  # The new order starts where the old one has got to in each file.
-            old, shares = [cursors[key] for key in _file_keys(saved)], saved.get("shares", [1.0])
-            old_order = Order([0] * len(old), shares, saved["global_batch"], 0, 0, old, since)
-            cursors.update(zip(_file_keys(saved), old_order.cursors_before(step), strict=True))
-            since = step
+            cursors, since = _cursors_reached(state), step
         fresh = new_cursors(self._sizes, now["global_batch"], now["seed"] + since)
         files = zip(keys, fresh, self._sizes, strict=True)
         kept = [cursors.pop(key, cursor).with_size(size) for key, cursor, size in files]
@@ -196,8 +193,12 @@ class BatchLoader(Closing, Iterator[Batch]):
         """Continues after the position of another run, if that has read some of these windows in this order."""
         saved, now = state["data"], self._identity
         is_same_order = all(saved.get(name) == now.get(name) for name in ("length", "seed", "shuffle_near"))
-        if is_same_order and state["order"]["files"].keys() & _file_keys(now):
+        if not is_same_order:
+            return
+        if state["order"]["files"].keys() & _file_keys(now):
             self._go_on_from(state, ("global_batch", "shares", "checksum", "count"), skip)
+        else:  # A stage after this one may return to that run's files.
+            self._dropped = _cursors_reached(state)
 
     def _move(self, batches: int) -> None:
         """Moves by a number of batches. Before the start of the present order, it goes on from the epoch's end."""
@@ -212,6 +213,15 @@ class BatchLoader(Closing, Iterator[Batch]):
     def close(self) -> None:
         """Ends the threads. The loader cannot be read afterwards."""
         self._batches.close()
+
+
+def _cursors_reached(state: dict[str, Any]) -> dict[str, Cursor]:
+    """Returns how far a saved position is in each file that has been read, by the file's key."""
+    saved, order = state["data"], state["order"]
+    cursors, keys = {key: Cursor(*x) for key, x in order["files"].items()}, _file_keys(saved)
+    old, shares = [cursors[key] for key in keys], saved.get("shares", [1.0])
+    old_order = Order([0] * len(old), shares, saved["global_batch"], 0, 0, old, order["since"])
+    return cursors | dict(zip(keys, old_order.cursors_before(state["step"]), strict=True))
 
 
 def _file_keys(identity: dict[str, Any]) -> list[str]:

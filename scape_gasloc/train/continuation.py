@@ -3,58 +3,70 @@
 They follow from the checkpoint's settings and the new ones alone, so a repeated command or a rewind derives them again.
 """
 
+import dataclasses
 import math
 from typing import Any
 
-from scape_gasloc.config import Config, dotted, update
+import numpy as np
+
+from scape_gasloc.config import Config, update
 from scape_gasloc.config._config import restarts_optimizer
 from scape_gasloc.train.schedules import make_schedule, warmup_steps
 
-_SWITCH, _RESUMED = "optimizer.switched_at", "schedule.resumed"
-_RATES = {"schedule.learning_rate", "schedule.end_learning_rate"}
+_SWITCH, _RESUMED, _RESTARTED = "optimizer.switched_at", "schedule.resumed", "schedule.restarted"
 _MIN_CHANGE = 0.01  # smaller changes of the rate, relative to it, need no transition
 _MIN_WARMUP = 100  # steps; a schedule may have no warm-up of its own
-_RESTART_FROM = 0.1  # of the rate. A new optimizer's first steps are its longest, and its warm-up hides them.
 
 
 def continuation(before: Config, now: Config, step: int) -> dict[str, Any]:
     """Returns the derived settings of a run that goes on with `now` from checkpoint `step`, which `before` saved."""
-    restarts = restarts_optimizer(before, now)
-    resumed = _transition(before, update(now, {_RESUMED: ()}), step)
-    if restarts:
-        rate = _rate(update(now, {_RESUMED: resumed}), step)
-        resumed = step, _RESTART_FROM * rate, _warmup_length(now, step)
-    return {_SWITCH: step if restarts else before.optimizer.switched_at, _RESUMED: resumed}
+    switch = {_SWITCH: before.optimizer.switched_at, _RESTARTED: before.schedule.restarted}
+    if restarts_optimizer(before, now):
+        switch = {_SWITCH: step, _RESTARTED: (step, _warmup_length(now, step))}
+    # A new optimizer's warm-up is a factor on whatever schedule the run has, so the transition does not see it.
+    before, now = update(before, {_RESTARTED: ()}), update(now, {_RESTARTED: (), _RESUMED: ()})
+    return switch | {_RESUMED: _transition(before, now, step)}
+
+
+def describe_rates(config: Config, step: int) -> str:
+    """Says how the learning rate goes on after `step`."""
+    counts = np.linspace(step, max(step, config.run.steps - 1), 1000).round()
+    rates = np.asarray(make_schedule(config.schedule, config.run.steps)(counts))
+    rise = f", rises to {rates.max():.2g}," if rates.max() > (1 + _MIN_CHANGE) * rates[0] else ""
+    return f"The learning rate goes on at {rates[0]:.2g}{rise} and ends at {rates[-1]:.2g}."
 
 
 def _transition(before: Config, now: Config, step: int) -> tuple[float, ...]:
     """Returns `schedule.resumed`: the step, the rate to start from, and the steps of a warm-up or 0."""
-    old, new = dotted(before), dotted(now)
-    changed = {key for key in old if key.startswith(("schedule.", "run.steps")) and old[key] != new[key]}
-    peak_ratio = now.schedule.learning_rate / before.schedule.learning_rate
-    if changed <= {*_RATES, _RESUMED}:  # An earlier transition goes on, in proportion to the peak.
-        if not before.schedule.resumed:
-            return ()
-        since, rate, warmup = before.schedule.resumed
-        return since, peak_ratio * rate, warmup
-    rate = _rate(before, step)
-    # A rate that comes with the new schedule is the one that the user wants.
-    if peak_ratio != 1 or math.isclose(rate, _rate(now, step), rel_tol=_MIN_CHANGE):
+    if now.schedule.learning_rate != before.schedule.learning_rate:  # which is the one that the user wants
         return ()
-    return step, rate, 0 if _only_decays(before, now, step) else _warmup_length(now, step)
+    if (now.schedule, now.run.steps) == (dataclasses.replace(before.schedule, resumed=()), before.run.steps):
+        return before.schedule.resumed
+    rate = _rate(before, step)
+    if math.isclose(rate, _rate(now, step), rel_tol=_MIN_CHANGE):
+        return ()
+    if _only_decays(before, now, step):
+        return step, rate, 0
+    return step, rate, _rest_of_warmup(now, step) or _warmup_length(now, step)
+
+
+def _rest_of_warmup(config: Config, step: int) -> int:
+    """Returns how many steps of the schedule's own warm-up come after `step`."""
+    first, last = config.schedule.start_step, config.schedule.end_step or config.run.steps
+    return max(0, first + warmup_steps(config.schedule, last - first) - step)
 
 
 def _only_decays(before: Config, now: Config, step: int) -> bool:
     """Returns whether the rest of the run is a cooldown, whose rate must never rise, rather than an extension."""
     schedule, last = now.schedule, now.schedule.end_step or now.run.steps
-    length = last - schedule.start_step
-    if step < schedule.start_step + warmup_steps(schedule, length):
+    if _rest_of_warmup(now, step):
         return False
     if step + 1 >= last or _rate(now, step) <= schedule.end_learning_rate:  # no decay is left to scale
         return False
     is_longer = last > (before.schedule.end_step or before.run.steps)
     has_room = _rate(before, step) > (1 + _MIN_CHANGE) * schedule.end_learning_rate
-    return not is_longer or (schedule.name != before.schedule.name and has_room)
+    is_cooling = before.schedule.resumed[2:] == (0,)
+    return not is_longer or (has_room and (is_cooling or schedule.name != before.schedule.name))
 
 
 def _warmup_length(config: Config, step: int) -> int:

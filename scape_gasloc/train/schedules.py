@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from scape_gasloc.config import ScheduleConfig
 
 Schedule = Callable[[Any], Any]
+_RESTART_FROM = 0.1  # of the rate
 _TINY = 1e-30  # avoids 0 / 0 if the end rate was raised to the peak
 
 
@@ -56,7 +57,18 @@ def make_schedule(config: ScheduleConfig, steps: int) -> Schedule:
             rate = jnp.where(update < warmup, low + (peak - low) * jnp.maximum(update, 0) / warmup, rate)
         return rate.astype(jnp.float32)
 
-    return _resumed(planned, end, *config.resumed) if config.resumed else planned
+    schedule = _resumed(planned, end, *config.resumed) if config.resumed else planned
+    return _restarted(schedule, *config.restarted) if config.restarted else schedule
+
+
+def _restarted(schedule: Schedule, step: int, warmup: int) -> Schedule:
+    """Returns `schedule` with a warm-up after `step`, which hides that a new optimizer's first steps are its longest."""
+
+    def warmed_up(count):
+        progress = jnp.clip((jnp.asarray(count, jnp.float32) - step) / warmup, 0, 1)
+        return schedule(count) * (_RESTART_FROM + (1 - _RESTART_FROM) * progress)
+
+    return warmed_up
 
 
 def _resumed(planned: Schedule, end: float, step: float, rate: float, warmup: float) -> Schedule:

@@ -67,7 +67,7 @@ def _sampling(size: str) -> dict[str, Any]:
     params = models.init_params(config, 0)
 
     def secs(*sampling: Any) -> float:
-        tokens = functools.partial(models.generate, config, params, [[1]], 64, models.Sampling(*sampling))
+        tokens = functools.partial(models.generate, config, params, [[1]], 24, models.Sampling(*sampling))
         return cpu_secs(lambda: list(tokens()))
 
     _, *ratios = (secs(0.8, 0, 0.95) / secs() for _ in range(6))  # the first has compiled

@@ -84,6 +84,25 @@ def test_a_rewind_skips_batches_and_deletes_nothing(run):
     train("--resume", run, "--data.skip_batches", 1, "--run.steps", 6, code=2)
 
 
+def test_a_rewind_to_the_newest_checkpoint_can_be_undone(run):
+    before = series(run)
+    shutil.rmtree(run / "checkpoints/6")  # as if it was killed before that save
+    train("--resume", run / "checkpoints/4", "--data.skip_batches", 3)
+    shutil.rmtree(run / "checkpoints/4")  # as pruning does
+    train("--resume", run / "rewound/1", "--run.folder", "undone")
+    assert series(run.parent / "undone") == before != series(run)
+
+
+def test_a_named_checkpoint_keeps_its_schedule(run):
+    stored = json.loads((run / "config.json").read_text())
+    rate, stored["schedule"]["learning_rate"] = stored["schedule"]["learning_rate"], 0.5
+    (run / "config.json").write_text(json.dumps(stored))
+    rates = [
+        pretrain.parse(["--resume", str(x)])[0].schedule.learning_rate for x in (run, run / "checkpoints/2")
+    ]
+    assert rates == [0.5, rate]
+
+
 @pytest.mark.parametrize("stage", ["copy_in", "save_config"])
 def test_a_branch_that_was_killed_is_no_run_and_is_made_again(run, tmp_path, monkeypatch, stage):
     def killed(*_):
@@ -175,6 +194,7 @@ def test_a_switch_to_scape_keeps_the_momentum_and_warms_up_from_there(run):
     assert moment.any() and state.opt_state.count == 0
     densities = [state.method.bytes_sent(step, 1).line["density"] for step in (7, 17, 27, 46)]
     assert 1 == densities[0] > densities[1] > densities[2] == densities[3]
+    assert settings.update(config, {"optimizer.rule": "paper"})._density_warmup_end == 26
     assert setup.schedule(6) < 0.2 * setup.schedule(26)
     stored = json.loads((run / "config.json").read_text())
     stored["optimizer"]["b2"] = 0.999
@@ -275,7 +295,8 @@ def test_no_sequence_of_a_source_is_repeated_or_skipped_whatever_changes(tmp_pat
     assert counts.max() > 1 and (np.ptp(counts, axis=1) <= 1).all()
 
 
-def test_a_file_that_is_dropped_and_added_again_keeps_its_epochs(tmp_path):
+@pytest.mark.parametrize("in_stages", [False, True])
+def test_a_file_that_is_dropped_and_added_again_keeps_its_epochs(tmp_path, in_stages):
     for name, first in (("a", 0), ("b", 200)):
         write_tokens(tmp_path / name, [np.arange(first, first + 108)], 400, "test")
     state, seen = None, []
@@ -283,7 +304,9 @@ def test_a_file_that_is_dropped_and_added_again_keeps_its_epochs(tmp_path):
         with make_loader(
             open_tokens(tmp_path / name), global_batch=7 if steps == 2 else 10, length=1, seed=0
         ) as loader:
-            if state and steps < 21:
+            if state and steps < 21 and in_stages:
+                loader._go_on_after(state, 0)
+            elif state and steps < 21:
                 loader._go_on_from(state, ("checksum", "global_batch"))
             seen.append([next(loader)["tokens"].tolist() for _ in range(steps)])
             state = loader.get_state()

@@ -160,6 +160,14 @@ def test_an_export_replaces_only_its_own_earlier_one(run, tmp_path):
     other = shutil.copytree(run[0], tmp_path / "other")
     with pytest.raises(ValueError, match="holds another model"):
         export_hf.main(export_hf.Settings(run=other, out=tmp_path / "out"))
+    for spelling in (other, other / "../other"):
+        export_hf.main(export_hf.Settings(run=spelling, out=tmp_path / "second"))
+    (other / "metrics.jsonl").write_text('{"step": 1, "loss": 5.0}\n')  # a new run under the old name
+    (tmp_path / "pytorch").mkdir()
+    (tmp_path / "pytorch/config.json").write_text("{}")
+    for out in ("second", "pytorch"):
+        with pytest.raises(ValueError, match="holds another model"):
+            export_hf.main(export_hf.Settings(run=other, out=tmp_path / out))
 
 
 def test_folders_that_hold_no_model_are_refused(run, exported, tmp_path):

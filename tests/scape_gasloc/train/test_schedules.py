@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from scape_gasloc.config import ScheduleConfig, preset, update
-from scape_gasloc.train.continuation import continuation
+from scape_gasloc.train.continuation import continuation, describe_rates
 from scape_gasloc.train.schedules import make_schedule
 
 
@@ -103,7 +103,8 @@ def test_an_extension_warms_up_from_the_checkpoints_rate(step, changes):
 def test_a_transition_outlasts_resumes_and_yields_to_a_given_rate():
     cooling, rates, _ = resumed(RUN, 700, {"schedule.name": "wsd"})
     assert resumed(cooling, 750, {})[0] == cooling
-    np.testing.assert_allclose(resumed(cooling, 750, {"schedule.learning_rate": 0.5})[1][0], 0.5, rtol=1e-5)
+    lowered = resumed(cooling, 750, {"schedule.learning_rate": 0.2})[0]
+    assert make_schedule(lowered.schedule, 1000)(750) == pytest.approx(0.2)
     assert (
         resumed(RUN, 700, {"schedule.name": "wsd", "schedule.learning_rate": 0.4})[0].schedule.resumed == ()
     )
@@ -111,6 +112,29 @@ def test_a_transition_outlasts_resumes_and_yields_to_a_given_rate():
     # After skipped steps, the optimizer's count is behind the checkpoint's step.
     schedule = make_schedule(cooling.schedule, 1000)
     assert schedule(690) == schedule(700) and rates[0] == pytest.approx(1)
+
+
+@pytest.mark.parametrize("changes", [{"run.steps": 1100}, {"schedule.end_learning_rate": 0.0}], ids=str)
+def test_a_changed_cooldown_goes_on_falling(changes):
+    rates = resumed(resumed(RUN, 700, {"schedule.name": "wsd"})[0], 900, changes)[1]
+    assert rates[0] == pytest.approx(1, rel=0.011) and (np.diff(rates) <= 1e-6).all()
+
+
+@pytest.mark.parametrize("is_one_command", [False, True])
+def test_a_new_optimizer_warms_up_to_the_cooldown(is_one_command):
+    cooldown, switch = {"schedule.name": "wsd"}, {"optimizer.name": "adamw"}
+    cooling, expected, _ = resumed(RUN, 600, cooldown)
+    now, rates, _ = resumed(RUN, 600, cooldown | switch) if is_one_command else resumed(cooling, 600, switch)
+    np.testing.assert_allclose(rates, expected * np.minimum(0.1 + 0.009 * np.arange(400), 1), rtol=1e-5)
+    assert resumed(now, 650, {})[0] == now
+
+
+def test_a_schedule_that_starts_again_reaches_its_peak_after_its_own_warmup():
+    now = resumed(
+        RUN, 600, {"run.steps": 1200, "schedule.start_step": 600, "schedule.warmup_fraction": 0.01}
+    )[0]
+    assert make_schedule(now.schedule, 1200)(606) == pytest.approx(1, rel=1e-3)
+    assert describe_rates(now, 600) == "The learning rate goes on at 0.47, rises to 1, and ends at 0.1."
 
 
 def test_traced_count_gives_the_same_bits():
