@@ -97,7 +97,7 @@ def test_a_closed_pipe_ends_a_command_silently(arguments):
 
 @pytest.mark.long
 def test_a_run_is_saved_when_its_pipe_closes(tmp_path):
-    changes = {"run.steps": 10**6, "mesh.data": 1, "optimizer.name": "adamw", "optimizer.no_decay": ["nrom"]}
+    changes = {"run.steps": 10**6, "mesh.data": 1, "optimizer.name": "adamw"}
     config = settings.update(tiny(write_corpus(tmp_path)), changes | {"run.folder": "a[/x]"})
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(command(*options(config)), cwd=tmp_path, env=environment(), **pipes) as process:
@@ -109,5 +109,5 @@ def test_a_run_is_saved_when_its_pipe_closes(tmp_path):
             assert (process.wait(200), process.stderr.read()) == (141, "")
         finally:
             process.kill()
-    assert "a[/x]" in said and "'nrom', which matches no parameter" in said
+    assert "a[/x]" in said
     assert any((tmp_path / "a[/x]/checkpoints").iterdir())

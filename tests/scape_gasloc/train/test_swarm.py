@@ -160,7 +160,10 @@ def test_a_joiners_rate_is_the_swarms_and_rises_at_first(byte_corpus):
 def test_alone_it_is_an_ordinary_run_and_resumes_as_one(byte_corpus, tmp_path, monkeypatch, inside):
     monkeypatch.setenv(PASSWORD_VARIABLE, PASSWORD)
     common = inside | {"schedule__end_step": 10, "schedule__warmup_fraction": 0.3}
-    trained(member(byte_corpus, run__steps=6, **common), tmp_path / "member")
+    short = common | {"run__steps": 6}
+    if inside.get("optimizer__name") == "scape":  # so that both lengths warm the density up in three steps
+        common["optimizer__density_warmup_fraction"] = 0.3
+    trained(member(byte_corpus, **short), tmp_path / "member")
     assert PASSWORD not in (tmp_path / "member/config.json").read_text()
     assert "<h2>Swarm</h2>" in (tmp_path / "member/report.html").read_text()
     trained(rounds(byte_corpus, **common), tmp_path / "member", resume=True)
