@@ -122,16 +122,14 @@ def _word_offsets(
 ) -> list[jax.Array]:
     """Returns, for each leaf, the number of kept entries before each word of its mask."""
     k = layouts[0].count_kept(density)[0]
-    return _split_offsets_by_leaf(layouts, k, word_starts(_concatenate_mask_rows(masks, layouts), k))
+    return _split_offsets_by_leaf(layouts, word_starts(_concatenate_mask_rows(masks, layouts), k))
 
 
-def _split_offsets_by_leaf(layouts: Sequence[LeafLayout], k: int, starts: jax.Array) -> list[jax.Array]:
-    """Splits a group's word offsets by leaf, and counts each leaf's from 0. Every row before it has kept `k` entries."""
-    by_leaf, rows_before = [], 0
-    for lay, rows in zip(layouts, split_rows(starts, [lay.rows for lay in layouts]), strict=True):
-        by_leaf.append((rows - rows_before * k).reshape(-1)[: lay.mask_words])
-        rows_before += lay.rows
-    return by_leaf
+def _split_offsets_by_leaf(layouts: Sequence[LeafLayout], starts: jax.Array) -> list[jax.Array]:
+    """Splits a group's word offsets by leaf, and counts each leaf's from 0."""
+    by_leaf = zip(layouts, split_rows(starts, [lay.rows for lay in layouts]), strict=True)
+    # The first offset is known, but as a constant it would give each leaf a kernel of its own.
+    return [(rows - rows[0, 0]).reshape(-1)[: lay.mask_words] for lay, rows in by_leaf]
 
 
 def _indices_and_offsets(
@@ -142,7 +140,7 @@ def _indices_and_offsets(
     starts = word_starts(words, k)
     columns = split_rows(row_indices(words, k, starts), [lay.rows for lay in layouts])
     at = [flat_positions(x, lay, density) for x, lay in zip(columns, layouts, strict=True)]
-    return at, _split_offsets_by_leaf(layouts, k, starts)
+    return at, _split_offsets_by_leaf(layouts, starts)
 
 
 def delay_mask(turn: jax.Array, kept: LeafMask, layout: LeafLayout) -> LeafMask:

@@ -3,7 +3,7 @@
     python scripts/bench/speed.py --out runs/speed
     python scripts/bench/speed.py --parts Linen --sizes small --methods compress --out runs/try
 
-Times are CPU seconds, so a busy machine matters little. Four CPU devices are the workers, with 512 tokens each. A command
+Times are CPU seconds, and need an idle machine. Four CPU devices are the workers, with 512 tokens each. A command
 resumes where it was stopped. H100 needs `make gpu-compile`, but no GPU.
 """
 

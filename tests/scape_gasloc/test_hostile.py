@@ -44,6 +44,7 @@ _HOOKS = "torch.distributed.algorithms.ddp_comm_hooks"
 EXCEPTIONS = {
     ("scape_gasloc/launch/_cell_worker.py", "eval"),
     ("scape_gasloc/launch/_cell_worker.py", "exec"),
+    ("scape_gasloc/launch/_cell_worker.py", "cloudpickle"),  # values between a notebook and its own workers
     ("pallas_kernels/_compat.py", "exec"),
     # For users' own pickles. We open none with it.
     ("_scape_common/pickles.py", "pickle"),
