@@ -25,12 +25,14 @@ _ENDLESS = 1_000_000  # steps of a run whose end is decided later
 
 
 # The length of the run is not known at its start, so nothing may depend on it: no schedule, and no picked outer step.
+# A density warm-up of 0 would mean the default, which is shorter in a short run.
 _COMMON = (
     "--config tiny --run.folder run --run.hang_secs 5 --schedule.name constant --schedule.warmup_fraction 0 "
-    "--optimizer.density_warmup_fraction 0 --eval.every 0 --log.tensorboard False --checkpoint.keep 3"
+    "--eval.every 0 --log.tensorboard False --checkpoint.keep 3"
 )
 _METHODS = {
-    "scape": "--mesh.data {} --mesh.worker 1 --optimizer.block_size 256 --log.every 1",
+    "scape": "--mesh.data {} --mesh.worker 1 --optimizer.block_size 256 --optimizer.density_warmup_fraction 1e-9 "
+    "--log.every 1",
     "rounds": "--mesh.worker {} --mesh.data 1 --optimizer.name adams --outer.name gasloc --outer.local_steps 2 "
     "--outer.momentum 0.9 --log.every 2",
 }
