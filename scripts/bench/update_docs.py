@@ -48,6 +48,12 @@ def _memory() -> Iterator[Row]:
     return (row for row in rows if re.match(r"llama500m|llama1p8b|gasloc\d", row["configuration or model"]))
 
 
+def _speed() -> Iterator[Row]:
+    columns = "leaves", "method", "tracing and compiling", "step", "peak memory"
+    rows = read("speed/tables.json")["steps"]
+    return ({name: row[name] for name in columns} for row in rows if row["interface"] == "Linen")
+
+
 def _torch_hook() -> Iterator[Row]:
     cases = read("peers.json")["hook"]
     before, dense, ours = (cases["distilgpt2"][x] for x in ("before", "dense", "compress"))
@@ -138,6 +144,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "curves": _stored_table("curves", "curves"),
     "race_adamw": _race_with_adamw,
     "race_long": _stored_table("race_long", "long"),
+    "speed": _speed,
     "torch_hook": _torch_hook,
     "memory": _memory,
     "largest": _stored_table(".", "largest", "memory.json"),

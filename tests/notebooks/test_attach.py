@@ -213,7 +213,9 @@ def train_as_in_the_notebook(group):
     """Returns each worker's loss after three steps of SCAPE, with the notebook's setup cells and a smaller model."""
     cells = json.loads((ROOT / "notebooks/multi_host.ipynb").read_text())["cells"]
     source = "\n".join("".join(x["source"][1:]) for x in cells if x["source"][0] == "%%workers setup\n")
-    for old, new in (("800, 16, 32", "3, 2, 8"), ("n_layers=2", "n_layers=1"), ("0, 128)", "0, 2)")):
+    smaller = ("800, 16, 32", "3, 2, 8"), ("n_layers=2", "n_layers=1"), ("0, 128)", "0, 2)")
+    with_kernels = "scape(schedule,", "scape(schedule, rule='paper',"
+    for old, new in (*smaller, with_kernels):
         assert old in source
         source = source.replace(old, new)
     group.run(f"shared = 'runs'\n{source}")

@@ -1,4 +1,7 @@
-"""Reading, verifying and resizing a checkpoint costs a host no more if the run has many workers."""
+"""Reading, verifying and resizing a checkpoint costs a host no more if the run has many workers.
+
+For up to 64 workers, a resize takes at most 64 bytes per parameter and device, and an export four times the model's size.
+"""
 
 import math
 import subprocess
