@@ -64,7 +64,7 @@ demo: $(VENV)/.installed-test
 	$(DEMO_TRAIN) --mesh.data 4 $(DEMO_SCAPE) --run.folder $(DEMO_FOLDER)/scape
 	$(DEMO_TRAIN) $(DEMO_GASLOC) --optimizer.name adams --run.folder $(DEMO_FOLDER)/gasloc
 	@echo
-	@echo "With three seeds and Python 3.11's library as the text, the validation loss minus the dense run's was:"
+	@echo "With three seeds on Python 3.11, the validation loss minus the dense run's was:"
 	@echo "  compress  -0.011 to +0.023"
 	@echo "  scape     -0.031 to +0.018"
 	@echo "  gasloc    +0.032 to +0.090"

@@ -225,7 +225,8 @@ def _jit_decoding_fns(config: Config, greedy: bool, top_k: int) -> tuple[Any, An
         logits_BxV = merge(config, params).logits(last_BxD[:, None])[:, 0]
         if greedy:
             return jnp.argmax(logits_BxV, axis=-1).astype(jnp.int32)
-        return sample(logits_BxV, key, *settings, top_k)
+        temperature, top_p = settings
+        return sample(logits_BxV, key, temperature, top_p, top_k)
 
     @functools.partial(jax.jit, donate_argnums=1)
     def step(
