@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.typing import PyTree
+from pallas_kernels._shared_code import split
 
 # Leaves with fewer entries are concatenated, since their messages would be dominated by latency.
 SMALL = 1 << 16
@@ -92,7 +93,7 @@ def pack(tree: PyTree) -> tuple[list[jax.Array], Callable[[list[jax.Array]], Any
     def unpack(buffers: list[jax.Array]) -> Any:
         pieces: dict[int, jax.Array] = {}
         for buffer, sizes in zip(buffers, groups, strict=True):
-            pieces.update(zip(sizes, lax.split(buffer, list(sizes.values())), strict=True))
+            pieces.update(zip(sizes, split(buffer, list(sizes.values())), strict=True))
         return treedef.unflatten([pieces[i].reshape(x.shape) for i, x in enumerate(leaves)])
 
     return [lax.concatenate([leaves[i].reshape(-1) for i in sizes], 0) for sizes in groups], unpack

@@ -26,6 +26,7 @@ from jax import lax
 from _scape_common.typing import PyTree, Scalar
 from gasloc_jax._gossip.graphs import hash32, seeded_permutation
 from gasloc_jax._gossip.payload import Payload
+from pallas_kernels._shared_code import split
 from pallas_kernels.compact.reference import materialize
 from pallas_kernels.few_bits import hadamard
 
@@ -199,11 +200,11 @@ def unrotate(rotated: Rotated, like: PyTree, round: Scalar) -> Any:
     """Inverts `rotate`, to a float32 pytree with the shapes of `like`."""
     (leaves, treedef), signs = jax.tree.flatten(like), random_signs(round)
     small = [i for i, x in enumerate(leaves) if x.size < SMALL]
-    pieces = dict(zip(small, lax.split(rotated.small, [leaves[i].size for i in small] or [0]), strict=False))
+    pieces = dict(zip(small, split(rotated.small, [leaves[i].size for i in small] or [0]), strict=False))
     for bundle, chunks in zip(_bundles(leaves), rotated.chunks, strict=True):
         counts = [chunk_shape(leaves[i].size)[0] for i in bundle]
         pieces.update(
-            zip(bundle, lax.split(_transform(chunks) * signs[None, : chunks.shape[1]], counts), strict=True)
+            zip(bundle, split(_transform(chunks) * signs[None, : chunks.shape[1]], counts), strict=True)
         )
     return treedef.unflatten(pieces[i].reshape(-1)[: x.size].reshape(x.shape) for i, x in enumerate(leaves))
 

@@ -54,10 +54,19 @@ def reset_if_nonfinite(
     """Returns (parameters, other state, 1 if they were reset), given that state's backups from the start of the round."""
     bad, (leaves, treedef) = any_nonfinite(params), jax.tree.flatten(state)
     moments = [x if old is None else None for x, old in zip(leaves, backups, strict=True)]
-    # A loop of 0 or 1 iterations leaves big buffers where they are, which a conditional does not promise.
-    drop = lambda _, carry: (anchor, jax.tree.map(_zero_where_nonfinite, carry[1]))  # noqa: E731
-    params, moments = lax.fori_loop(0, bad, drop, (params, moments))
-    # Outside that loop, XLA sees that frozen weights need no copy.
+
+    def drop(params: Params, moments: list[Any]) -> tuple[Params, list[Any]]:
+        return anchor, jax.tree.map(_zero_where_nonfinite, moments)
+
+    # A loop of 0 or 1 iterations leaves big buffers where they are, which a conditional does not promise on a GPU. For a
+    # CPU, XLA would compile the whole loop as one kernel, in a time that is quadratic in the leaves.
+    params, moments = lax.platform_dependent(
+        params,
+        moments,
+        cpu=lambda *kept: lax.cond(bad > 0, drop, lambda *x: x, *kept),
+        default=lambda *kept: lax.fori_loop(0, bad, lambda _, x: drop(*x), kept),
+    )
+    # Out here, XLA sees that frozen weights need no copy.
     leaves = [
         moment if old is None else jnp.where(bad > 0, old, x)
         for x, old, moment in zip(leaves, backups, moments, strict=True)

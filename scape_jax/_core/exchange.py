@@ -17,12 +17,12 @@ from jax.typing import DTypeLike
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.replica import Parts
 from _scape_common.typing import Grads, OptState, Params
+from pallas_kernels._shared_code import split
 from scape_jax._core import collectives
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_positive_or_none
 from scape_jax._core.norms import clip_factor, sum_of_squares
 from scape_jax._core.overlap import Overlap
-from scape_jax._core.shared_code import split
 from scape_jax._core.state_layout import check_local_state, match_leaves
 from scape_jax._core.varying import AxisName, mark_replicated
 

@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.typing import PyTree
+from pallas_kernels._shared_code import split
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import (
     in_turn,
@@ -25,7 +26,6 @@ from pallas_kernels.compact import (
     word_starts,
 )
 from scape_jax._core.layout import LeafLayout, group_leaves
-from scape_jax._core.shared_code import split
 
 
 @functools.partial(jax.tree_util.register_dataclass, data_fields=("words", "at", "starts"), meta_fields=())

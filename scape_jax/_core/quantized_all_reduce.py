@@ -9,10 +9,10 @@ from jax import lax
 
 from _scape_common.typing import PyTree
 from pallas_kernels._compress.codes import pad_axis
+from pallas_kernels._shared_code import split
 from scape_jax._core import collectives
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
-from scape_jax._core.shared_code import split
 from scape_jax._core.varying import AxisName
 
 

@@ -20,6 +20,7 @@ from _scape_common.arrays.finite import nonfinite_flag
 from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import partitioning_obstacle
 from pallas_kernels._dispatch import on_gpu
+from pallas_kernels._shared_code import share_trace
 from pallas_kernels.apply_pass import Scalars, apply_pass, coefficients
 from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import moment_pass, select_moment
@@ -27,7 +28,6 @@ from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, pack_control, unpack_control
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.norms import sum_of_squares
-from scape_jax._core.shared_code import share_trace
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape import backend_xla
 from scape_jax._scape.masks import gather_packed

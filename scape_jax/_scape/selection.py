@@ -8,13 +8,13 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from pallas_kernels._shared_code import share_trace
 from pallas_kernels.bits import pack
 from pallas_kernels.compact import is_computed
 from pallas_kernels.select import select
 from scape_jax._core import collectives
 from scape_jax._core.layout import LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import split_rows
-from scape_jax._core.shared_code import share_trace
 from scape_jax._scape.types import Leaf, LeafResult, Step
 
 

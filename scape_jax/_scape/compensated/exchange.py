@@ -12,11 +12,11 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.typing import Params
+from pallas_kernels._shared_code import split
 from pallas_kernels.bits.reference import num_words
 from scape_jax._core import collectives
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.quantized_all_reduce import Payload, all_reduce, shard_rows
-from scape_jax._core.shared_code import split
 from scape_jax._core.wire import CONTROL_BYTES, LOCAL_NORM_BYTES, WireBytes, step_bytes, wire_bytes
 from scape_jax._scape.compensated import codec, masters
 from scape_jax._scape.compensated.windows import (

@@ -29,11 +29,11 @@ import optax
 from jax import lax
 
 from _scape_common.typing import Grads, OptState, Scalar
+from pallas_kernels._shared_code import share_trace
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, Gradients, StepStats, all_reduce_mean
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.leaf_mask import LeafMask, split_rows
-from scape_jax._core.shared_code import share_trace
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape.checksum import Checksum, compute_checksum
