@@ -66,7 +66,9 @@ def test_the_page_leads_to_an_export_also_after_the_first_disk_is_lost(tmp_path)
     for host in pair.hosts:
         export = [sys.executable, "-m", "scape_gasloc", "export", *two_machines.commands("export")[0]]
         subprocess.run(export, cwd=host.home, env=environment(), check=True)
-    exports = [{x.name: x.read_bytes() for x in (host.home / "exported").iterdir()} for host in pair.hosts]
+    exports = [
+        {x.name: x.read_bytes() for x in (host.home / "exported").glob("[!.]*")} for host in pair.hosts
+    ]
     assert "model.safetensors" in exports[0] and exports[0] == exports[1]
 
 
