@@ -22,7 +22,7 @@ GASLOC += " --optimizer.name adamw"
 RUNS = {
     "FSDP": (
         4,
-        "--mesh.fsdp 2 --optimizer.block_size 1024 --optimizer.codec index",
+        "--mesh.fsdp 2 --optimizer.rule paper --optimizer.block_size 1024 --optimizer.codec index",
         SCAPE | {"index_rows", "mask_rows"},
     ),
     "tensor parallelism with overlap": (4, f"--mesh.tensor 2 {TWO_BITS} --optimizer.overlap True", COMPRESS),
@@ -33,7 +33,11 @@ RUNS = {
         ONEBIT,
     ),
     "sharded SCAPE": (2, "--optimizer.sharded True", set()),
-    "SCAPE with offload": (2, "--optimizer.offload on --optimizer.implementation triton", SCAPE),
+    "SCAPE with offload": (
+        2,
+        "--optimizer.rule paper --optimizer.offload on --optimizer.implementation triton",
+        SCAPE,
+    ),
     "GASLoC with delay": (4, f"{GASLOC} --mesh.worker 4 --outer.delay 1", set()),
     "GASLoC in int4": (
         4,
