@@ -1,7 +1,7 @@
 """Lets groups of one shape share their code, so that compile time grows slowly with the number of layers.
 
 The small arrays of G such groups have a leading axis G, and their large ones are in lists. A loop would compile faster
-still, but stacking the large arrays for it makes the update a third slower.
+still, but stacking the large arrays for it makes the update a third slower, and a GPU's peak memory a fifth higher.
 """
 
 from collections.abc import Callable, Sequence
