@@ -49,7 +49,7 @@ RUNS = {
     "GASLoC in groups": (
         4,
         "--outer.name gasloc --outer.local_steps 1 --outer.group_size 2 --optimizer.name adamw "
-        "--mesh.data 1 --mesh.worker 4",
+        "--mesh.data 1 --mesh.worker 4 --outer.measure False",
         set(),
     ),
     "GASLoC with offload": (
