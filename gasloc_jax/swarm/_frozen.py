@@ -7,7 +7,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Var
+from jax.extend.core import Jaxpr, Var
 
 from _scape_common.adapters.flatten import is_nnx_variable, nnx
 from _scape_common.adapters.model_state import is_key, is_raw_key
@@ -38,15 +38,24 @@ def frozen_checksums(
         return candidate_weights(inner) + candidate_weights(local_step.step(params, inner, batch)[1])
 
     jaxpr, weights = jax.make_jaxpr(before_and_after)(inner).jaxpr, candidate_weights(inner)
-    sources: dict[Any, Any] = {x: x for x in jaxpr.invars}
+    sources = _source_inputs(jaxpr)
+    before, after = sources[: len(weights)], sources[len(weights) :]
+    frozen = [x[0] for x, old, new in zip(weights, before, after, strict=True) if new == old]
+    # A scalar may be a member's seed or counter.
+    return [_checksum(x)[None] for x in frozen if x.ndim and not is_raw_key(x)]
+
+
+def _source_inputs(jaxpr: Jaxpr) -> list[int | None]:
+    """Returns for each result the index of the input that it is but for its shape, or None if it is computed."""
+    sources: dict[Any, int | None] = {x: i for i, x in enumerate(jaxpr.invars)}
     source_of = lambda x: sources.get(x) if isinstance(x, Var) else None  # noqa: E731
     for eqn in jaxpr.eqns:
         if eqn.primitive.name in _RESHAPES:
             sources[eqn.outvars[0]] = source_of(eqn.invars[0])
-    before, after = jaxpr.outvars[: len(weights)], jaxpr.outvars[len(weights) :]
-    frozen = [x[0] for x, old, new in zip(weights, before, after, strict=True) if source_of(new) is old]
-    # A scalar may be a member's seed or counter.
-    return [_checksum(x)[None] for x in frozen if x.ndim and not is_raw_key(x)]
+        elif eqn.primitive.name == "jit":
+            for x, i in zip(eqn.outvars, _source_inputs(eqn.params["jaxpr"].jaxpr), strict=True):
+                sources[x] = None if i is None else source_of(eqn.invars[i])
+    return [source_of(x) for x in jaxpr.outvars]
 
 
 def _checksum(x: jax.Array) -> jax.Array:

@@ -58,7 +58,7 @@ from scape_gasloc.commands._swarm_advice import swarm_commands
 from scape_gasloc.config import _resolver
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._resolution import Resolution
-from scape_gasloc.config._unused_settings import harmless_settings, unused_settings
+from scape_gasloc.config._unused_settings import OF_A_RESUME, harmless_settings, unused_settings
 from scape_gasloc.config.presets import _PAPER_RECIPES, PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
 from scape_gasloc.distributed._host_collectives import from_first, is_first
@@ -282,8 +282,10 @@ def _facts_to_compare(
 ) -> dict[str, object]:
     """Returns what this process compares with the others when it joins them. A host without the run has no `config`."""
     resume = {"--resume": resumed is not None, "the step of --resume": arguments.checkpoint_step}
-    if config:
-        return settings.dotted(config) | resume
+    if (
+        config
+    ):  # Process 0 derives the settings of a resume anew, whatever an earlier start has left on each disk.
+        return {key: x for key, x in settings.dotted(config).items() if key not in OF_A_RESUME} | resume
     is_branch = any(flag.startswith("--run.folder") for flag in arguments.flags)
     return {NO_SETTINGS: True, **({} if is_branch else {"run.folder": resumed}), **resume}
 

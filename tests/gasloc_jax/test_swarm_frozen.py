@@ -32,8 +32,7 @@ def start(member, name, base, seed=0):
     )
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("joiner_is_first", [False, True])
+@pytest.mark.parametrize("joiner_is_first", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_the_joiner_with_another_base_is_refused_before_it_is_mixed(member, joiner_is_first):
     ada, bob = start(member, "ada", BASE), start(member, "bob", BASE[::-1])
     ada.sees(bob)
