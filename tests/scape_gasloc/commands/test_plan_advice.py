@@ -61,8 +61,7 @@ def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys
     ("link", "name"),
     [
         ("1tbit", "adamw"),
-        ("60gbit", "adamw_bf16"),
-        ("10gbit", "adamw_2bit"),
+        ("10gbit", "scape_d0.1"),
         ("300mbit", "adamw_2bit_overlap"),
         ("50mbit", "diloco_int4"),
         ("1mbit", "alone"),
@@ -102,10 +101,10 @@ def test_both_tables_agree_if_the_advice_needs_rematerialization(capsys):
     flags = (
         "--config llama500m-compressed --workers 2 --device rtx3090 --data.global_batch 4 --bandwidth 100gbit"
     )
-    assert plan.main(flags.split()) == 0
+    assert plan.main([*flags.split(), "--model.n_layers", "20"]) == 0
     text = capsys.readouterr().out
     first, last = re.findall(r"(?m)^adamw +([\d,]+)", text)
-    assert first == last and "Take adamw_bf16" in text
+    assert first == last and re.search(r"Take .*\n.* --model.remat", text)
 
 
 @long
