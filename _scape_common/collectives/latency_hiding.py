@@ -17,6 +17,8 @@ _WHOLE_EXCHANGE = {
     # It would start a collective only as early as a fast link needs, a few kernels before its result is used.
     "xla_gpu_pgle_profile_file_or_directory_path": str(Path(__file__).with_name("slow_link.pbtxt")),
     "xla_gpu_pgle_accuracy_checker": "PGLE_STRICTNESS_LEVEL_OFF",
+    # This pass concatenates an all-reduce's operands, and XLA then slices the result before the loop.
+    "xla_disable_hlo_passes": "all-reduce-contiguous",
 }
 
 

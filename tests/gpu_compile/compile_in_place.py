@@ -44,7 +44,10 @@ def calls_of_compress() -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
 def main(language: str, capability: str = "") -> None:
     """With a capability, such as 89, it takes the kernels of compress, whose layouts follow the tensor cores."""
     deviceless.record_jax_triton()
-    mesh = Mesh(np.array(deviceless.devices(1)), ("one",))
+    card = deviceless.gpu_compiler.H100.replace(
+        "major: 9 }", f"major: {max(9, int(capability or 0) // 10)} }}"
+    )
+    mesh = Mesh(np.array(deviceless.devices(1, card)), ("one",))
     groups = {block: calls(block, language) for block in BLOCKS}
     if capability:
         groups = {None: calls_of_compress()}

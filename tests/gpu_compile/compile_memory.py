@@ -128,7 +128,9 @@ def picked(config: settings.Config) -> str:
 
 
 def report(way: str, preset: str) -> dict[str, Any]:
-    config = config_of(preset, f"{_SHORT} {WAYS[way]}")
+    """The memory of one of `WAYS`, with SCAPE's published rule as in `llama1p8b`."""
+    rule = "" if "optimizer.name" in WAYS[way] else "--optimizer.rule paper"
+    config = config_of(preset, f"{_SHORT} {WAYS[way]} {rule}")
     return {
         "parameters": models.num_params(config.model.build()),
         **dataclasses.asdict(compiled_memory(config)),

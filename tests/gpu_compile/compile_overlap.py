@@ -47,6 +47,8 @@ def collectives_of(text):
         if op.name.endswith("-start"):
             in_flight[op.label] = [op.source.rpartition("/")[2], sum(map(hlo.shape_bytes, op.operands)), 0]
             found.append(in_flight[op.label])
+        elif op.name == "collective-permute":  # XLA makes one synchronous if nothing runs beside it
+            found.append([op.source.rpartition("/")[2], sum(map(hlo.shape_bytes, op.operands)), 0])
         elif op.name.endswith("-done"):
             del in_flight[op.uses[0]]
         elif op.name == "while" and op.bytes > 1e9:  # it carries the layers

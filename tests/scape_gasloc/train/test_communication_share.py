@@ -35,7 +35,7 @@ def test_the_share_is_measured_in_timed_rounds_and_else_estimated():
             "--optimizer.payload_dtype bfloat16",
             NARROW,
             {},
-            "--optimizer.bits 2 --optimizer.payload_dtype float32",
+            "--optimizer.bits 2 --optimizer.payload_dtype auto",
         ),
         ("--optimizer.bits 2 --mesh.fsdp 2", NARROW, {"wire_bytes": 3e5}, "--optimizer.bits 1"),
         ("--optimizer.bits 2", NARROW, {"wire_bytes": 3e5}, "--optimizer.overlap True"),
