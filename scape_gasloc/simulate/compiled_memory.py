@@ -13,8 +13,8 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from scape_gasloc import _compat, models
 from scape_gasloc import config as settings
-from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.simulate import gpu_compiler
 from scape_gasloc.train._memory import _has_attention_kernel
@@ -77,6 +77,7 @@ def _compiled_memory_stats(config: settings.Config) -> Any:
     if config.optimizer.offload == "off" or count != config.mesh.devices:
         return _compile_step(config, count).memory_analysis()
     # Devices that exist only for the compiler have no host memory, so programs that use it are lowered for CPU devices.
+    _compat.describe_cpus_as_h100s()
     config = _with_kernels(config)
     step = _build_step(config, jax.devices("cpu")[:count])
     return gpu_compiler.compile_lowered(
