@@ -77,6 +77,8 @@ def estimate_memory(
         update_bytes = max(unreused_models * _F32 * parameters, memory.update_bytes - freed)
         memory = dataclasses.replace(memory, update_bytes=update_bytes)
     gaps = _GAPS * (memory.gradients_bytes + memory.update_bytes + memory.activations_bytes)
+    if on_gpu and config.optimizer.sharded:  # XLA plans about this much more for the new working copy
+        gaps += memory.parameters_bytes / 4
     # A swarm member's first device holds three full models, however they are sharded: its proposal, a peer's, and their
     # pull. Narrow messages are smaller, but come with the mean that they are made from. In int4, a peer that is one
     # round late costs a fourth.
