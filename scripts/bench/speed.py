@@ -61,8 +61,9 @@ def _ratio(result: Row, *keys: str) -> str:
 
 def _steps(results: Sequence[Row]) -> Iterator[Row]:
     """Yields each method's figures over AdamW's."""
-    for x in results:
-        if "method" in x:
+    cells = {(x["part"], x["size"], x.get("method")): x for x in results}
+    for cell in itertools.product(_PARTS, CPU_SIZES, _METHODS):
+        if x := cells.get(cell):
             yield {
                 "interface": x["part"],
                 "leaves": CPU_SIZES[x["size"]].leaves,

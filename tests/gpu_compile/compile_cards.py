@@ -29,10 +29,14 @@ CARDS = {
 SHAPES = ("long_rows", "mlp", "mlp_10")
 
 
-def target_of(capability: str) -> str:
-    (kind, shared_bytes), (major, minor) = CARDS[capability], capability.split(".")
+def h100_with(capability: str) -> str:
+    major, minor = capability.split(".")
     target = deviceless.gpu_compiler.H100
-    target = target.replace("capability { major: 9 }", f"capability {{ major: {major} minor: {minor} }}")
+    return target.replace("capability { major: 9 }", f"capability {{ major: {major} minor: {minor} }}")
+
+
+def target_of(capability: str) -> str:
+    (kind, shared_bytes), target = CARDS[capability], h100_with(capability)
     return target.replace("NVIDIA H100 80GB HBM3", kind).replace("optin: 232448", f"optin: {shared_bytes}")
 
 

@@ -18,6 +18,7 @@ from pallas_kernels.apply_pass import arg_specs as apply_specs
 from pallas_kernels.one_bit import arg_specs as bits_specs
 from pallas_kernels.one_bit import gpu
 from tests.gpu_compile import compile_kernels, deviceless
+from tests.gpu_compile.compile_cards import h100_with
 
 BLOCKS = [1 << n for n in range(MIN_BLOCK.bit_length() - 1, MAX_KERNEL_BLOCK.bit_length())]
 
@@ -44,9 +45,7 @@ def calls_of_compress() -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
 def main(language: str, capability: str = "") -> None:
     """With a capability, such as 89, it takes the kernels of compress, whose layouts follow the tensor cores."""
     deviceless.record_jax_triton()
-    card = deviceless.gpu_compiler.H100.replace(
-        "major: 9 }", f"major: {max(9, int(capability or 0) // 10)} }}"
-    )
+    card = h100_with(str(int(capability or 90) / 10))
     mesh = Mesh(np.array(deviceless.devices(1, card)), ("one",))
     groups = {block: calls(block, language) for block in BLOCKS}
     if capability:

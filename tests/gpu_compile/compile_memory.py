@@ -110,6 +110,25 @@ RUNS: dict[tuple[str, str], str] = {
     ("gasloc134m", "8 workers on one GPU"): _SHARED,
 }
 
+_ABOVE_THE_FIT = {
+    "gpt2, T4, so float32": 0.3,
+    "SmolLM2-135M, T4, so float32": 0.2,
+    "Qwen2.5-0.5B, 24 GB": 0.2,
+    "Qwen2.5-0.5B, float32, 24 GB": 0.25,
+    "Qwen2.5-0.5B, 2 workers, recomputing": 0.2,
+    "Qwen3-0.6B, whitened onebit, float32, 32 GB": 0.2,
+    "gpt2-large, 80 GB": 0.2,
+    "TinyLlama-1.1B, Muon, 40 GB": 0.5,
+    "Llama-3.2-1B, onebit, offloaded, 32 GB": 0.25,
+    "Qwen2.5-1.5B, Muon, 80 GB": 0.2,
+    "TinyLlama-1.1B, float32, 40 GB": 0.2,
+    "SmolLM2-1.7B, FSDP 2, 40 GB": 0.2,
+    "Qwen3-1.7B, 80 GB": 0.2,
+    "Qwen3-1.7B, tensor 2, 80 GB": 0.2,
+    "llama1p8b, short batch, adamw": 0.2,
+    "llama1p8b, short batch, adams": 0.25,
+}
+
 
 def config_of(start: str, flags: str) -> settings.Config:
     """The run that `plan` makes of a configuration or a model, and flags."""
@@ -146,6 +165,11 @@ def excess(config: settings.Config, planned: dict[str, Any]) -> float:
     """By which share the estimate is above XLA's plan."""
     estimate = estimate_memory(config, on_gpu=True)
     return estimate.total_bytes / (planned["kept_bytes"] + planned["temporary_bytes"]) - 1
+
+
+def most_excess(run: tuple[str, str]) -> float:
+    """The limit of `excess`. The estimate was fitted to JAX 0.10, which planned more for some runs."""
+    return _ABOVE_THE_FIT.get(name_of(run), 0.15)
 
 
 def name_of(run: tuple[str, str]) -> str:

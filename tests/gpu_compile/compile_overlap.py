@@ -44,11 +44,11 @@ def collectives_of(text):
     """Lists [name in JAX, operand bytes, loops that run while it is in flight] for the collectives outside loops."""
     found, in_flight = [], {}
     for op in hlo.entry_operations(text):
-        if op.name.endswith("-start"):
-            in_flight[op.label] = [op.source.rpartition("/")[2], sum(map(hlo.shape_bytes, op.operands)), 0]
-            found.append(in_flight[op.label])
-        elif op.name == "collective-permute":  # XLA makes one synchronous if nothing runs beside it
+        # XLA makes a permute synchronous if nothing runs beside it.
+        if (starts := op.name.endswith("-start")) or op.name == "collective-permute":
             found.append([op.source.rpartition("/")[2], sum(map(hlo.shape_bytes, op.operands)), 0])
+            if starts:
+                in_flight[op.label] = found[-1]
         elif op.name.endswith("-done"):
             del in_flight[op.uses[0]]
         elif op.name == "while" and op.bytes > 1e9:  # it carries the layers

@@ -77,7 +77,9 @@ def test_eight_workers_fit_on_one_card_as_estimated(compiler, way):
 def test_the_estimate_is_just_above_what_xla_plans_now(compiler, run):
     """The stored plans would not show that the step has changed. On JAX 0.12.1 cuDNN's attention did not compile."""
     config = compile_memory.config_of(run[0], compile_memory.RUNS[run])
-    assert 0 <= compile_memory.excess(config, vars(compiled_memory(config))) <= 0.25
+    assert (
+        0 <= compile_memory.excess(config, vars(compiled_memory(config))) <= compile_memory.most_excess(run)
+    )
 
 
 def test_spice_compiles_with_a_gpu_for_each_worker(compiler):

@@ -311,7 +311,7 @@ def test_the_estimate_is_just_above_what_xla_planned(run):
     config = compile_memory.config_of(run[0], compile_memory.RUNS[run])
     planned = compile_memory.stored()[compile_memory.name_of(run)]
     assert planned["picked"] == compile_memory.picked(config), "run tests.gpu_compile.compile_memory again"
-    assert 0 <= compile_memory.excess(config, planned) <= 0.5
+    assert 0 <= compile_memory.excess(config, planned) <= compile_memory.most_excess(run)
 
 
 @pytest.mark.long
