@@ -1,10 +1,11 @@
-"""Times each method through each interface beside clipped AdamW, and each command, at two sizes.
+"""Times each method through each interface beside clipped AdamW, and each command beside a plain script, at two sizes.
 
     python scripts/bench/speed.py --out runs/speed
     python scripts/bench/speed.py --parts Linen --sizes small --methods compress --out runs/try
 
 Times are CPU seconds, and need an idle machine. Four CPU devices are the workers, with 512 tokens each. A command
-resumes where it was stopped. H100 needs `make gpu-compile`, but no GPU.
+resumes where it was stopped. H100 needs `make gpu-compile`, but no GPU. PyTorch needs `make test-torch`, and compares
+the hook with plain DDP on two ranks. The last tables are the five worst ratios, and what grows faster than its input.
 """
 
 import dataclasses
@@ -22,12 +23,23 @@ from scripts.bench._lib import journal, revisions
 from scripts.bench._lib.common import require_among
 from scripts.bench._lib.processes import ROOT
 from scripts.bench._lib.tables import Row, write_table
+from scripts.bench._speed import hook
+from scripts.bench._speed.hook import PYTORCH
 from scripts.bench._speed.interfaces import BASELINE, BUILDERS, OPTIMIZERS, OUTER
-from scripts.bench._speed.steps import CPU_SIZES, H100
+from scripts.bench._speed.steps import CPU_SIZES, GPU_SIZES, H100
 
 _METHODS = (*OPTIMIZERS, *OUTER)
-_PARTS = (*BUILDERS, H100, "commands")
-_WITHOUT_ROUNDS = ("pmap", H100)
+_PARTS = (*BUILDERS, H100, PYTORCH, "commands", "calls")
+_METHODS_OF = {"pmap": (*OPTIMIZERS,), H100: (*OPTIMIZERS,), PYTORCH: ("compress",)}
+# Each is the sum of these keys of a result.
+_MEASURES = {
+    "tracing": ("trace",),
+    "tracing and compiling": ("trace", "compile"),
+    "step": ("step",),
+    "CPU time": ("secs",),
+    "peak memory": ("peak",),
+    "operations": ("operations",),
+}
 
 
 def _in_new_process(module: str, *arguments: str) -> list[Row]:
@@ -44,19 +56,29 @@ def _in_new_process(module: str, *arguments: str) -> list[Row]:
 def _measure(part: str, size: str, methods: Sequence[str], done: Sequence[Row]) -> list[Row]:
     """Returns the results that `done` lacks. That of a method has the baseline from the same process."""
     done = [x for x in done if (x["part"], x["size"]) == (part, size)]
-    if part == "commands":
-        return [] if done else _in_new_process("commands", size)
-    left_out = {x["method"] for x in done}.union(OUTER if part in _WITHOUT_ROUNDS else ())
-    if not (methods := [x for x in methods if x not in left_out]):
+    if part in ("commands", "calls"):
+        return [] if done else _in_new_process(part, size)
+    methods = [x for x in methods if x in _METHODS_OF.get(part, _METHODS)]
+    if not (methods := [x for x in methods if all(x != result["method"] for result in done)]):
         return []
-    baseline, *results = _in_new_process("steps", part, size, BASELINE, *methods)
+    if part == PYTORCH:
+        baseline, *results = hook.measure(CPU_SIZES[size])
+    else:
+        baseline, *results = _in_new_process("steps", part, size, BASELINE, *methods)
     return [{"method": name, **x, "baseline": baseline} for name, x in zip(methods, results, strict=True)]
 
 
-def _ratio(result: Row, *keys: str) -> str:
-    if keys[0] not in result:
-        return ""
-    return f"{sum(result[key] for key in keys) / sum(result['baseline'][key] for key in keys):.2f}"
+def _ratios(result: Row, other: Row) -> dict[str, float]:
+    """Returns the measures of a result over those of another one."""
+    return {
+        measure: sum(result[key] for key in keys) / sum(other[key] for key in keys)
+        for measure, keys in _MEASURES.items()
+        if keys[0] in result
+    }
+
+
+def _name(result: Row) -> str:
+    return result.get("command") or f"{result['method']}, {result['part']}"
 
 
 def _steps(results: Sequence[Row]) -> Iterator[Row]:
@@ -64,29 +86,65 @@ def _steps(results: Sequence[Row]) -> Iterator[Row]:
     cells = {(x["part"], x["size"], x.get("method")): x for x in results}
     for cell in itertools.product(_PARTS, CPU_SIZES, _METHODS):
         if x := cells.get(cell):
+            ratios = {measure: f"{ratio:.2f}" for measure, ratio in _ratios(x, x["baseline"]).items()}
+            shown = {measure: ratios.get(measure, "") for measure in _MEASURES if measure != "CPU time"}
             yield {
                 "interface": x["part"],
                 "leaves": CPU_SIZES[x["size"]].leaves,
                 "method": x["method"],
-                "tracing": _ratio(x, "trace"),
-                "tracing and compiling": _ratio(x, "trace", "compile"),
-                "step": _ratio(x, "step"),
-                "peak memory": _ratio(x, "peak"),
-                "operations": _ratio(x, "operations"),
-            }
+            } | shown
 
 
 def _commands(results: Sequence[Row]) -> Iterator[Row]:
-    """Yields each command's figures, for the small input and then for the large one."""
-    for command in dict.fromkeys(x["command"] for x in results if "command" in x):
-        sizes = [x for size in CPU_SIZES for x in results if (x.get("command"), x["size"]) == (command, size)]
-        yield {
-            "command": command,
-            "CPU time": "; ".join(
-                f"{x['secs']:.1f} s" if "secs" in x else f"{x['ratio']:.2f}" for x in sizes
-            ),
-            "peak memory": "; ".join(f"{x['peak'] / 1e9:.2f} GB" for x in sizes if "peak" in x),
-        }
+    """Yields each command's figures over its baseline's, and in brackets its own."""
+    for x in results:
+        if "command" in x:
+            ratios = _ratios(x, x["baseline"])
+            yield {
+                "command": x["command"],
+                "size": x["size"],
+                "CPU time": f"{ratios['CPU time']:.2f} ({x['secs']:.2f} s)",
+                "peak memory": f"{ratios['peak memory']:.2f} ({x['peak'] / 1e9:.2f} GB)"
+                if "peak" in x
+                else "",
+            }
+
+
+def _worst(results: Sequence[Row]) -> Iterator[Row]:
+    """Yields the five results with the highest ratio of time or memory. Tracing counts with compiling."""
+    worst = []
+    for x in results:
+        ratios = _ratios(x, x["baseline"])
+        measure = max(ratios.keys() - {"tracing", "operations"}, key=ratios.__getitem__)
+        worst.append((ratios[measure], _name(x), x["size"], measure))
+    for ratio, name, size, measure in sorted(worst, reverse=True)[:5]:
+        yield {"of": name, "size": size, "measure": measure, "ratio": f"{ratio:.2f}"}
+
+
+def _input(result: Row, measure: str) -> int:
+    """Returns the size of the input: a program grows with the leaves, and its work and memory with the parameters."""
+    if "input" in result:
+        return result["input"]
+    size = (GPU_SIZES if result["part"] == H100 else CPU_SIZES)[result["size"]]
+    return size.parameters if measure in ("step", "peak memory") else size.leaves
+
+
+def _superlinear(results: Sequence[Row]) -> Iterator[Row]:
+    """Yields the measures that grow faster than their input from the small size to the large one."""
+    small_ones = {_name(x): x for x in results if x["size"] == "small"}
+    for large in results:
+        if large["size"] == "large" and (small := small_ones.get(_name(large))):
+            of_baseline = _ratios(large["baseline"], small["baseline"])
+            for measure, growth in _ratios(large, small).items():
+                if growth > (of_input := _input(large, measure) / _input(small, measure)):
+                    growths = {
+                        "growth": growth,
+                        "the input's": of_input,
+                        "the baseline's": of_baseline[measure],
+                    }
+                    yield {"of": _name(large), "measure": measure} | {
+                        k: f"{x:.1f}" for k, x in growths.items()
+                    }
 
 
 @dataclasses.dataclass(frozen=True)
@@ -96,7 +154,7 @@ class Settings:
     out: pathlib.Path
     """Folder for the results and their tables."""
     parts: tuple[str, ...] = _PARTS
-    """Interfaces, and the commands. H100 compiles Linen's step for eight of them, with wider models."""
+    """H100 compiles Linen's step for eight cards, with wider models. calls are saving, restoring and sampling."""
     sizes: tuple[str, ...] = tuple(CPU_SIZES)
     """small has 39 leaves, and large has 291 and ten times the parameters."""
     methods: tuple[str, ...] = _METHODS
@@ -107,12 +165,21 @@ def main(settings: Settings) -> None:
     require_among("parts", settings.parts, _PARTS)
     require_among("sizes", settings.sizes, CPU_SIZES)
     require_among("methods", settings.methods, _METHODS)
+    if PYTORCH in settings.parts:
+        hook.python_with_torch()  # fails now rather than after the other parts
     path = settings.out / "results.jsonl"
+
+    def results() -> list[Row]:
+        return [x for x in journal.read(path) if "baseline" in x]
+
     for size, part in itertools.product(settings.sizes, settings.parts):
-        for result in _measure(part, size, settings.methods, journal.read(path)):
+        for result in _measure(part, size, settings.methods, results()):
             journal.add(path, {"part": part, "size": size, **result, **revisions.stamp(())})
-    write_table(settings.out, "steps", list(_steps(journal.read(path))))
-    write_table(settings.out, "commands", list(_commands(journal.read(path))))
+    tables = {"steps": _steps, "commands": _commands, "worst": _worst, "superlinear": _superlinear}
+    for name, rows_of in tables.items():
+        write_table(settings.out, name, list(rows_of(results())))
+    if not any(_superlinear(results())):
+        print("\nNothing that was measured at both sizes grows faster than its input.")
 
 
 if __name__ == "__main__":

@@ -51,6 +51,7 @@ EXCEPTIONS = {
     # These train beside us, and read their weights by numpy.
     ("scripts/bench/_peers/torch.py", "torch"),
     ("scripts/bench/_race/torch_llama.py", "torch"),
+    ("scripts/bench/_speed/torch_rank.py", "torch"),
     *(
         ("scripts/bench/_race/torch_worker.py", name)
         for name in ("torch", "torch.distributed", f"{_HOOKS}.default_hooks", f"{_HOOKS}.powerSGD_hook")

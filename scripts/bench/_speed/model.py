@@ -25,6 +25,11 @@ class Size(NamedTuple):
         return 9 * self.layers + 3
 
     @property
+    def parameters(self) -> int:
+        """Of the matrices, without the norms."""
+        return self.layers * sum(m * n for m, n in self.matrices.values()) + 2 * self.vocabulary * self.width
+
+    @property
     def matrices(self) -> dict[str, tuple[int, int]]:
         d, kv, ff = self.width, self.width // 2, self.width * 11 // 4
         attention = {"q": (d, d), "k": (d, kv), "v": (d, kv), "o": (d, d)}
