@@ -35,7 +35,7 @@ from scape_gasloc._files import on_disk
 from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.checkpoint.runs import load_config
 from scape_gasloc.commands import pretrain
-from scape_gasloc.commands._flag_values import parse_flags
+from scape_gasloc.commands.pretrain import parse_flags
 from scape_gasloc.config import Config, dotted, preset, read_settings
 from scape_gasloc.config._outer_section import WITHOUT_STEP
 from scape_gasloc.config._resolution import as_flags

@@ -7,6 +7,7 @@ import ast
 import functools
 import graphlib
 import re
+import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -180,3 +181,10 @@ def test_every_import_is_a_declared_dependency():
 
 def _canonical(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
+
+
+@pytest.mark.parametrize("module", ["launch_local", "prepare_data"])
+def test_commands_that_compute_nothing_start_without_jax(module):
+    """Its import would be most of their time and memory."""
+    code = f"import sys, scape_gasloc.commands.{module}; sys.exit('jax' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 from _scape_common.hosts.texts import of_all
 from scape_gasloc._files import Place, place
 from scape_gasloc._shell_commands import here
+from scape_gasloc._terminal import console_on
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.config import Config, dotted, preset, to_dict, update
 from scape_gasloc.config._resolution import Resolution, changes
@@ -20,7 +21,6 @@ from scape_gasloc.distributed import peers
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.evaluate import trained
 from scape_gasloc.report import CONFIG_FILE
-from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import announce_if_slow
 from scape_gasloc.train import _autoconfig, preflight
 from scape_gasloc.train._hardware import Device

@@ -1,4 +1,4 @@
-"""Parses flags by tyro, after rewriting YAML-style values (1e3, yes, null, [a, b]) for it."""
+"""Rewrites the YAML-style values of flags (1e3, yes, null, [a, b]) for tyro."""
 
 import contextlib
 import dataclasses
@@ -8,28 +8,15 @@ import typing
 from collections.abc import Iterator, Sequence
 from typing import Any, Literal
 
-import tyro
 import yaml
 
-from scape_gasloc.config import Config, dotted, gather_problems
-from scape_gasloc.config._fields import coerce
+from scape_gasloc._fields import coerce
 
 _NONE = ("none", "null", "~")
 
 
 def flag_name(word: str) -> str:
     return word[2:].partition("=")[0].replace("-", "_") if word.startswith("--") else ""
-
-
-def parse_flags(arguments: Sequence[str], **for_help: Any) -> dict[str, Any]:
-    """Returns the dotted settings that the flags give. Whether they fit together is left to the resolver."""
-    with gather_problems() as problems:
-        options = (tyro.conf.FlagConversionOff,)  # flags are spelled --model.remat True or False
-        parsed = tyro.cli(
-            Config, args=respell_values(Config, arguments), config=options, use_underscores=True, **for_help
-        )
-        problems.clear()
-    return {key: x for key, x in dotted(parsed).items() if key in map(flag_name, arguments)}
 
 
 def respell_values(settings: type, arguments: Sequence[str]) -> list[str]:

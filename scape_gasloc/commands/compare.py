@@ -15,9 +15,9 @@ from rich.table import Table
 
 from scape_gasloc._files import on_disk
 from scape_gasloc._shell_commands import here
+from scape_gasloc._terminal import console_on
 from scape_gasloc.commands._cli import print_anywhere
 from scape_gasloc.report import RunResults, _labels, compare, read_run
-from scape_gasloc.report._terminal import console_on
 
 # Those of compare.COLUMNS, as narrow as their numbers.
 _HEADINGS = (

@@ -36,10 +36,10 @@ from rich.table import Table
 from scape_gasloc import _json
 from scape_gasloc._files import place, write_whole
 from scape_gasloc._shell_commands import install
+from scape_gasloc._terminal import console_on
 from scape_gasloc.commands._cli import run
 from scape_gasloc.evaluate import trained
 from scape_gasloc.evaluate.held_out import score_tokens
-from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train.mesh import make_mesh
 
 SCAPE16 = (

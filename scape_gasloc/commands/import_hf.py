@@ -21,10 +21,10 @@ from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here, quote_path
+from scape_gasloc._terminal import console_on
 from scape_gasloc.commands._cli import run
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
-from scape_gasloc.report._terminal import console_on
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

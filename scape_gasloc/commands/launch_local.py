@@ -19,7 +19,7 @@ import sys
 import threading
 
 from scape_gasloc._shell_commands import here
-from scape_gasloc.distributed._signals import StopSignals
+from scape_gasloc._signals import StopSignals
 from scape_gasloc.launch import Cluster
 
 

@@ -39,6 +39,7 @@ from scape_gasloc import models
 from scape_gasloc._broken_pipe import exit_if_closed
 from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here
+from scape_gasloc._terminal import console_on
 from scape_gasloc.commands import _finetuning, pretrain
 from scape_gasloc.commands._cli import print_anywhere, program, with_paths
 from scape_gasloc.commands._flag_values import respell_values
@@ -51,7 +52,6 @@ from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.launch._bandwidth import parse_latency
 from scape_gasloc.models._presets import of_size
-from scape_gasloc.report._terminal import console_on
 from scape_gasloc.report.progress import amount, quantity
 from scape_gasloc.simulate import Network, compare
 from scape_gasloc.simulate import _plan as planning

@@ -39,6 +39,8 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn
 
 from scape_gasloc._shell_commands import here, quote_path
+from scape_gasloc._terminal import console_on
+from scape_gasloc._units import amount, duration, quantity
 from scape_gasloc.commands import _cli
 from scape_gasloc.data._hub import is_hub_name
 from scape_gasloc.data._preview import example
@@ -46,8 +48,6 @@ from scape_gasloc.prepare import Settings, State, describe_notes, prepare
 from scape_gasloc.prepare._diagnostics import lost_text, warnings
 from scape_gasloc.prepare._documents import TOO_LONG, WARNED
 from scape_gasloc.prepare._source import Source
-from scape_gasloc.report._terminal import console_on
-from scape_gasloc.report.progress import amount, duration, quantity
 
 _LINE_SECS = 10.0  # between two lines if the output is no terminal
 

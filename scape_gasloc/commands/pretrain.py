@@ -35,10 +35,11 @@ import sys
 import time
 import traceback
 import warnings
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import tyro
 from rich.console import Console
 from rich.table import Table
 
@@ -47,13 +48,16 @@ from _scape_common.hosts.group import Flags, describe
 from _scape_common.mesh.nodes import FLAT_MESH
 from scape_gasloc import config as settings
 from scape_gasloc._broken_pipe import exit_if_closed
+from scape_gasloc._fields import gather_problems
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here
+from scape_gasloc._signals import StopSignals
+from scape_gasloc._terminal import console_on
 from scape_gasloc.checkpoint import _branch, finished_steps, runs
 from scape_gasloc.checkpoint._writer import NotWritten
 from scape_gasloc.commands import _consent, _exit_immediately, _finetuning, _new_host
 from scape_gasloc.commands._cli import print_anywhere, program
-from scape_gasloc.commands._flag_values import parse_flags
+from scape_gasloc.commands._flag_values import flag_name, respell_values
 from scape_gasloc.commands._swarm_advice import swarm_commands
 from scape_gasloc.config import _resolver
 from scape_gasloc.config._optimizers import OPTIMIZERS
@@ -65,13 +69,11 @@ from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._join import call_off
 from scape_gasloc.distributed._peer_errors import Missing, lost_peer
 from scape_gasloc.distributed._peers import EXIT_CODE
-from scape_gasloc.distributed._signals import StopSignals
 from scape_gasloc.distributed._watchdog import HangReporter, Watchdog
 from scape_gasloc.distributed.programs import PROGRAMS, compile_once, keep_programs
 from scape_gasloc.evaluate import trained
 from scape_gasloc.migrations import StoredSettings
 from scape_gasloc.report import REPORT_FILE, summary_rows
-from scape_gasloc.report._terminal import console_on
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, preflight, prepare_for, train
 from scape_gasloc.train._gloo_warmup import connect
 from scape_gasloc.train._nodes import node_rule
@@ -294,6 +296,21 @@ def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
     """Returns the settings for these arguments of `train`, before it sees text and devices, and the run to resume."""
     request, resumed = _request(_read_arguments(arguments))
     return _resolver.resolve(request).config, resumed
+
+
+def parse_flags(arguments: Sequence[str], **for_help: Any) -> dict[str, Any]:
+    """Returns the dotted settings that the flags give. Whether they fit together is left to the resolver."""
+    with gather_problems() as problems:
+        options = (tyro.conf.FlagConversionOff,)  # flags are spelled --model.remat True or False
+        parsed = tyro.cli(
+            settings.Config,
+            args=respell_values(settings.Config, arguments),
+            config=options,
+            use_underscores=True,
+            **for_help,
+        )
+        problems.clear()
+    return {key: x for key, x in settings.dotted(parsed).items() if key in map(flag_name, arguments)}
 
 
 def _read_arguments(arguments: list[str]) -> _Arguments:

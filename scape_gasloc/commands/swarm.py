@@ -23,6 +23,7 @@ import gasloc_jax
 from gasloc_jax.swarm._access import Access
 from gasloc_jax.swarm._relay import relay
 from scape_gasloc import models
+from scape_gasloc._terminal import console_on
 from scape_gasloc.commands._cli import run
 from scape_gasloc.commands.export_hf import check_out, write
 from scape_gasloc.config import Config, update
@@ -30,7 +31,6 @@ from scape_gasloc.config._swarm_section import read_password
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
 from scape_gasloc.evaluate.trained import Trained, origin_in
 from scape_gasloc.report import members
-from scape_gasloc.report._terminal import console_on
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

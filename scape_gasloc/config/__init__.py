@@ -1,7 +1,7 @@
 """Defines and validates the settings of a run, and provides presets."""
 
+from scape_gasloc._fields import dotted, gather_problems, to_dict, update
 from scape_gasloc.config._config import AXIS_NAME, FSDP_AXIS, TENSOR_AXIS, WORKER_AXIS, Config, division_of
-from scape_gasloc.config._fields import dotted, gather_problems, to_dict, update
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig, path_predicate

@@ -12,8 +12,8 @@ import json
 from pathlib import Path
 
 from scape_gasloc import models
+from scape_gasloc._fields import Settings, require, to_dict, update
 from scape_gasloc._files import ABOUT, Place, write_whole
-from scape_gasloc.config._fields import Settings, require, to_dict, update
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig

@@ -3,7 +3,7 @@
 import dataclasses
 from typing import ClassVar
 
-from scape_gasloc.config._fields import Settings, require
+from scape_gasloc._fields import Settings, require
 from scape_gasloc.launch._bandwidth import parse_bandwidth, parse_latency
 
 

@@ -5,7 +5,7 @@ import re
 from typing import Any, ClassVar, Literal
 
 from scape_gasloc import models
-from scape_gasloc.config._fields import Settings, did_you_mean, record_problem, require
+from scape_gasloc._fields import Settings, did_you_mean, record_problem, require
 
 _FIELD = {"tie_embeddings": "tied_head"}  # settings with another name in the models library
 _SCALING = ("factor", "low_freq_factor", "high_freq_factor")

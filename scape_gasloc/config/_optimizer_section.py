@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 import scape_jax
-from scape_gasloc.config._fields import Settings, require
+from scape_gasloc._fields import Settings, require
 from scape_gasloc.config._optimizers import OPTIMIZERS, Spec, names_taking
 from scape_jax._compress.layout import BITS
 

@@ -4,7 +4,7 @@ import dataclasses
 from typing import ClassVar, Literal
 
 import gasloc_jax
-from scape_gasloc.config._fields import Settings, require
+from scape_gasloc._fields import Settings, require
 
 OuterName = Literal["none", "gasloc", "diloco", "local_sgd", "local_gossip", "dadam", "local_dadam", "noloco"]
 _ALL_TO_ALL = ("diloco", "local_sgd")  # defined on the complete graph only

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Literal
 
+from scape_gasloc._fields import dotted, gather_problems, update
 from scape_gasloc.config._config import Config
-from scape_gasloc.config._fields import dotted, gather_problems, update
 
 Origin = Literal["default", "preset", "file", "flag", "derived", "migrated"]
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 from _scape_common.mesh.shared_mesh import largest_divisor
+from scape_gasloc._fields import dotted, gather_problems, update
 from scape_gasloc.config import _tuned_defaults as tuning
 from scape_gasloc.config._config import Config
-from scape_gasloc.config._fields import dotted, gather_problems, update
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._outer_section import PUBLISHED_STEP
 from scape_gasloc.config._resolution import Resolution, as_flags, changes

@@ -4,7 +4,7 @@ import dataclasses
 import math
 from typing import ClassVar, Literal
 
-from scape_gasloc.config._fields import Settings, require
+from scape_gasloc._fields import Settings, require
 
 
 @dataclasses.dataclass(frozen=True)

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 import gasloc_jax
 from _scape_common.credentials import read_private
 from gasloc_jax.swarm._access import parse_address
-from scape_gasloc.config._fields import Settings, record_problem, require
+from scape_gasloc._fields import Settings, record_problem, require
 from scape_gasloc.config._outer_section import OuterConfig
 
 PASSWORD_VARIABLE = "SWARM_PASSWORD"

@@ -5,8 +5,8 @@ The values alone do not tell: presets and stored runs have many that their metho
 
 from collections.abc import Collection, Iterator
 
+from scape_gasloc._fields import dotted
 from scape_gasloc.config._config import Config
-from scape_gasloc.config._fields import dotted
 from scape_gasloc.config._optimizers import names_taking
 from scape_gasloc.config._outer_section import _ALL_TO_ALL, FEW_BITS, WITHOUT_STEP
 from scape_gasloc.config._unmatched_patterns import idle_words

@@ -6,8 +6,8 @@ gpt345m, llama500m and llama1p8b are the runs of SCAPE (arXiv 2607.01678), gaslo
 
 import dataclasses
 
+from scape_gasloc._fields import did_you_mean, update
 from scape_gasloc.config._config import Config
-from scape_gasloc.config._fields import did_you_mean, update
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig
 from scape_gasloc.config._outer_section import PUBLISHED_STEP, OuterConfig

@@ -12,8 +12,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from scape_gasloc._signals import StopSignals
 from scape_gasloc.distributed._peers import Peers
-from scape_gasloc.distributed._signals import StopSignals
 
 
 class StopCoordinator:

@@ -32,7 +32,9 @@ def score_tokens(
         header = dataclasses.replace(file.header, count=most)
         file = dataclasses.replace(file, header=header, tokens=file.tokens[:most])
     length = min(model.config.max_length, len(file) - 1)
-    rows = mesh.size * max(1, batch_tokens // max(1, length))
+    # A short file gets a smaller batch, since padding takes as much time and memory as tokens.
+    tokens_per_device = min(batch_tokens, math.ceil(len(file) / mesh.size) + length - 1)
+    rows = mesh.size * max(1, tokens_per_device // max(1, length))
     batches = eval_batches(file, rows, length, num_workers=mesh.size, vocab_size=model.config.vocab_size)
     result = evaluate(model.config, model.params, batches, mesh, mesh.axis_names)
     assert result is not None

@@ -19,8 +19,8 @@ from lm_eval.models.utils import normalize_gen_kwargs, postprocess_generated_tex
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from scape_gasloc import models
+from scape_gasloc._terminal import console_on
 from scape_gasloc.evaluate.trained import Trained
-from scape_gasloc.report._terminal import console_on
 
 _MIN_LENGTH = 32
 _CHECK_EVERY = 8

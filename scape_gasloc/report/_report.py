@@ -20,11 +20,11 @@ import numpy as np
 
 from scape_gasloc import _json
 from scape_gasloc._files import ABOUT, Place, on_disk, place
+from scape_gasloc._units import SHARE, communication_share
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.migrations import migrate_summary
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report._panels import PANELS, Panel
-from scape_gasloc.report._units import SHARE, communication_share
 from scape_gasloc.report.progress import amount, describe_skips, duration, quantity, spread
 
 if TYPE_CHECKING:  # the import takes a third of a second, which a run's first step need not wait for

@@ -7,7 +7,7 @@ from typing import Any
 from rich.table import Table
 from rich.text import Text
 
-from scape_gasloc.report._units import amount, duration, quantity
+from scape_gasloc._units import amount, duration, quantity
 
 HEADINGS = ("member", "state", "round", "loss", "tokens/s", "sent", "received", "last exchange")
 _COPIED_FIELDS = ("name", "phase", "round", "loss", "steps", "tokens", "bytes_sent", "bytes_received")

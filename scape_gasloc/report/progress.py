@@ -13,9 +13,9 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
+from scape_gasloc._terminal import console_on
+from scape_gasloc._units import SHARE, amount, communication_share, duration, quantity
 from scape_gasloc.report import members
-from scape_gasloc.report._terminal import console_on
-from scape_gasloc.report._units import SHARE, amount, communication_share, duration, quantity
 
 _PATIENCE_SECS = 3.0
 

@@ -14,7 +14,7 @@ import scape_jax
 from _scape_common.typing import Params
 from gasloc_jax._gossip.modulo import Modulo
 from gasloc_jax._round.fragments import Fragments
-from scape_gasloc.config._fields import did_you_mean
+from scape_gasloc._fields import did_you_mean
 
 
 @dataclasses.dataclass(frozen=True)

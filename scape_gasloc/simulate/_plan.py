@@ -8,10 +8,10 @@ from typing import Any, cast
 import numpy as np
 
 from scape_gasloc import models
+from scape_gasloc._units import amount
 from scape_gasloc.config import Config
 from scape_gasloc.config._outer_optimizer import make_outer
 from scape_gasloc.network._links import Machine, Network
-from scape_gasloc.report._units import amount
 from scape_gasloc.simulate._methods import METHODS, Method, compressed_method, scape_method
 from scape_gasloc.simulate._simulate import Prediction, predict
 from scape_gasloc.train import _hardware

@@ -7,8 +7,8 @@ import jax
 import numpy as np
 
 from scape_gasloc import models
+from scape_gasloc._units import ESTIMATED, EXPOSED, SHARE
 from scape_gasloc.config import Config, update
-from scape_gasloc.report._units import ESTIMATED, EXPOSED, SHARE
 from scape_gasloc.train._hardware import UTILISATION
 from scape_gasloc.train._link_probe import Link
 from scape_gasloc.train._memory import memory_problem

@@ -14,7 +14,7 @@ except ImportError:  # Windows
 
 from pallas_kernels._dispatch import MIN_CAPABILITY
 from scape_gasloc import models
-from scape_gasloc.config._fields import did_you_mean
+from scape_gasloc._fields import did_you_mean
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_jax._compress.layout import leaf_stacks
 from scape_jax._whiten.cost import whitening_cost

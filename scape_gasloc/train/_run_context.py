@@ -8,10 +8,10 @@ from typing import Any, TextIO
 
 from scape_gasloc._broken_pipe import SIGPIPE
 from scape_gasloc._files import Place
+from scape_gasloc._signals import StopSignals
 from scape_gasloc.checkpoint._run_lock import LockedFolder
 from scape_gasloc.distributed import peers
 from scape_gasloc.distributed._shutdown import StopCoordinator
-from scape_gasloc.distributed._signals import StopSignals
 from scape_gasloc.distributed._watchdog import HangReporter, Watchdog
 from scape_gasloc.report.progress import Progress, announce_if_slow
 from scape_gasloc.train._link_probe import Link, measure_link

@@ -11,13 +11,13 @@ import jax
 from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc._shell_commands import here, quote_path
+from scape_gasloc._units import ESTIMATED, EXPOSED, SHARE
 from scape_gasloc.config import Config
 from scape_gasloc.config._outer_optimizer import growth_warning, make_outer
 from scape_gasloc.config._tuned_defaults import PICKED_FOR
 from scape_gasloc.distributed._join import how_to_rejoin
 from scape_gasloc.evaluate import Evaluation
 from scape_gasloc.report import REPORT_FILE
-from scape_gasloc.report._units import ESTIMATED, EXPOSED, SHARE
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train import _disk_space
 from scape_gasloc.train._memory import estimate_memory

@@ -9,13 +9,13 @@ import time
 
 import pytest
 
-from scape_gasloc.distributed._signals import StopSignals
+from scape_gasloc._signals import StopSignals
 from tests.scape_gasloc.runs_for_tests import environment, wait_for
 
 # Derives a key for minutes in one C call, in which Python runs no signal handlers.
 BUSY = """
 import hashlib
-from scape_gasloc.distributed._signals import StopSignals
+from scape_gasloc._signals import StopSignals
 with StopSignals(lambda number: print("wish", number, flush=True), lambda: print("second", flush=True)):
     print("ready", flush=True)
     hashlib.pbkdf2_hmac("sha256", b"", b"", 2**31 - 1)

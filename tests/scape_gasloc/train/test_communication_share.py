@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from scape_gasloc._units import communication_share
 from scape_gasloc.commands import pretrain
-from scape_gasloc.report._units import communication_share
 from scape_gasloc.train import _memory
 from scape_gasloc.train._communication_share import CommunicationShare
 from scape_gasloc.train._link_probe import Link
