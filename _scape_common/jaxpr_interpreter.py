@@ -35,9 +35,7 @@ def open_jaxpr(program: Any) -> tuple[Jaxpr, Sequence[Any]]:
 
 
 def scan_counts(eqn: JaxprEqn) -> tuple[int, int]:
-    """Returns the numbers of a scan's constants and carries, which newer versions of JAX keep in a tree."""
-    if "num_carry" in eqn.params:
-        return eqn.params["num_consts"], eqn.params["num_carry"]
+    """Returns the numbers of a scan's constants and carries."""
     consts, carries, _ = eqn.params["ft_in"].unpack()
     return len(consts), len(carries)
 

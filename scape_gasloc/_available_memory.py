@@ -5,24 +5,17 @@ cache, which the kernel reclaims when needed.
 """
 
 import dataclasses
-import os
 from pathlib import Path
 
 import jax
+import psutil
 
 _GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 
 
 def available_bytes() -> int:
     """Returns the available host memory, capped by this process's cgroup limits."""
-    free = room_in_groups()
-    try:
-        for line in Path("/proc/meminfo").read_text().splitlines():
-            if line.startswith("MemAvailable:"):
-                free.append(int(line.split()[1]) * 1024)
-    except OSError:  # not Linux: take all memory of the machine
-        free.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
-    return min(free)
+    return min([psutil.virtual_memory().available, *room_in_groups()])
 
 
 def device_bytes() -> int | None:

@@ -26,7 +26,7 @@ def nnx() -> Any:
 
 def is_nnx_object(x: object) -> bool:
     """Returns whether `x` is a module, an optimizer or another object of flax.nnx."""
-    return nnx() is not None and isinstance(x, getattr(nnx(), "Pytree", None) or nnx().Object)
+    return nnx() is not None and isinstance(x, nnx().Pytree)
 
 
 def is_nnx_variable(x: object) -> bool:

@@ -161,8 +161,7 @@ def _encoded_blocks(
     if isinstance(source, TokenFiles):
         yield from source.convert_blocks(tokenizer, position)
         return
-    allotted = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    workers = settings.workers or allotted or 1
+    workers = settings.workers or os.process_cpu_count() or 1
     blocks = source.blocks(position)
     if workers == 1:
         encoder = Encoder(tokenizer, *settings.for_encoder)

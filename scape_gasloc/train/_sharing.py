@@ -71,7 +71,7 @@ def count_accelerators(config: Config, processes: int) -> int:
 
 def cores() -> int:
     """Returns the usable CPU cores, the best virtual device count: fewer parallelize badly, and more repeat work."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 def _make_cpu_devices(count: int) -> None:

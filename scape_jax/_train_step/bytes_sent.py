@@ -12,6 +12,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
 from _scape_common.collectives.hierarchical import shard_messages
+from _scape_common.jaxpr_interpreter import named_axes
 from _scape_common.mesh.replica import unused_axes
 from scape_jax._core.wire import (
     WireBytes,
@@ -91,11 +92,6 @@ _KINDS = {
 }
 
 
-def _collective_axes(eqn: JaxprEqn) -> set[str]:
-    axes = eqn.params.get("axes", eqn.params.get("axis_name", ()))
-    return {axes} if isinstance(axes, str) else set(axes)
-
-
 def _nbytes(atom: Any) -> int:
     aval = atom.aval
     return int(np.prod(aval.shape, dtype=np.int64)) * jnp.dtype(aval.dtype).itemsize
@@ -118,7 +114,7 @@ def _count_equation(eqn: JaxprEqn, times: int, inner: set[str]) -> Iterator[list
     """Yields the per-level counts of collectives in one jaxpr equation, including its sub-jaxprs."""
     name = eqn.primitive.name
     if kind := next((kind for start, kind in _KINDS.items() if name.startswith(start)), None):
-        if not _collective_axes(eqn) <= inner:
+        if not inner.issuperset(named_axes(eqn)):
             yield [Counter({kind: times * sum(map(_nbytes, eqn.invars)), f"num_{kind}": times})]
     elif eqn.params.get("branches_platforms"):  # an all-reduce, which on CPU is made of other collectives
         yield _count_jaxpr(eqn.params["branches"][-1].jaxpr, times, inner)

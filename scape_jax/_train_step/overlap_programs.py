@@ -104,5 +104,4 @@ class OverlapPrograms:
 
 
 def _xla_threads() -> int:
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return int(os.environ.get("PJRT_NPROC") or cores or 1)
+    return int(os.environ.get("PJRT_NPROC") or os.process_cpu_count() or 1)
