@@ -1,7 +1,4 @@
-"""Writes report.html of a run: settings, summary and plots in one file that opens without a network.
-
-python -m scape_gasloc.report runs/demo-1
-"""
+"""Writes report.html of a run: settings, summary and plots in one file that opens without a network."""
 
 import dataclasses
 import html
@@ -19,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from scape_gasloc import _json
-from scape_gasloc._files import ABOUT, Place, on_disk, place
+from scape_gasloc._files import ABOUT, Place, place
 from scape_gasloc._units import SHARE, communication_share
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.migrations import migrate_summary
@@ -96,7 +93,7 @@ def read_run(
 
 def write_report(folder: str | Path) -> Path:
     """Writes FOLDER/report.html and returns its path."""
-    folder = on_disk(folder, "a run whose report is made again")
+    folder = Path(folder)
     run = read_run(folder, metrics._sample_records)  # a plot cannot show more points
     settings = {key: value for key, value in run.config.items() if key != ABOUT}
     made_by = run.config.get(ABOUT, {})

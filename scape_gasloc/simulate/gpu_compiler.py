@@ -36,11 +36,6 @@ runtime_version { major: 13 minor: 0 patch: 0 }
 device_description_str: "NVIDIA H100 80GB HBM3"
 """
 
-# The same with the compute capability of a T4, which alone decides what can be compiled.
-T4 = H100.replace("capability { major: 9 }", "capability { major: 7 minor: 5 }").replace(
-    "NVIDIA H100 80GB HBM3", "Tesla T4"
-)
-
 # Pallas warns at every lowering of a kernel. Which kernels JAX uses is decided in pallas_kernels/_dispatch.py.
 _KNOWN_WARNING = "ignore:The Pallas Triton backend is deprecated:DeprecationWarning"
 _CUDNN = 90700  # version 9.7 as in H100, in cuDNN's own notation

@@ -276,6 +276,6 @@ class LiveReport:
 
 
 def try_write_report(folder: Path) -> None:
-    """Writes the report now, ignoring disk errors, since it can be regenerated."""
+    """Writes the report now, ignoring disk errors, since the run's results do not depend on it."""
     with contextlib.suppress(OSError):
         report.write_report(folder)

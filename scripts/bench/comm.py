@@ -19,12 +19,12 @@ from typing import Any
 
 from scape_gasloc.commands import _cli
 from scape_gasloc.data.corpus import prepare_stdlib
-from scape_gasloc.launch.workers import Workers, stop_on_signals
 from scape_gasloc.simulate import METHODS
 from scripts.bench._lib import revisions
 from scripts.bench._lib.common import make_links, provenance, require_among, save
 from scripts.bench._lib.interface import HEADER_BYTES
 from scripts.bench._lib.tables import Row, markdown
+from scripts.bench._lib.workers import Workers, stop_on_signals
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

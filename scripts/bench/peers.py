@@ -27,12 +27,12 @@ from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import _json, models
 from scape_gasloc.commands import _cli
 from scape_gasloc.launch import Cluster
-from scape_gasloc.launch.workers import Workers
 from scripts.bench._lib import revisions
 from scripts.bench._lib.common import make_links, provenance, save
 from scripts.bench._lib.interface import LINK
 from scripts.bench._lib.processes import HEAP_KEPT, ROOT
 from scripts.bench._lib.tables import Row, markdown
+from scripts.bench._lib.workers import Workers
 from scripts.bench._peers.ours import model_of
 from scripts.bench._peers.task import Task
 

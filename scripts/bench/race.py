@@ -21,11 +21,11 @@ import pathlib
 import subprocess
 
 from scape_gasloc.commands import _cli
-from scape_gasloc.launch.workers import stop_on_signals
 from scripts.bench._lib.common import require_among
 from scripts.bench._lib.english import SHAPES, bind_to_text
 from scripts.bench._lib.study import Missing, Study
 from scripts.bench._lib.tables import write_table
+from scripts.bench._lib.workers import stop_on_signals
 from scripts.bench._race import curves, long, plan, report
 from scripts.bench._race.contestants import BASELINE, CHOICES, DEFAULT_CONTESTANTS
 from scripts.bench._race.run import Track

@@ -28,12 +28,12 @@ from scape_gasloc.commands import _cli
 from scape_gasloc.data._loader import eval_batches
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.evaluate import evaluate
-from scape_gasloc.launch.workers import Workers, stop_on_signals
 from scape_gasloc.train.mesh import make_mesh
 from scripts.bench._lib.common import make_links, require_among
 from scripts.bench._lib.processes import cache_variables
 from scripts.bench._lib.study import Missing, Study
 from scripts.bench._lib.tables import Row
+from scripts.bench._lib.workers import Workers, stop_on_signals
 from scripts.bench._straggler.task import MODEL, Plan
 
 METHODS = {

@@ -13,9 +13,14 @@ from jax.sharding import Mesh
 
 from pallas_kernels import _dispatch, _pallas
 from pallas_kernels.select import arg_specs, select_rows
-from scape_gasloc.simulate.gpu_compiler import H100, T4
+from scape_gasloc.simulate.gpu_compiler import H100
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.hlo import entry_operations
+
+# An H100 with the compute capability of a T4, which alone decides what can be compiled.
+T4 = H100.replace("capability { major: 9 }", "capability { major: 7 minor: 5 }").replace(
+    "NVIDIA H100 80GB HBM3", "Tesla T4"
+)
 
 # Case -> the GPU, the compute capability that this process is told, and whether JAX lowers Pallas to Triton.
 CASES = {

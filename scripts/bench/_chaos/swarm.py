@@ -19,12 +19,12 @@ from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch._network_namespaces import address
-from scape_gasloc.launch.workers import Workers
 from scape_gasloc.report import SUMMARY_FILE, metrics
 from scripts.bench._chaos.settings import Settings
 from scripts.bench._lib.common import make_links
 from scripts.bench._lib.processes import POLL_SECS, ROOT, Group, cache_variables
 from scripts.bench._lib.tables import Row
+from scripts.bench._lib.workers import Workers
 
 # Mistyped settings that are each member's own choice.
 MISTAKES = {

@@ -15,9 +15,9 @@ import numpy as np
 from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import models
 from scape_gasloc.launch import Cluster
-from scape_gasloc.launch.workers import Workers
 from scripts.bench._lib.processes import ROOT
 from scripts.bench._lib.tables import Row
+from scripts.bench._lib.workers import Workers
 from scripts.bench._speed.model import LENGTH, ROWS, Size, initializer
 
 PYTORCH = "PyTorch"

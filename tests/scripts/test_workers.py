@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from scape_gasloc.launch import Cluster
-from scape_gasloc.launch.workers import Workers
+from scripts.bench._lib.workers import Workers
 
 SCRIPT = """
 import os, sys
