@@ -111,13 +111,15 @@ def _commands(results: Sequence[Row]) -> Iterator[Row]:
 
 
 def _worst(results: Sequence[Row]) -> Iterator[Row]:
-    """Yields the five results with the highest ratio of time or memory. Tracing counts with compiling."""
-    worst = []
-    for x in results:
-        ratios = _ratios(x, x["baseline"])
-        measure = max(ratios.keys() - {"tracing", "operations"}, key=ratios.__getitem__)
-        worst.append((ratios[measure], _name(x), x["size"], measure))
-    for ratio, name, size, measure in sorted(worst, reverse=True)[:5]:
+    """Yields the five with the highest ratio of time or memory, each at its worse size. Tracing counts with compiling."""
+    ranked = sorted(
+        (ratio, _name(x), x["size"], measure)
+        for x in results
+        for measure, ratio in _ratios(x, x["baseline"]).items()
+        if measure not in ("tracing", "operations")
+    )
+    highest = {row[1]: row for row in ranked}  # the last one of each name stays
+    for ratio, name, size, measure in sorted(highest.values(), reverse=True)[:5]:
         yield {"of": name, "size": size, "measure": measure, "ratio": f"{ratio:.2f}"}
 
 
