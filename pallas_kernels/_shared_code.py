@@ -1,6 +1,5 @@
 """Lets leaves of one shape share their traces and their compiled kernels."""
 
-import functools
 import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -10,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize
 from pallas_kernels._dispatch import on_gpu
-from pallas_kernels.compact import in_turn, is_computed
 
 _MIN_REPEATS = 2  # of pieces whose size an earlier one has
 
@@ -22,7 +21,8 @@ def share_trace(fn: Callable[..., Any]) -> Callable[..., Any]:
     Call it anew for each loop over the leaves. The choice of a kernel depends on more than JAX's cache knows of.
     """
 
-    @functools.partial(jax.jit, static_argnums=(0, 1))
+    # Inlined, the calls would be fused in different ways on a CPU, and each way compiled anew. A GPU needs that fusion.
+    @jax.jit(static_argnums=(0, 1), inline=jax.Inline.AUTO if on_gpu() else jax.Inline.XLA_LATE)
     def per_leaf(treedef: Any, static: tuple[Any, ...], arrays: dict[int, jax.Array]) -> Any:
         args, options = treedef.unflatten([arrays.get(i, x) for i, x in enumerate(static)])
         return fn(*args, **options)
@@ -42,5 +42,5 @@ def split(x: jax.Array, sizes: Sequence[int], axis: int = 0) -> Sequence[jax.Arr
     """
     if len(sizes) - len(set(sizes)) < _MIN_REPEATS or x.shape[axis] >= 2**31 or on_gpu():
         return lax.split(x, sizes, axis)
-    starts = in_turn(is_computed(x), lambda: [jnp.uint32(n) for n in itertools.accumulate([0, *sizes[:-1]])])
+    starts = materialize([jnp.uint32(n) for n in itertools.accumulate([0, *sizes[:-1]])])
     return [lax.dynamic_slice_in_dim(x, *piece, axis) for piece in zip(starts, sizes, strict=True)]

@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from _scape_common.arrays.fusion import materialize
 from pallas_kernels.bits import pack, unpack
-from pallas_kernels.compact import materialize
 
 MIN_COLUMNS = MIN_ROWS = 32  # flags of shorter sides would cost more than they tell
 

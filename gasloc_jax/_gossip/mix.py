@@ -20,6 +20,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.typing import DTypeLike
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.collectives import gloo, low_latency
 from _scape_common.typing import Params, PyTree
 from gasloc_jax._gossip import modulo
@@ -31,7 +32,6 @@ from gasloc_jax._gossip.send import has_varying_types, send, send_replicated
 from gasloc_jax._gossip.spice import Sparse, make_sparse_payload
 from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs, with_noisy_messages
 from pallas_kernels import touched
-from pallas_kernels.compact.reference import materialize
 
 Collective = Callable[[jax.Array, str], jax.Array]
 
@@ -55,15 +55,6 @@ class Proposal(NamedTuple):
     residual: Any
     round: jax.Array
     turn: jax.Array | None
-
-
-def materialize_on_cpu(tree: PyTree) -> Any:
-    """Forces XLA on a CPU to compute the arrays once, instead of fusing them into each consumer.
-
-    XLA on CPU makes a loop for each result. It would mix once for the updates and again for the momentum, and keep copies of
-    what either overwrites. On GPU one kernel has both results.
-    """
-    return lax.platform_dependent(tree, cpu=materialize, default=lambda x: x)
 
 
 def make_mixer(

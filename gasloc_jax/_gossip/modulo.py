@@ -23,11 +23,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize
 from _scape_common.typing import PyTree, Scalar
 from gasloc_jax._gossip.graphs import hash32, seeded_permutation
 from gasloc_jax._gossip.payload import Payload
 from pallas_kernels._shared_code import split
-from pallas_kernels.compact.reference import materialize
 from pallas_kernels.few_bits import hadamard
 
 BLOCK = 256  # entries

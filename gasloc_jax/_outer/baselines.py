@@ -13,8 +13,9 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from gasloc_jax._checks import check_momentum, check_rate, check_transformation
-from gasloc_jax._gossip.mix import make_mixer, materialize_on_cpu
+from gasloc_jax._gossip.mix import make_mixer
 from gasloc_jax._gossip.topology import Topology, complete
 from gasloc_jax._outer.base import OuterOptimizer, make_outer
 from gasloc_jax._outer.defaults import momentum_by_workers, nesterov_sgd

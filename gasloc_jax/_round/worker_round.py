@@ -14,10 +14,10 @@ from jax import lax
 
 from _scape_common.adapters.micro_batches import relative_weight
 from _scape_common.adapters.partition import Rest
+from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis, named_leaves
 from _scape_common.typing import Batch, OptState, Params, PyTree, Scalar
 from gasloc_jax._checks import path_name
-from gasloc_jax._gossip.mix import materialize_on_cpu
 from gasloc_jax._outer.base import OuterOptimizer
 from gasloc_jax._round.fragments import Fragments
 from gasloc_jax._round.local_step import InnerState, LocalStep

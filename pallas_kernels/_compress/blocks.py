@@ -8,13 +8,13 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from pallas_kernels._compress.codes import (
     decode_scale,
     encode_scale,
     inverse_scale,
     pack_codes,
     pad_axis,
-    prevent_fusion,
     unpack_codes,
 )
 
@@ -26,6 +26,11 @@ STEPS = {1: 1.596, 2: 0.996, 4: 0.45}
 
 # At a GPU's default precision the parts would not add up to the matrix.
 dot = functools.partial(jnp.matmul, precision="highest")
+
+
+def transposed_dot(narrow: jax.Array, x: jax.Array) -> jax.Array:
+    """Returns narrow^T x. XLA would fold a transposition into the product, which then takes a slow path on a CPU."""
+    return lax.optimization_barrier(dot(materialize_on_cpu(narrow.mT), x))
 
 
 def width_of(short: int) -> int:
@@ -92,8 +97,7 @@ class Blocks(NamedTuple):
     def project(self, x: jax.Array, v: jax.Array, u: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Returns x v and x^T u for `x` in the stored orientation."""
         left, right = (v, u) if self.is_wide else (u, v)
-        # XLA would fold the transposition into the product, which then takes three times as long on a CPU.
-        first, second = dot(x, right), lax.optimization_barrier(dot(left.mT, x)).mT
+        first, second = dot(x, right), transposed_dot(left, x).mT
         return (second, first) if self.is_wide else (first, second)
 
     def split_rows(self, x: jax.Array, axis: int = 1) -> jax.Array:
@@ -142,11 +146,11 @@ class Blocks(NamedTuple):
         rows, columns = (inverse_scale(self.orient(scale)) for scale in scales)
         codes = jnp.clip(jnp.floor(x * columns * rows), -half, half - 1) + half
         codes = pad_axis(codes, self.short_axis, width_of(self.short))
-        return Quantized(prevent_fusion(pack_codes(codes, self.bits, self.short_axis)), *scales)
+        return Quantized(materialize_on_cpu(pack_codes(codes, self.bits, self.short_axis)), *scales)
 
     def dequantize(self, x: Quantized) -> jax.Array:
         """Maps each code to the middle of its bin."""
         rows, columns = (decode_scale(self.orient(scale)) for scale in x[1:])
-        codes = prevent_fusion(unpack_codes(x.codes, self.bits, self.short_axis))
+        codes = materialize_on_cpu(unpack_codes(x.codes, self.bits, self.short_axis))
         codes = lax.slice_in_dim(codes, 0, self.short, axis=self.short_axis)
         return (codes.astype(jnp.float32) - (2**self.bits - 1) / 2) * rows * columns

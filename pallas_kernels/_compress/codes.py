@@ -7,15 +7,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from _scape_common.typing import PyTree
-from pallas_kernels.compact import materialize
+from _scape_common.arrays.fusion import materialize_on_cpu
 
 SQRT2 = np.float32(2**0.5)
-
-
-def prevent_fusion(tree: PyTree) -> PyTree:
-    """Materializes arrays on a CPU, where XLA would otherwise fuse them into a loop that does not vectorize."""
-    return lax.platform_dependent(tree, cpu=materialize, default=lambda x: x)
+_SQRT2_MANTISSA = SQRT2.view(np.int32) & (2**23 - 1)
 
 
 def pad_axis(x: jax.Array, axis: int, size: int) -> jax.Array:
@@ -28,15 +23,15 @@ def pad_axis(x: jax.Array, axis: int, size: int) -> jax.Array:
 def encode_scale(square: jax.Array) -> jax.Array:
     """Rounds the square root to a power of sqrt(2) in one byte, which is a float32's exponent. Zero and NaN become 0."""
     exponent = lax.bitcast_convert_type(square * SQRT2, jnp.int32) >> 23
-    return jnp.where(square > 0, jnp.minimum(exponent + 1, 255), 0).astype(jnp.uint8)
+    return materialize_on_cpu(jnp.where(square > 0, jnp.minimum(exponent + 1, 255), 0).astype(jnp.uint8))
 
 
 def decode_scale(byte: jax.Array) -> jax.Array:
     """Returns 2^((byte - 128) / 2), or 0 for 0, with the same bits on every processor."""
     byte = byte.astype(jnp.int32)
-    mantissa = jnp.where(byte & 1 > 0, SQRT2, (byte > 0).astype(jnp.float32))
-    # The divisor is 2^(64 - byte // 2), from its exponent bits. XLA would recompute a product for each entry that uses it.
-    return mantissa / lax.bitcast_convert_type((191 - (byte >> 1)) << 23, jnp.float32)
+    # The exponent is byte // 2 - 64 with float32's bias of 127, and an odd byte has the mantissa of sqrt(2).
+    bits = ((byte >> 1) + 63) << 23 | (byte & 1) * _SQRT2_MANTISSA
+    return lax.bitcast_convert_type(jnp.where(byte > 0, bits, 0), jnp.float32)
 
 
 def inverse_scale(byte: jax.Array) -> jax.Array:

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from pallas_kernels._compress.blocks import Blocks, Lines, Quantized
 
 ACTIVE, NONFINITE = 1, 2  # the flags
@@ -28,9 +29,9 @@ def project(
     """
     is_finite = abs(grads) < MAX_ENTRY
     x = jnp.where(is_finite, grads + residual, 0.0)
-    rows, columns = blocks.reduce_lines(~is_finite, jnp.any)
-    xv, xu = blocks.project(x, v, u)
-    return x, xv, xu, jnp.where(columns.any((1, 2)), jnp.nan, jnp.square(grads).sum((1, 2))), rows, columns
+    # Sums of floats are library calls on a CPU, where each reduction of flags takes three kernels.
+    rows, columns = blocks.reduce_lines(materialize_on_cpu(jnp.where(is_finite, grads * grads, jnp.nan)))
+    return x, *blocks.project(x, v, u), columns.sum((1, 2)), jnp.isnan(rows), jnp.isnan(columns)
 
 
 def active_lines(of_x: Lines, of_remainder: Lines) -> Lines:

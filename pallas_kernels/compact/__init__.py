@@ -3,14 +3,13 @@
 The functions of `reference.py` are plain JAX; `index_rows` and `mask_rows` are kernels on a GPU.
 """
 
+from _scape_common.arrays.finite import is_computed
 from pallas_kernels.compact._rows_ops import index_rows, mask_rows
 from pallas_kernels.compact.reference import (
     cumsum_rows,
     in_turn,
-    is_computed,
     is_scattered,
     mask_from_indices,
-    materialize,
     put_kept,
     row_indices,
     word_starts,
@@ -24,7 +23,6 @@ __all__ = [
     "is_scattered",
     "mask_from_indices",
     "mask_rows",
-    "materialize",
     "put_kept",
     "row_indices",
     "word_starts",

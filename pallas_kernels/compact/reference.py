@@ -13,9 +13,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from _scape_common.arrays.finite import is_computed
+from _scape_common.arrays.fusion import materialize
 from _scape_common.mesh.shared_map import is_shared
-from _scape_common.typing import PyTree
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import ones_mask
 
@@ -109,15 +108,6 @@ def row_indices(words: jax.Array, k: int, starts: jax.Array | None = None) -> ja
     return word_id * 32 + position.astype(jnp.int32)
 
 
-def materialize(tree: PyTree) -> Any:
-    """Forces XLA to compute the arrays once, instead of fusing them into each consumer.
-
-    XLA's CPU backend fuses a producer into a gather of its result, and then computes it for every gathered element; it
-    drops optimization_barrier before that. It keeps a branch that is always taken, since it cannot know that.
-    """
-    return in_turn(is_computed(jax.tree.leaves(tree)[0]), lambda x: x, tree)
-
-
 def in_turn(turn: jax.Array, fn: Callable[..., Any], *args: Any) -> Any:
     """Computes fn(*args) once and only after `turn`, so that its temporaries are freed before later work.
 
@@ -141,8 +131,7 @@ def in_turn(turn: jax.Array, fn: Callable[..., Any], *args: Any) -> Any:
         _any_over_vmap(turn) if is_shared() else turn,
         *args,
         cpu=lambda turn, *args: lax.cond(turn, fn, never, *args),
-        # Leaf by leaf: under check_vma one barrier makes all its results varying where one operand is.
-        default=lambda turn, *args: jax.tree.map(lax.optimization_barrier, fn(*args)),
+        default=lambda turn, *args: materialize(fn(*args)),
     )
 
 

@@ -14,10 +14,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.typing import PyTree
 from pallas_kernels import _compress as passes
 from pallas_kernels._compress import codes
-from pallas_kernels._compress.blocks import Blocks, Lines, Quantized, dot
+from pallas_kernels._compress.blocks import Blocks, Lines, Quantized, dot, transposed_dot
 from pallas_kernels._compress.reference import ACTIVE, NONFINITE
 from scape_jax._compress.layout import FACTOR_BITS
 from scape_jax._compress.subspace import Basis
@@ -81,7 +82,7 @@ def quantize_factor(rows: jax.Array) -> Factor:
     scales = codes.encode_scale(jnp.square(abs(rows).max(-1, keepdims=True) / PEAK_LEVEL))
     # Means of quantized values often lie halfway between two levels, where rounding errors must not decide.
     levels = jnp.clip(jnp.floor(rows * codes.inverse_scale(scales) + 0.499), -MAX_LEVEL, MAX_LEVEL)
-    return Factor(codes.pack_codes(levels + MAX_LEVEL, FACTOR_BITS), scales)
+    return Factor(materialize_on_cpu(codes.pack_codes(levels + MAX_LEVEL, FACTOR_BITS)), scales)
 
 
 def dequantize_factor(x: Factor) -> jax.Array:
@@ -111,7 +112,7 @@ def reduce_factors(received: PyTree) -> tuple[Any, Any]:
         total = _sum_over_workers(dequantize_factor, rows, jnp.zeros_like(dequantize_factor(rows)[0]))
         mean = quantize_factor(total / len(rows.codes))
         results = *mean, total - len(rows.codes) * dequantize_factor(mean)
-        pieces = [lax.split(x, [*map(math.prod, shapes.values())]) for x in codes.prevent_fusion(results)]
+        pieces = [lax.split(x, [*map(math.prod, shapes.values())]) for x in materialize_on_cpu(results)]
         for position, (i, shape) in enumerate(shapes.items()):
             *fields, errors[i] = (x[position].reshape(*shape, x[position].shape[-1]) for x in pieces)
             means[i] = Factor(*fields)
@@ -137,7 +138,7 @@ class Codec:
         # Each part is taken from what the quantized parts before it have left, and so corrects their errors.
         sent_a = quantize_factor(self.blocks.split_rows(x_times_v / self.v.scales))
         a = self._restore_a(dequantize_factor(sent_a))
-        b = lax.collapse((xt_times_u - dot(v, dot(a.mT, u))) / self.u.scales, 0, 2)
+        b = lax.collapse((xt_times_u - dot(v, transposed_dot(a, u))) / self.u.scales, 0, 2)
         sent_b = quantize_factor(shard_rows(b, self.blocks.workers))
         b, left = dequantize_factor(sent_b), self._left_factor(a)
         owned, rows, columns, *fields = self._run(passes.encode, x, left, self._right_factor(b), self.worker)

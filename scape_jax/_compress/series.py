@@ -1,4 +1,4 @@
-"""Lets groups of one shape share their code, so that compile time grows slowly with the number of layers.
+"""Lets groups of one shape share their traces and their compiled kernels.
 
 The small arrays of G such groups have a leading axis G, and their large ones are in lists. A loop would compile faster
 still, but stacking the large arrays for it makes the update a third slower, and a GPU's peak memory a fifth higher.
@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize
 from _scape_common.typing import PyTree
-from pallas_kernels.compact import in_turn, is_computed, materialize
 from scape_jax._compress.layout import Group, Stack
 
 MIN_GROUPS = 4  # fewer are not worth stacking
@@ -50,9 +50,7 @@ class Series(NamedTuple):
             return fn(large, *jax.tree.map(take, small))
 
         # XLA would build offsets that it can see into the kernels, which would then differ for each group.
-        indices = in_turn(
-            is_computed(jax.tree.leaves(small)[0]), lambda: [*map(jnp.uint32, range(len(large)))]
-        )
+        indices = materialize([*map(jnp.uint32, range(len(large)))])
         large, small = zip(*(call(i, x, small) for i, x in zip(indices, large, strict=True)), strict=True)
         small = materialize(jax.tree.map(lambda x: lax.expand_dims(x, (0,)), small))
         return large, jax.tree.map(lambda *x: lax.concatenate(x, 0), *small)

@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from pallas_kernels._compress.blocks import Lines, Quantized
-from pallas_kernels._compress.codes import prevent_fusion
 from scape_jax._compress import subspace
 from scape_jax._compress.codec import Codec, Local, Message, reduce_factors
 from scape_jax._compress.layout import Stack, group_by_shape
@@ -82,7 +82,7 @@ def exchange_leaves(
     all_nan = (nonfinite > 0) & jnp.isfinite(squares)
     means = {i: jnp.where(all_nan, jnp.nan, x) for i, x in result.exact.items()}
     residuals, memories = {i: jnp.zeros_like(old.residuals[i]) for i in exact}, dict(old.memories)
-    keep, line_flags = prevent_fusion((keep, [x.to_bytes(all_nan) for x in result.flags]))
+    keep, line_flags = materialize_on_cpu((keep, [x.to_bytes(all_nan) for x in result.flags]))
     decode = functools.partial(_decode, keep, subspace.is_refresh_step(count))
     for n, x in enumerate(series):
         message, own_sketches = _by_group(result.quantized[n]), x.split(sketches[n])

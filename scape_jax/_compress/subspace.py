@@ -14,7 +14,7 @@ from jax import lax
 
 from _scape_common.arrays.digest import mix_bits
 from pallas_kernels._compress import inverse_cholesky
-from pallas_kernels._compress.blocks import Blocks, dot
+from pallas_kernels._compress.blocks import Blocks, dot, transposed_dot
 from pallas_kernels._compress.codes import pad_axis
 from scape_jax._compress.layout import Stack
 from scape_jax._core.exchange import Implementation
@@ -47,7 +47,8 @@ def unpack_sketches(memory: jax.Array, stack: Stack) -> list[jax.Array]:
 
 def pack_sketches(sketches: Sequence[jax.Array], stack: Stack) -> jax.Array:
     """Inverts `unpack_sketches`."""
-    return pad_axis(jnp.concatenate([lax.collapse(x, 1) for x in sketches], axis=1), 1, stack.memory_entries)
+    unused = jnp.zeros((len(sketches[0]), stack.short), jnp.float32)
+    return jnp.concatenate([*(lax.collapse(x, 1) for x in sketches), unused], axis=1)
 
 
 def _inverse_root(x: jax.Array) -> jax.Array:
@@ -59,7 +60,9 @@ def orthonormalize(sketches: Sequence[jax.Array], implementation: Implementation
     if not sketches:
         return []
     max_rank = max(x.shape[2] for x in sketches)
-    gram = jnp.concatenate([pad_axis(pad_axis(dot(x.mT, x), 1, max_rank), 2, max_rank) for x in sketches])
+    gram = jnp.concatenate(
+        [pad_axis(pad_axis(transposed_dot(x, x), 1, max_rank), 2, max_rank) for x in sketches]
+    )
     squares = jnp.diagonal(gram, axis1=1, axis2=2)[:, None]
     inverse_norms = _inverse_root(squares)
     inverse = inverse_cholesky(gram * inverse_norms * inverse_norms.mT, implementation=implementation)

@@ -12,6 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common.arrays.fusion import materialize
 from _scape_common.typing import PyTree
 from pallas_kernels._shared_code import split
 from pallas_kernels.bits import unpack
@@ -20,7 +21,6 @@ from pallas_kernels.compact import (
     is_computed,
     is_scattered,
     mask_from_indices,
-    materialize,
     put_kept,
     row_indices,
     word_starts,

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.typing import PyTree
 from pallas_kernels._compress.codes import pad_axis
 from pallas_kernels._shared_code import split
@@ -53,9 +54,15 @@ def all_reduce(
 
     words, flags = gather_from_owners(_pack_message(shard, 1)[0], flags, axis_name, overlap.end)
     floats, quantized = _unpack_message(words, shard)
-    floats, controls = jnp.split(_bytes_to_float32(floats), [floats.shape[1] - local.control.size], axis=1)
-    flags = _split_like(jnp.unpackbits(flags.reshape(-1)).astype(bool), local.flags)
-    return Payload(quantized, _split_like(floats.reshape(-1), local.exact), flags, controls[0]), aux
+    # Each consumer would otherwise repeat these conversions in its kernel.
+    floats, flags = materialize_on_cpu(
+        (_bytes_to_float32(floats), jnp.unpackbits(flags.reshape(-1)).astype(bool))
+    )
+    floats, controls = jnp.split(floats, [floats.shape[1] - local.control.size], axis=1)
+    flags = _split_like(flags, local.flags)
+    return Payload(
+        quantized, materialize_on_cpu(_split_like(floats.reshape(-1), local.exact)), flags, controls[0]
+    ), aux
 
 
 def shard_rows(x: jax.Array, workers: int) -> jax.Array:

@@ -19,9 +19,10 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from _scape_common.arrays.fusion import materialize
 from _scape_common.typing import Scalar
 from pallas_kernels.bits import unpack
-from pallas_kernels.compact import in_turn, is_computed, materialize
+from pallas_kernels.compact import in_turn, is_computed
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, pack_control, unpack_control

@@ -12,8 +12,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common.arrays.fusion import materialize
 from pallas_kernels.bits import bit_at, unpack
-from pallas_kernels.compact import in_turn, is_computed, materialize
+from pallas_kernels.compact import in_turn, is_computed
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core.exchange import Control, all_reduce_mean
 from scape_jax._core.leaf_mask import LeafMask, delay_mask, materialize_indices

@@ -10,9 +10,10 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize
 from pallas_kernels._shared_code import share_trace, split
 from pallas_kernels.bits import ones_mask
-from pallas_kernels.compact import materialize, row_indices
+from pallas_kernels.compact import row_indices
 from scape_jax._core import collectives
 from scape_jax._core.layout import INDEX16_MAX_ROW, LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import LeafMask, flat_positions, split_rows

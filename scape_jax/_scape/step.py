@@ -28,8 +28,8 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize
 from _scape_common.typing import Grads, OptState, Scalar
-from pallas_kernels.compact import materialize
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import Control, StepStats
 from scape_jax._core.layout import LeafLayout

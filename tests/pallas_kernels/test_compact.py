@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
+from _scape_common.arrays.fusion import materialize
 from pallas_kernels.compact import (
     cumsum_rows,
     in_turn,
     is_computed,
     is_scattered,
     mask_from_indices,
-    materialize,
     put_kept,
     row_indices,
     word_starts,
@@ -142,3 +142,14 @@ def test_sequencing_does_not_change_the_result():
     got = jax.jit(lambda x, n: in_turn(is_computed(x), both, {"x": x, "n": n}))(x, np.array([1, 2], np.int32))
     np.testing.assert_array_equal(got["sum"], [np.nan, 4.0])
     assert got["bits"].tolist() == [False, True]
+
+
+def test_xla_does_not_fuse_across_materialize():
+    """Compile times and in-place updates on CPUs rest on that, and nothing else would notice if a new XLA did."""
+
+    def kernels(between):
+        return (
+            jax.jit(lambda x: between(2 * x + 1) * x).lower(np.ones(64)).compile().as_text().count(" fusion(")
+        )
+
+    assert (kernels(lambda x: x), kernels(materialize)) == (1, 2)
