@@ -3,12 +3,15 @@
 Stored states have these shapes, so a change needs a migration.
 """
 
+import itertools
 import math
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Params, PyTree
 from pallas_kernels._compress.blocks import Blocks
@@ -27,7 +30,9 @@ from scape_jax._core.wire import (
 BITS = (1, 2, 4)
 FACTOR_BITS = 4
 MIN_SIDE, MIN_ENTRIES = 8, 256  # smaller matrices are sent uncompressed
-MAX_GROUP_ENTRIES = 1 << 25  # of leaves that are stacked together; it bounds the temporary arrays
+# Leaves are stacked up to this many entries, or a sixteenth of a larger model. That bounds both the temporary arrays and
+# the number of groups, in which XLA's compile time is quadratic.
+GROUP_ENTRIES, GROUP_DIVISOR = 1 << 25, 16
 MIN_UNGROUPED_ENTRIES = 1 << 21  # of a leaf that is a stack already, and not worth copying into a larger one
 
 
@@ -40,8 +45,12 @@ class Stack(NamedTuple):
     is_wide: bool
 
     @property
+    def entries(self) -> int:
+        return self.count * self.long * self.short
+
+    @property
     def is_ungrouped(self) -> bool:
-        return self.count > 1 and self.count * self.long * self.short >= MIN_UNGROUPED_ENTRIES
+        return self.count > 1 and self.entries >= MIN_UNGROUPED_ENTRIES
 
     @property
     def ranks(self) -> tuple[int, int]:
@@ -85,7 +94,8 @@ class Group(NamedTuple):
     @property
     def stack(self) -> Stack:
         stacks = list(self.members.values())
-        return stacks[0]._replace(count=sum(self.counts), is_wide=all(x.is_wide for x in stacks))
+        count, wide = sum(self.counts), sum(x.count for x in stacks if x.is_wide)
+        return stacks[0]._replace(count=count, is_wide=2 * wide > count)  # so that few are transposed
 
     def stack_matrices(self, leaves: dict[int, jax.Array]) -> jax.Array:
         matrices = []
@@ -95,8 +105,9 @@ class Group(NamedTuple):
         return jnp.concatenate(matrices)
 
     def unstack_matrices(self, stacked: jax.Array, like: dict[int, jax.Array]) -> dict[int, jax.Array]:
-        pieces = zip(self.members, split(stacked, self.counts), strict=True)
-        return {i: self._orient(x, i).reshape(like[i].shape) for i, x in pieces}
+        # On a CPU, each consumer of a leaf would otherwise decode and transpose it anew, in a kernel of its own.
+        pieces = zip(self.members, split(materialize_on_cpu(stacked), self.counts), strict=True)
+        return materialize_on_cpu({i: self._orient(x, i).reshape(like[i].shape) for i, x in pieces})
 
     def stack_memories(self, memories: dict[int, jax.Array]) -> jax.Array:
         return jnp.concatenate([memories[i].reshape(x.count, -1) for i, x in self.members.items()])
@@ -131,18 +142,26 @@ def _leaf_stack(name: str, shape: tuple[int, ...]) -> Stack | None:
 
 
 def group_by_shape(stacks: list[Stack | None]) -> list[Group]:
-    """Groups small leaves with equal matrix shapes, which saves compile time, kernel launches and padding."""
-    groups: dict[tuple[int, ...], list[Group]] = {}
-    for i, stack in enumerate(stacks):
-        if stack:
-            same_shape = groups.setdefault((i,) if stack.is_ungrouped else (stack.long, stack.short), [])
-            if (
-                not same_shape
-                or (sum(same_shape[-1].counts) + stack.count) * stack.long * stack.short > MAX_GROUP_ENTRIES
-            ):
-                same_shape.append(Group({}))
-            same_shape[-1].members[i] = stack
-    return [group for same_shape in groups.values() for group in same_shape]
+    """Groups leaves with equal matrix shapes, which saves compile time, kernel launches and padding."""
+    by_shape: dict[tuple[int, ...], dict[int, Stack]] = {}
+    for i, x in enumerate(stacks):
+        if x:
+            by_shape.setdefault((i,) if x.is_ungrouped else (x.long, x.short), {})[i] = x
+    limit = max(GROUP_ENTRIES, sum(x.entries for x in stacks if x) // GROUP_DIVISOR)
+    return [
+        Group(dict(members))
+        for leaves in by_shape.values()
+        for members in itertools.batched(leaves.items(), _group_size(leaves.values(), limit), strict=False)
+    ]
+
+
+def _group_size(leaves: Collection[Stack], limit: int) -> int:
+    """Returns how many of these leaves form a group of at most `limit` entries, or 1 if a leaf is larger."""
+    if sum(x.entries for x in leaves) <= limit:
+        return len(leaves)
+    most = max(1, limit // max(x.entries for x in leaves))
+    # A smaller last group would need kernels of its own.
+    return next((size for size in range(most, most // 2, -1) if len(leaves) % size == 0), most)
 
 
 def state_entries(params: Params) -> int:
@@ -164,7 +183,7 @@ def sent_bytes(
     quantized_bytes = sum(x.shard_bytes(x.blocks(num_workers, bits)) for x in stacks)
     # Each row and column has two bits: whether it is active, and whether it is not finite.
     flag_bytes = shard_size(-(-sum(2 * x.count * (x.long + x.short) for x in stacks) // 8))
-    uncompressed = num_entries(params) - sum(x.count * x.long * x.short for x in stacks)
+    uncompressed = num_entries(params) - sum(x.entries for x in stacks)
     float_bytes = 4 * shard_size(uncompressed) + 4 + CONTROL_BYTES  # with the squared norm
     message_bytes = quantized_bytes + flag_bytes + float_bytes
     return step_bytes(

@@ -42,6 +42,18 @@ def test_another_large_leaf_adds_no_codec_to_the_program_of_compress():
     assert few.count("dot_general") == more.count("dot_general") > 0
 
 
+@pytest.mark.parametrize("layers", [1, 7, 32, 80, 127])
+def test_compress_has_few_groups_of_bounded_size_at_any_depth(layers):
+    shapes = [(4096, 4096), (4096, 1024)] * 2 + [(4096, 14336), (4096, 14336), (14336, 4096)]
+    stacks = layout.leaf_stacks([jax.ShapeDtypeStruct(x, jnp.float32) for x in shapes * layers])
+    groups = layout.group_by_shape(stacks)
+    assert sorted(i for x in groups for i in x.members) == list(range(7 * layers))
+    assert len(groups) <= 32
+    assert max(x.stack.entries for x in groups) <= max(4096 * 14336, sum(x.entries for x in stacks) // 16)
+    if layers in (32, 80):  # each further stack would have kernels of its own
+        assert len({x.stack for x in groups}) == 3
+
+
 @long
 @pytest.mark.parametrize("implementation", [None, "xla"])
 def test_the_compiled_program_of_scape_is_linear_in_the_leaves(implementation):
@@ -53,7 +65,7 @@ def test_the_compiled_program_of_scape_is_linear_in_the_leaves(implementation):
 @long
 @pytest.mark.parametrize("devices", [3, 1])
 def test_groups_that_share_their_code_keep_their_results(devices, monkeypatch):
-    monkeypatch.setattr(layout, "MAX_GROUP_ENTRIES", 2 * 40 * 32)
+    monkeypatch.setattr(layout, "GROUP_ENTRIES", 2 * 40 * 32)
     shapes = {"a": (40, 32), "b": (32, 40), "c": (40, 32), "d": (40, 32)}
     results, mesh = [], scape_jax.shared_mesh({"data": 3}, devices=jax.devices()[:devices])
     for least in (2, 100):
