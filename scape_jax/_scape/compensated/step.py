@@ -28,6 +28,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.typing import Grads, OptState, Scalar
 from pallas_kernels._shared_code import share_trace
 from scape_jax._core import collectives
@@ -91,7 +92,7 @@ class _Step:
         """Returns a leaf before the step's first exchange, from its gradient and its arrays in the state."""
         h, g = (mark_varying(x, self.opts.axis_name).reshape(-1) for x in (h, g))
         offsets = resize(unpack_offsets(mask, windows.count, windows.length), windows.slots)
-        return _Leaf(h, g, jnp.minimum(age, MAX_AGE).reshape(-1) + 1, offsets)
+        return _Leaf(h, g, jnp.minimum(age.reshape(-1), MAX_AGE) + 1, offsets)
 
     def run_exchanges(self, leaves: list[_Leaf], weights: list[masters.Weights] | None) -> _Progress:
         """Exchanges as often as the density warm-up asks for. A skipped step stops after once, and changes nothing."""
@@ -106,7 +107,7 @@ class _Step:
         opts, pairs = self.opts, list(zip(self.windows, now.leaves, strict=True))
         rotation = (self.state.rotation + now.done + 1) % self.num_workers
         shard = (collectives.worker_index(opts.axis_name) + rotation) % self.num_workers
-        goes_on = now.done + 1 < total
+        shard, goes_on = materialize_on_cpu((shard, now.done + 1 < total))
         select, gather, write = share_trace(self._select), share_trace(_gather), share_trace(_write)
         selected = [select(*pair, self.clip_factor, shard, goes_on) for pair in pairs]
         at, h, g, tau = map(jnp.concatenate, zip(*(gather(*pair) for pair in pairs), strict=True))
@@ -124,8 +125,8 @@ class _Step:
         tau = jnp.maximum(tau, 1).astype(jnp.float32)
         step_length = jnp.minimum(tau, jnp.sqrt(tau / (1 - opts.b1)))
         m, u = _adams(opts, self.state.count, ghat, m_prev, step_length)
-        at = jnp.where(ok & is_due, at, _NOWHERE)
-        positions, ms, us = (split_rows(x, [w.slots for w in self.windows]) for x in (at, m, u))
+        results = materialize_on_cpu((jnp.where(ok & is_due, at, _NOWHERE), m, u))
+        positions, ms, us = (split_rows(x, [w.slots for w in self.windows]) for x in results)
         leaves = [write(*x) for x in zip(now.leaves, positions, ms, us, offsets, strict=True)]
         weights = now.weights and masters.update_weights(
             opts, self.layouts, now.weights, positions, us, self.state.scale
@@ -152,10 +153,14 @@ class _Step:
         self, shape: tuple[int, ...], leaf: _Leaf, mask: jax.Array, clip_factor: jax.Array, ok: jax.Array
     ) -> tuple[jax.Array, ...]:
         """Adds the gradients that were not sent to the residual. Returns u_t, and the state's new h, age and mask."""
-        h, g, tau = (x.reshape(shape) for x in (leaf.h, leaf.g, leaf.tau))
-        u = mark_replicated(jnp.where(tau == _SENT, g, 0.0), self.opts.axis_name)
+        h, g, tau = leaf.h, leaf.g, leaf.tau
+        u = mark_replicated(
+            jnp.where(tau.reshape(shape) == _SENT, g.reshape(shape), 0.0), self.opts.axis_name
+        )
         h = jnp.where(ok, self._local_moment(h, clip_factor * g, tau), h)
         age = jnp.where(ok, jnp.minimum(tau, MAX_AGE), tau - 1)
+        # Flat, so that all leaves of one size share their kernels.
+        h, age = (x.reshape(shape) for x in materialize_on_cpu((h, age)))
         packed = resize(pack_offsets(leaf.offsets, self.opts.window), mask.size)
         return u, h[None], age, jnp.where(ok, packed, mask)
 
@@ -278,6 +283,7 @@ def _step_sparse_leaves(
 
     end = step.run_exchanges(leaves, weights)
     (stats, ok, moments_agree), directions = step.decide(end.averaged), {}
+    ok = materialize_on_cpu(ok)  # or each leaf's kernels would decide again
 
     finish = share_trace(step.finish)
     for i, leaf in zip(sparse, end.leaves, strict=True):
