@@ -15,6 +15,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from _scape_common._compat import discharge_references
 from _scape_common.adapters.model_state import per_worker_key
+from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.mesh.replica import axes_in, drop_axes, restrict_specs
 from _scape_common.mesh.user_mesh import constant_specs, on_mesh, shard_map_workers
@@ -118,7 +119,8 @@ class LocalProgram:
         per_worker, groups = PartitionSpec(name), workers_by_process(self._mesh, name)
 
         def on_worker(consts: list[Any], leaves: Any, steps: jax.Array, values: Any) -> Any:
-            worker, leaves = lax.axis_index(name), drop_leading_axis(leaves)
+            # A CPU would not update the state in place if these reshapes were fused into the optimizer.
+            worker, leaves = lax.axis_index(name), materialize_on_cpu(drop_leading_axis(leaves))
             values = [
                 x if spec else per_worker_key(x, worker)
                 for x, spec in zip(values, self._value_specs, strict=True)
@@ -137,7 +139,7 @@ class LocalProgram:
             others = treedef.unflatten(
                 None if isinstance(kind, str) else jnp.moveaxis(x, kind, 0) for x, kind in pairs
             )
-            return add_leading_axis(leaves), steps + 1, (statistics, others)
+            return add_leading_axis(materialize_on_cpu(leaves)), steps + 1, (statistics, others)
 
         in_specs = (constant_specs(consts, (name,)), self._state_specs, per_worker, self._value_specs)
         mapped = shard_map_workers(

@@ -1,6 +1,7 @@
 """`with_gossip` around the steps that people have: the numbers of `make_round`, on every kind of mesh, with checkpoints."""
 
 import functools
+import re
 
 import jax
 import jax.numpy as jnp
@@ -330,3 +331,12 @@ def test_step_written_for_the_global_mesh_works(sizes, explicit):
         params = jax.device_put(plain_params(), SPECS if "model" in sizes else P())
         params, _, _ = by_steps(gj.with_gossip(train_step, OUTERS["gasloc"](), H), params)
         assert_close(params, state.params, "params")
+
+
+def test_a_local_step_updates_the_state_in_place():
+    def copies(lowered):
+        return len(re.findall(r"f32\S* copy\(", lowered.compile().as_text().partition("\nENTRY")[2]))
+
+    params, step = plain_params(), gj.with_gossip(plain_step, OUTERS["gasloc"](), H)
+    alone = jax.jit(plain_step, donate_argnums=(0, 1)).lower(params, TX.init(params), batch_of(0))
+    assert copies(step.lower(*step.init(params, TX.init(params)), batch_of(0))) <= copies(alone)
