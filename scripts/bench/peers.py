@@ -4,7 +4,7 @@
     python scripts/bench/peers.py --parts step --cases "3 M"
 
 step: the same GPT from the same parameters, with clipping and AdamW. Both sides must reach the same loss.
-hook, on request: examples/torch_hook.py's memory, time over a slow link and fine-tuning loss. It needs iproute2.
+hook, on request: examples/torch_hook.py's memory, time and fine-tuning loss. It needs iproute2.
 
 Contestants take turns, in `step` each in a process of its own. A figure is the median and the range of the ratios within a
 turn, so it does not change when the speed of the machine drifts.
@@ -74,6 +74,7 @@ CASES: dict[str, dict[str, Any]] = {
     },
     "hook": {
         "memory": Task(form="memory"),  # with shapes of its own
+        "CPU time": Task(6, 384, length=8, processes=2, is_linear=True, period=4, form="exchange"),
         "slow link": Task(6, 384, length=128, batch=16, processes=2, form="step"),
         "distilgpt2": Task(
             length=64, batch=2, processes=2, pretrained="distilbert/distilgpt2", form="finetune"

@@ -65,6 +65,8 @@ def _torch_hook() -> Iterator[Row]:
     temporary, state = (cases["memory"][f"{x}_bytes"] / 1e9 for x in ("temporary", "state"))
     rows = {
         "temporary memory; state": f"{temporary:.2f} GB; {state:.2f} GB",
+        "CPU time of an exchange, over PowerSGD's at rank 32": ratio("CPU time", "compress", "PowerSGD"),
+        "the same with `compiled=True`": ratio("CPU time", "compiled", "PowerSGD"),
         "step time at 25 Mbit/s, over the bfloat16 hook's": ratio("slow link", "compress", "bfloat16"),
         "distilgpt2's share of the dense gain in held-out loss": f"{100 * (before - ours) / (before - dense):.1f} %",
     }

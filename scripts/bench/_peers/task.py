@@ -26,6 +26,8 @@ class Task:
     length: int = 1
     batch: int = 1
     processes: int = 1
+    is_linear: bool = False  # the loss is the parameters times noise, whose gradient costs one pass
+    period: int = 0  # steps after which their costs repeat, if they differ; a turn is then their mean
     pretrained: str = ""  # a model of the hub, in place of the GPT
     form: str = ""
     weights: str = ""  # .npz with the initial parameters

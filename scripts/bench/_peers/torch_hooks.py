@@ -80,15 +80,21 @@ def count_memory(shapes: Sequence[tuple[int, ...]] = _QWEN_SHAPES) -> dict[str, 
 
 
 def _make_step(task: Task, form: str) -> Callable[[], float]:
-    """Returns a step that gives its seconds."""
-    model, tokens = ddp(GPT(task), form, rank=0), torch.tensor(task.tokens())
+    """Returns a step that gives its seconds, or with a linear loss the CPU seconds of its backward pass."""
+    model, tokens = ddp(GPT(task), "float32" if form == "compiled" else form, 32), torch.tensor(task.tokens())
+    if form == "compiled":
+        model.register_comm_hook(CompressState(compiled=True, overlap=True), compress_hook)
     optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, fused=True)
 
     def step() -> float:
         model.zero_grad()
         dist.barrier()
         began = time.perf_counter()
-        model(tokens.long()).backward()
+        loss = model(tokens.long())
+        cpu_began = time.process_time()
+        loss.backward()
+        if task.is_linear:
+            return time.process_time() - cpu_began
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         return time.perf_counter() - began
@@ -96,11 +102,15 @@ def _make_step(task: Task, form: str) -> Callable[[], float]:
     return step
 
 
-def time_steps(task: Task, turns: int) -> dict[str, list[float]]:
-    """Returns the seconds of a step in each turn, with the bfloat16 hook and with ours."""
-    steps = {form: _make_step(task, form) for form in ("bfloat16", "compress")}
-    _, _, *timed = ({form: round(step(), 4) for form, step in steps.items()} for _ in range(2 + turns))
-    return {form: [turn[form] for turn in timed] for form in steps}
+def time_steps(task: Task, forms: Sequence[str], warmup: int, turns: int) -> dict[str, list[float]]:
+    """Returns each form's mean seconds per step in each turn."""
+    steps, period = {form: _make_step(task, form) for form in forms}, task.period or 1
+    for step in warmup * [*steps.values()]:
+        step()
+    secs: dict[str, list[float]] = {form: [] for form in forms}
+    for form in turns * [*forms]:
+        secs[form].append(round(sum(steps[form]() for _ in range(period)) / period, 4))
+    return secs
 
 
 def finetune(task: Task) -> dict[str, float]:
@@ -146,7 +156,9 @@ def main(task: Task) -> None:
     turns = next(commands())["turns"]
     measure: dict[str, Callable[[], Any]] = {
         "memory": count_memory,
-        "step": lambda: time_steps(task, turns),
+        # Each of the first 16 steps refreshes the sketches.
+        "exchange": lambda: time_steps(task, ("PowerSGD", "compress", "compiled"), 16, turns),
+        "step": lambda: time_steps(task, ("bfloat16", "compress"), 2, turns),
         "finetune": lambda: finetune(task),
     }
     answer(**measure[task.form]())
