@@ -9,6 +9,7 @@ the hook with plain DDP on two ranks. The last tables are the five worst ratios,
 """
 
 import dataclasses
+import functools
 import itertools
 import json
 import os
@@ -26,11 +27,11 @@ from scripts.bench._lib.tables import Row, write_table
 from scripts.bench._speed import hook
 from scripts.bench._speed.hook import PYTORCH
 from scripts.bench._speed.interfaces import BASELINE, BUILDERS, OPTIMIZERS, OUTER
-from scripts.bench._speed.steps import CPU_SIZES, GPU_SIZES, H100
+from scripts.bench._speed.steps import CPU_SIZES, H100, WIDE, WIDE_SIZES
 
 _METHODS = (*OPTIMIZERS, *OUTER)
-_PARTS = (*BUILDERS, H100, PYTORCH, "commands", "calls")
-_METHODS_OF = {"pmap": (*OPTIMIZERS,), H100: (*OPTIMIZERS,), PYTORCH: ("compress",)}
+_PARTS = (*BUILDERS, WIDE, H100, PYTORCH, "commands", "calls")
+_METHODS_OF = dict.fromkeys(("pmap", WIDE, H100), (*OPTIMIZERS,)) | {PYTORCH: ("compress",)}
 # Each is the sum of these keys of a result.
 _MEASURES = {
     "tracing": ("trace",),
@@ -127,7 +128,7 @@ def _input(result: Row, measure: str) -> int:
     """Returns the size of the input: a program grows with the leaves, and its work and memory with the parameters."""
     if "input" in result:
         return result["input"]
-    size = (GPU_SIZES if result["part"] == H100 else CPU_SIZES)[result["size"]]
+    size = (WIDE_SIZES if result["part"] in (WIDE, H100) else CPU_SIZES)[result["size"]]
     return size.parameters if measure in ("step", "peak memory") else size.leaves
 
 
@@ -156,7 +157,7 @@ class Settings:
     out: pathlib.Path
     """Folder for the results and their tables."""
     parts: tuple[str, ...] = _PARTS
-    """H100 compiles Linen's step for eight cards, with wider models. calls are saving, restoring and sampling."""
+    """wide and H100 only compile Linen's step, of up to 2.6 B parameters. calls are saving, restoring and sampling."""
     sizes: tuple[str, ...] = tuple(CPU_SIZES)
     """small has 39 leaves, and large has 291 and ten times the parameters."""
     methods: tuple[str, ...] = _METHODS
@@ -171,8 +172,7 @@ def main(settings: Settings) -> None:
         hook.python_with_torch()  # fails now rather than after the other parts
     path = settings.out / "results.jsonl"
 
-    def results() -> list[Row]:
-        return [x for x in journal.read(path) if "baseline" in x]
+    results = functools.partial(journal.read, path)
 
     for size, part in itertools.product(settings.sizes, settings.parts):
         for result in _measure(part, size, settings.methods, results()):

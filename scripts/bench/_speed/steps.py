@@ -18,8 +18,8 @@ from scripts.bench._speed import interfaces
 from scripts.bench._speed.model import LENGTH, ROWS, LinenLlama, Size
 
 CPU_SIZES = {"small": Size(4, 128, 512, 32), "large": Size(32, 160, 1024, 16)}
-GPU_SIZES = {"small": Size(4, 2048, 32768, 128), "large": Size(32, 2560, 49152, 128)}
-H100 = "H100"
+WIDE_SIZES = {"small": Size(4, 2048, 32768, 128), "large": Size(32, 2560, 49152, 128)}
+WIDE, H100 = "wide", "H100"  # parts that only compile
 _TURNS = 5
 _PHASES = {
     "jaxpr_trace_duration": "trace",
@@ -87,8 +87,8 @@ def _on_cpus(interface: str, size: Size, methods: list[str]) -> Iterator[dict[st
         yield results[method] | {"step": secs}
 
 
-def _for_h100s(size: Size, methods: list[str]) -> Iterator[dict[str, Any]]:
-    mesh, phases = jax.sharding.Mesh(np.array(gpu_compiler.devices(8)), ("data",)), _count_phases()
+def _compile_only(devices: list[Any], size: Size, methods: list[str]) -> Iterator[dict[str, Any]]:
+    mesh, phases = jax.sharding.Mesh(np.array(devices), ("data",)), _count_phases()
 
     def place(x: Any, spec: jax.P = jax.P()) -> jax.ShapeDtypeStruct:  # noqa: B008 - immutable
         return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=jax.NamedSharding(mesh, spec))
@@ -105,8 +105,9 @@ def _for_h100s(size: Size, methods: list[str]) -> Iterator[dict[str, Any]]:
 
 
 def main(interface: str, size: str, *methods: str) -> None:
-    if interface == H100:
-        results = _for_h100s(GPU_SIZES[size], [*methods])
+    if interface in (WIDE, H100):
+        devices = gpu_compiler.devices(8) if interface == H100 else jax.devices()
+        results = _compile_only(devices, WIDE_SIZES[size], [*methods])
     else:
         results = _on_cpus(interface, CPU_SIZES[size], [*methods])
     for result in results:
