@@ -190,10 +190,14 @@ def _has_card() -> bool:
     return capability() is not None and jax.default_backend() == "gpu" and on_gpu()
 
 
-def on_gpu() -> bool:
-    """Returns whether the current trace is for GPUs, judging by the mesh or else by JAX's default backend."""
+def platform() -> str:
+    """Returns the platform of the current trace, judging by the mesh or else by JAX's default backend."""
     device = jax.sharding.get_abstract_mesh().abstract_device
-    return (jax.default_backend() if device is None else device.platform) in ("gpu", "cuda")
+    return jax.default_backend() if device is None else device.platform
+
+
+def on_gpu() -> bool:
+    return platform() in ("gpu", "cuda")
 
 
 def capability() -> float | None:

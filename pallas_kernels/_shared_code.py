@@ -10,19 +10,22 @@ import numpy as np
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize
-from pallas_kernels._dispatch import on_gpu
+from pallas_kernels._dispatch import on_gpu, platform
 
 _MIN_REPEATS = 2  # of pieces whose size an earlier one has
 
 
-def share_trace(fn: Callable[..., Any]) -> Callable[..., Any]:
+def share_trace(fn: Callable[..., Any], *, share_fusions: bool = False) -> Callable[..., Any]:
     """Jits `fn`, with everything but the arrays among its arguments static.
 
     Call it anew for each loop over the leaves. The choice of a kernel depends on more than JAX's cache knows of.
-    """
 
-    # Inlined, the calls would be fused in different ways on a CPU, and each way compiled anew. A GPU needs that fusion.
-    @jax.jit(static_argnums=(0, 1), inline=jax.Inline.AUTO if on_gpu() else jax.Inline.XLA_LATE)
+    `share_fusions` keeps the calls on a CPU, where XLA would fuse inlined ones in different ways and compile each way. XLA
+    then copies the arrays that `fn` scatters into.
+    """
+    inline = jax.Inline.XLA_LATE if share_fusions and platform() == "cpu" else jax.Inline.AUTO
+
+    @jax.jit(static_argnums=(0, 1), inline=inline)
     def per_leaf(treedef: Any, static: tuple[Any, ...], arrays: dict[int, jax.Array]) -> Any:
         args, options = treedef.unflatten([arrays.get(i, x) for i, x in enumerate(static)])
         return fn(*args, **options)

@@ -9,7 +9,7 @@ import pytest
 import scape_jax
 from pallas_kernels import one_bit
 from tests.helpers import make_mesh
-from tests.scape_jax.side_by_side import linear_loss
+from tests.scape_jax.side_by_side import linear_loss, make_step
 
 # 1 M parameters in whole blocks of 4096 for 8 workers, so that the formulas hold to the byte.
 PARAMS = {"embedding": np.zeros((256, 1024), np.float32), "kernel": np.zeros((768, 1024), np.float32)}
@@ -106,3 +106,11 @@ def test_a_step_that_may_be_skipped_copies_no_state(make: Any) -> None:
     step = jax.jit(lambda params, state, grads: tx.apply(grads, state, params), donate_argnums=(0, 1))
     lowered = step.lower(params, jax.eval_shape(tx.init, params), params)
     assert lowered.compile().memory_analysis().temp_size_in_bytes < 2 * P
+
+
+def test_the_exchanges_of_scape_copy_no_state() -> None:
+    """A copy of the moments in their loop would add 4 bytes a parameter to the gradients and the ages."""
+    step, leaf = make_step(scape_jax.scape(1e-3, axis_name="data"), 4), np.zeros((512, 512), np.float32)
+    params, batch = [leaf] * 4, [np.stack([leaf] * 4)] * 4
+    lowered = step.lower(step.abstract_params(params), step.abstract_state(params), batch)
+    assert lowered.compile().memory_analysis().temp_size_in_bytes < 10 * P

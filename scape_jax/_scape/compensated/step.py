@@ -108,7 +108,8 @@ class _Step:
         rotation = (self.state.rotation + now.done + 1) % self.num_workers
         shard = (collectives.worker_index(opts.axis_name) + rotation) % self.num_workers
         shard, goes_on = materialize_on_cpu((shard, now.done + 1 < total))
-        select, gather, write = share_trace(self._select), share_trace(_gather), share_trace(_write)
+        select = share_trace(self._select, share_fusions=True)
+        gather, write = share_trace(_gather), share_trace(_write)
         selected = [select(*pair, self.clip_factor, shard, goes_on) for pair in pairs]
         at, h, g, tau = map(jnp.concatenate, zip(*(gather(*pair) for pair in pairs), strict=True))
 
@@ -270,7 +271,7 @@ def _step_sparse_leaves(
     step = _Step(opts, state, [layouts[i] for i in sparse], clip_factor, local, checksum)
 
     h, ages, masks = map(treedef.flatten_up_to, (state.h, state.age, state.mask))
-    start = share_trace(step.start)
+    start = share_trace(step.start, share_fusions=True)
     leaves = [start(w, h[i], grads[i], ages[i], masks[i]) for i, w in zip(sparse, step.windows, strict=True)]
     weights, copies = None, {}
     if opts.sharded:
@@ -285,7 +286,7 @@ def _step_sparse_leaves(
     (stats, ok, moments_agree), directions = step.decide(end.averaged), {}
     ok = materialize_on_cpu(ok)  # or each leaf's kernels would decide again
 
-    finish = share_trace(step.finish)
+    finish = share_trace(step.finish, share_fusions=True)
     for i, leaf in zip(sparse, end.leaves, strict=True):
         directions[i], h[i], ages[i], masks[i] = finish(layouts[i].shape, leaf, masks[i], clip_factor, ok)
     if end.weights is not None:
