@@ -93,7 +93,7 @@ def _overview() -> Iterator[Row]:
     two_bits = next(row for row in read("compress/tables.json")["sizes"] if "compress" in row["exchange"])
     methods = {
         "[SCAPE](docs/scape.md)": (
-            "AdamS that all-reduces 1 to 10 % of its entries, in `int8`",
+            "AdamS that all-reduces at most a tenth of its entries, in `int8`",
             "the run has thousands of steps",
             f"{short['bytes']} at density 1/128",
             f"{short['validation loss']} after 8,000 steps",
