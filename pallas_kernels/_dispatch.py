@@ -190,14 +190,10 @@ def _has_card() -> bool:
     return capability() is not None and jax.default_backend() == "gpu" and on_gpu()
 
 
-def platform() -> str:
-    """Returns the platform of the current trace, judging by the mesh or else by JAX's default backend."""
-    device = jax.sharding.get_abstract_mesh().abstract_device
-    return jax.default_backend() if device is None else device.platform
-
-
 def on_gpu() -> bool:
-    return platform() in ("gpu", "cuda")
+    """Returns whether the current trace is for GPUs, judging by the mesh or else by JAX's default backend."""
+    device = jax.sharding.get_abstract_mesh().abstract_device
+    return (jax.default_backend() if device is None else device.platform) in ("gpu", "cuda")
 
 
 def capability() -> float | None:

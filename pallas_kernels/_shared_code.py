@@ -10,7 +10,7 @@ import numpy as np
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize
-from pallas_kernels._dispatch import on_gpu, platform
+from pallas_kernels._dispatch import on_gpu
 
 _MIN_REPEATS = 2  # of pieces whose size an earlier one has
 
@@ -23,12 +23,16 @@ def share_trace(fn: Callable[..., Any], *, share_fusions: bool = False) -> Calla
     `share_fusions` keeps the calls on a CPU, where XLA would fuse inlined ones in different ways and compile each way. XLA
     then copies the arrays that `fn` scatters into.
     """
-    inline = jax.Inline.XLA_LATE if share_fusions and platform() == "cpu" else jax.Inline.AUTO
 
-    @jax.jit(static_argnums=(0, 1), inline=inline)
+    @jax.jit(static_argnums=(0, 1))
     def per_leaf(treedef: Any, static: tuple[Any, ...], arrays: dict[int, jax.Array]) -> Any:
-        args, options = treedef.unflatten([arrays.get(i, x) for i, x in enumerate(static)])
-        return fn(*args, **options)
+        def run(arrays: dict[int, jax.Array]) -> Any:
+            args, options = treedef.unflatten([arrays.get(i, x) for i, x in enumerate(static)])
+            return fn(*args, **options)
+
+        if not share_fusions:
+            return run(arrays)
+        return lax.platform_dependent(arrays, cpu=jax.jit(run, inline=jax.Inline.XLA_LATE), default=run)
 
     def call(*args: Any, **options: Any) -> Any:
         leaves, treedef = jax.tree.flatten((args, options))
