@@ -9,9 +9,9 @@ from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
-from _scape_common.arrays.fusion import materialize
+from _scape_common.arrays.fusion import materialize, materialize_on_cpu
+from pallas_kernels._shared_code import split
 from pallas_kernels.bits import pack, unpack
 
 MIN_COLUMNS = MIN_ROWS = 32  # flags of shorter sides would cost more than they tell
@@ -71,5 +71,6 @@ def masks(words: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array
     """Unpacks the flags of all leaves, and returns `mask_of` each leaf."""
     # Materialized, or XLA would unpack a flag again for each entry of its row.
     flags = materialize(unpack(words.reshape(-1), 32 * words.size))
-    ends = np.cumsum([num_flags(shape) for shape in shapes])
-    return [mask_of(x, shape) for x, shape in zip(jnp.split(flags, ends)[:-1], shapes, strict=True)]
+    sizes = [num_flags(shape) for shape in shapes]
+    *by_leaf, _padding = split(flags, [*sizes, flags.size - sum(sizes)])
+    return [mask_of(x, shape) for x, shape in zip(materialize_on_cpu(by_leaf), shapes, strict=True)]

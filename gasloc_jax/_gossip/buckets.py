@@ -61,14 +61,11 @@ class Bucketing:
         if self.num_devices > 1:
             shards = [lax.all_gather(x, self.island_axis, tiled=True) for x in shards]
         leaves, treedef = jax.tree.flatten(like)
-        large, start, out = iter(shards), 0, []
+        sizes = [x.size for x in leaves if x.size < SMALL]
+        large, small, out = iter(shards), iter(split(shards[-1][: sum(sizes)], sizes) if sizes else ()), []
         for x in leaves:
-            if x.size >= SMALL:
-                bucket = next(large)
-                out.append(bucket if bucket.shape == x.shape else bucket[: x.size].reshape(x.shape))
-            else:
-                out.append(shards[-1][start : start + x.size].reshape(x.shape))
-                start += x.size
+            bucket = next(large if x.size >= SMALL else small)
+            out.append(bucket if bucket.shape == x.shape else bucket[: x.size].reshape(x.shape))
         return treedef.unflatten(out)
 
 
