@@ -54,19 +54,23 @@ def _in_new_process(module: str, *arguments: str) -> list[Row]:
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-def _measure(part: str, size: str, methods: Sequence[str], done: Sequence[Row]) -> list[Row]:
-    """Returns the results that `done` lacks. That of a method has the baseline from the same process."""
+def _measure(part: str, size: str, methods: Sequence[str], done: Sequence[Row]) -> Iterator[Row]:
+    """Yields the results that `done` lacks.
+
+    Each method shares a process with its baseline alone, since XLA compiles more slowly after other large programs.
+    """
     done = [x for x in done if (x["part"], x["size"]) == (part, size)]
     if part in ("commands", "calls"):
-        return [] if done else _in_new_process(part, size)
-    methods = [x for x in methods if x in _METHODS_OF.get(part, _METHODS)]
-    if not (methods := [x for x in methods if all(x != result["method"] for result in done)]):
-        return []
-    if part == PYTORCH:
-        baseline, *results = hook.measure(CPU_SIZES[size])
-    else:
-        baseline, *results = _in_new_process("steps", part, size, BASELINE, *methods)
-    return [{"method": name, **x, "baseline": baseline} for name, x in zip(methods, results, strict=True)]
+        yield from [] if done else _in_new_process(part, size)
+        return
+    for method in methods:
+        if method in _METHODS_OF.get(part, _METHODS) and all(method != x["method"] for x in done):
+            baseline, result = (
+                hook.measure(CPU_SIZES[size])
+                if part == PYTORCH
+                else _in_new_process("steps", part, size, BASELINE, method)
+            )
+            yield {"method": method, **result, "baseline": baseline}
 
 
 def _ratios(result: Row, other: Row) -> dict[str, float]:
