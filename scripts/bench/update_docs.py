@@ -49,9 +49,11 @@ def _memory() -> Iterator[Row]:
 
 
 def _speed() -> Iterator[Row]:
+    models = {"Linen": "narrow", "wide": "wide", "H100": "wide, for H100s"}
     columns = "leaves", "method", "tracing and compiling", "step", "peak memory"
-    rows = read("speed/tables.json")["steps"]
-    return ({name: row[name] for name in columns} for row in rows if row["interface"] == "Linen")
+    for row in read("speed/tables.json")["steps"]:
+        if model := models.get(row["interface"]):
+            yield {"model": model} | {name: row[name] for name in columns}
 
 
 def _torch_hook() -> Iterator[Row]:
