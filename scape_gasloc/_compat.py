@@ -18,7 +18,7 @@ def set_cache_key_processor(processor: str) -> None:
         return
 
     def hash_processor(digest: Any, devices: Any) -> None:
-        digest.update(f"{devices.size} {processor}".encode())
+        digest.update(f"{len(devices)} {processor}".encode())
 
     keys._hash_accelerator_config = hash_processor
 
