@@ -188,7 +188,7 @@ def _replicated_sharding(params: Params) -> jax.sharding.Sharding:
     sharding = getattr(jax.tree.leaves(params)[0], "sharding", None)
     if isinstance(sharding, jax.sharding.NamedSharding):
         return jax.sharding.NamedSharding(sharding.mesh, jax.sharding.PartitionSpec())
-    return sharding or jax.sharding.SingleDeviceSharding(jax.devices()[0])
+    return sharding or jax.sharding.make_single_device_sharding(jax.devices()[0])
 
 
 @functools.lru_cache(maxsize=16)

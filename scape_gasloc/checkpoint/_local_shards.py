@@ -77,14 +77,18 @@ def _array_handler(
     # Compression takes memory in addition to the copy: allow a thirty-second of its size, or what the largest shard needs.
     largest = max(math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in arrays)
     max_bytes = max(largest + 1, sum(x.nbytes for x in arrays) // 32)
-    options = {"save_concurrent_gb": max_bytes / 1e9, "multiprocessing_options": alone}
     types = ocp.type_handlers
     handlers = {kind: types.get_type_handler(kind) for kind in types.supported_types()}
     handlers[jax.Array] = types.ArrayHandler(
         primary_host=alone.primary_host, replica_id=replica, use_replica_parallel=False
     )
     registry = types.create_type_handler_registry(*handlers.items())
-    return _WithoutIndex(**options, use_ocdbt=True, use_zarr3=False, type_handler_registry=registry)
+    options: dict[str, Any] = {"multiprocessing_options": alone, "type_handler_registry": registry}
+    # The outer handler takes whole gigabytes only.
+    writer = ocp.BasePyTreeCheckpointHandler(
+        **options, save_concurrent_bytes=max_bytes, use_ocdbt=True, use_zarr3=False
+    )
+    return _WithoutIndex(**options, handler_impl=writer)
 
 
 class _WithoutIndex(ocp.PyTreeCheckpointHandler):

@@ -77,7 +77,7 @@ class Reader:
         self, item: str, tree: PyTree, given: Mapping[str, jax.Array], workers: range | None = None
     ) -> Any:
         """Reads an item with the shapes and shardings of `tree`, except for the `given` leaves; see `assemble`."""
-        arrays, default = dict(given), jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
+        arrays, default = dict(given), jax.sharding.make_single_device_sharding(jax.local_devices()[0])
         with _arrays.open_item(self._saved.folder / item) as open_array:
             for path, leaf in by_path(tree).items():
                 if path in given:

@@ -127,7 +127,7 @@ def load(
       note: is called with a message about each damaged checkpoint.
     """
     is_hf_model, folder = is_hf(folder), place(folder)
-    sharding = sharding or jax.sharding.SingleDeviceSharding(jax.devices()[0])
+    sharding = sharding or jax.sharding.make_single_device_sharding(jax.devices()[0])
     if is_hf_model:
         if worker is not None:
             raise ValueError(

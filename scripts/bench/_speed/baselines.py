@@ -88,7 +88,7 @@ def _params(config: Any) -> Any:
 
     from scape_gasloc import models
 
-    device = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+    device = jax.sharding.make_single_device_sharding(jax.devices()[0])
     target = jax.tree.map(lambda x: x.update(sharding=device), models.abstract_params(config))
     return _restore("plain-params", target)
 

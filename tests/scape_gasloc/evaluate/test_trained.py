@@ -127,7 +127,10 @@ def test_training_starts_from_a_hugging_face_model(exported, byte_corpus, capsys
 
 
 def test_tokens_of_another_tokenizer_are_refused(exported):
-    model, sharding = models.read_hf_config(exported), jax.sharding.SingleDeviceSharding(jax.devices()[0])
+    model, sharding = (
+        models.read_hf_config(exported),
+        jax.sharding.make_single_device_sharding(jax.devices()[0]),
+    )
     with pytest.raises(ValueError, match=r"tokenized by 'other', but the model"):
         trained.start_params(exported, model, "other", sharding)
 
