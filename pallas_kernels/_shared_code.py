@@ -1,7 +1,7 @@
 """Lets leaves of one shape share their traces and their compiled kernels."""
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -13,6 +13,9 @@ from _scape_common.arrays.fusion import materialize
 from pallas_kernels._dispatch import on_gpu
 
 _MIN_REPEATS = 2  # of pieces whose size an earlier one has
+# Arrays are stacked up to this many entries, or a sixteenth of a larger model. That bounds both the temporary arrays and
+# the number of groups, in which XLA's compile time is quadratic.
+GROUP_ENTRIES, GROUP_DIVISOR = 1 << 25, 16
 
 
 def share_trace(fn: Callable[..., Any], *, share_fusions: bool = False) -> Callable[..., Any]:
@@ -51,3 +54,27 @@ def split(x: jax.Array, sizes: Sequence[int], axis: int = 0) -> Sequence[jax.Arr
         return lax.split(x, sizes, axis)
     starts = materialize([jnp.uint32(n) for n in itertools.accumulate([0, *sizes[:-1]])])
     return [lax.dynamic_slice_in_dim(x, *piece, axis) for piece in zip(starts, sizes, strict=True)]
+
+
+def group_indices(kinds: Mapping[int, Hashable], entries: Mapping[int, int]) -> list[tuple[int, ...]]:
+    """Divides arrays, given by their indices, into groups of one kind that are small enough to be stacked."""
+    by_kind: dict[Hashable, list[int]] = {}
+    for i, kind in kinds.items():
+        by_kind.setdefault(kind, []).append(i)
+    limit = max(GROUP_ENTRIES, sum(entries.values()) // GROUP_DIVISOR)
+    return [
+        group
+        for indices in by_kind.values()
+        for group in itertools.batched(
+            indices, _group_size([entries[i] for i in indices], limit), strict=False
+        )
+    ]
+
+
+def _group_size(entries: Sequence[int], limit: int) -> int:
+    """Returns how many of these arrays form a group of at most `limit` entries, or 1 if an array is larger."""
+    if sum(entries) <= limit:
+        return len(entries)
+    most = max(1, limit // max(entries))
+    # A smaller last group would need kernels of its own.
+    return next((size for size in range(most, most // 2, -1) if len(entries) % size == 0), most)

@@ -13,8 +13,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.typing import PyTree
-from pallas_kernels._shared_code import split
+from pallas_kernels._shared_code import group_indices, split
 
 # Leaves with fewer entries are concatenated, since their messages would be dominated by latency.
 SMALL = 1 << 16
@@ -74,6 +75,25 @@ def bucket_sizes(tree: PyTree) -> list[int]:
     sizes = [math.prod(jnp.shape(x)) for x in jax.tree.leaves(tree)]
     small = [size for size in sizes if size < SMALL]
     return [size for size in sizes if size >= SMALL] + ([sum(small)] if small else [])
+
+
+class Stacking:
+    """Concatenates equally long buckets along their last axis, so that they share their operations and collectives."""
+
+    def __init__(self, buckets: Sequence[jax.Array]):
+        sizes = {i: x.size for i, x in enumerate(buckets)}
+        self._groups = group_indices(sizes, sizes)
+
+    def stack(self, buckets: Sequence[jax.Array]) -> list[jax.Array]:
+        return [jnp.concatenate([buckets[i] for i in group], axis=-1) for group in self._groups]
+
+    def unstack(self, stacks: Sequence[jax.Array]) -> list[jax.Array]:
+        buckets: dict[int, jax.Array] = {}
+        # On a CPU, each bucket would otherwise compute its part of the stack in a kernel of its own.
+        for group, x in zip(self._groups, materialize_on_cpu(stacks), strict=True):
+            sizes = [x.shape[-1] // len(group)] * len(group)
+            buckets.update(zip(group, split(x, sizes, x.ndim - 1), strict=True))
+        return [buckets[i] for i in sorted(buckets)]
 
 
 def pack(tree: PyTree) -> tuple[list[jax.Array], Callable[[list[jax.Array]], Any]]:

@@ -24,7 +24,7 @@ from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.collectives import gloo, low_latency
 from _scape_common.typing import Params, PyTree
 from gasloc_jax._gossip import modulo
-from gasloc_jax._gossip.buckets import Bucketing, bucket_sizes
+from gasloc_jax._gossip.buckets import Bucketing, Stacking, bucket_sizes
 from gasloc_jax._gossip.diagnostics import warn_if_flat, worker_count
 from gasloc_jax._gossip.graphs import Graph, Pool, as_matchings, reversed_graph, single_message
 from gasloc_jax._gossip.payload import Payload, make_payload
@@ -259,7 +259,7 @@ class Mixer:
         buckets: list[jax.Array],
         residual: PyTree,
         flags: Any,
-        on_owner: Callable[[list[jax.Array], Any], tuple[list[jax.Array], Any]] = lambda *x: x,
+        on_owner: Callable[[list[jax.Array], Any], tuple[list[jax.Array], Any]] | None = None,
     ) -> tuple[list[jax.Array], Any, Any]:
         """Averages by quantized collectives, and returns (means, residual, or-ed flags).
 
@@ -269,24 +269,29 @@ class Mixer:
         payload, owners = self.payload, self._num_owners(self.pool())
         owner = lax.axis_index(self.axis_name) % owners
         encode, decode = jax.vmap(payload.encode), jax.vmap(payload.decode)
-        shards = [(x + e[0]).reshape(owners, -1) for x, e in zip(buckets, residual, strict=True)]
+        stacking = Stacking(buckets)
+        shards = stacking.stack(
+            [(x + e[0]).reshape(owners, -1) for x, e in zip(buckets, residual, strict=True)]
+        )
         sent = list(map(encode, shards))
         received, flags = self._all_to_all((sent, flags))
         # An owner's local shard is not quantized.
         means = [
             jnp.mean(decode(q).at[owner].set(x[owner]), axis=0) for x, q in zip(shards, received, strict=True)
         ]
-        means, flags = on_owner(
-            means, None if flags is None else functools.reduce(jnp.bitwise_or, list(flags))
-        )
+        flags = None if flags is None else functools.reduce(jnp.bitwise_or, list(flags))
+        if on_owner:
+            means, flags = on_owner(stacking.unstack(means), flags)
+            means = stacking.stack(means)
         reduced, residual = list(map(payload.encode, means)), []
         for x, local, mean, message in zip(shards, sent, means, reduced, strict=True):
             # The error of quantizing the mean enters the owner's residual W times, so that later means compensate for it.
             # Low-bit payloads drop it; see `Payload.feedback`.
             owner_error = owners * (mean - payload.decode(message)) if payload.feedback == 1 else 0.0
-            residual.append(payload.feedback * (x - decode(local)).at[owner].set(owner_error).reshape(1, -1))
+            residual.append(payload.feedback * (x - decode(local)).at[owner].set(owner_error))
         reduced, flags = self._all_gather((reduced, flags))
-        return [decode(x).reshape(-1) for x in reduced], tuple(residual), flags
+        means, residual = stacking.unstack(list(map(decode, reduced))), stacking.unstack(residual)
+        return [x.reshape(-1) for x in means], tuple(x.reshape(1, -1) for x in residual), flags
 
     def _gossip(
         self, buckets: list[jax.Array], residual: PyTree, pool: Pool, index: jax.Array

@@ -3,9 +3,7 @@
 Stored states have these shapes, so a change needs a migration.
 """
 
-import itertools
 import math
-from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import jax
@@ -15,7 +13,7 @@ from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Params, PyTree
 from pallas_kernels._compress.blocks import Blocks
-from pallas_kernels._shared_code import split
+from pallas_kernels._shared_code import group_indices, split
 from scape_jax._core.layout import is_norm_or_bias
 from scape_jax._core.matrices import Matrices, infer_matrices
 from scape_jax._core.wire import (
@@ -30,9 +28,6 @@ from scape_jax._core.wire import (
 BITS = (1, 2, 4)
 FACTOR_BITS = 4
 MIN_SIDE, MIN_ENTRIES = 8, 256  # smaller matrices are sent uncompressed
-# Leaves are stacked up to this many entries, or a sixteenth of a larger model. That bounds both the temporary arrays and
-# the number of groups, in which XLA's compile time is quadratic.
-GROUP_ENTRIES, GROUP_DIVISOR = 1 << 25, 16
 MIN_UNGROUPED_ENTRIES = 1 << 21  # of a leaf that is a stack already, and not worth copying into a larger one
 
 
@@ -143,25 +138,10 @@ def _leaf_stack(name: str, shape: tuple[int, ...]) -> Stack | None:
 
 def group_by_shape(stacks: list[Stack | None]) -> list[Group]:
     """Groups leaves with equal matrix shapes, which saves compile time, kernel launches and padding."""
-    by_shape: dict[tuple[int, ...], dict[int, Stack]] = {}
-    for i, x in enumerate(stacks):
-        if x:
-            by_shape.setdefault((i,) if x.is_ungrouped else (x.long, x.short), {})[i] = x
-    limit = max(GROUP_ENTRIES, sum(x.entries for x in stacks if x) // GROUP_DIVISOR)
-    return [
-        Group(dict(members))
-        for leaves in by_shape.values()
-        for members in itertools.batched(leaves.items(), _group_size(leaves.values(), limit), strict=False)
-    ]
-
-
-def _group_size(leaves: Collection[Stack], limit: int) -> int:
-    """Returns how many of these leaves form a group of at most `limit` entries, or 1 if a leaf is larger."""
-    if sum(x.entries for x in leaves) <= limit:
-        return len(leaves)
-    most = max(1, limit // max(x.entries for x in leaves))
-    # A smaller last group would need kernels of its own.
-    return next((size for size in range(most, most // 2, -1) if len(leaves) % size == 0), most)
+    leaves = {i: x for i, x in enumerate(stacks) if x}
+    kinds = {i: i if x.is_ungrouped else (x.long, x.short) for i, x in leaves.items()}
+    groups = group_indices(kinds, {i: x.entries for i, x in leaves.items()})
+    return [Group({i: leaves[i] for i in group}) for group in groups]
 
 
 def state_entries(params: Params) -> int:

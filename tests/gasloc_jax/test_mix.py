@@ -14,6 +14,7 @@ from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.collectives import low_latency
 from gasloc_jax._gossip import buckets as _pieces
 from gasloc_jax._gossip.mix import Mixer
+from pallas_kernels import _shared_code as shared_code
 from tests.common.test_low_latency import collectives
 from tests.gasloc_jax.side_by_side import make_mesh, mesh_of
 from tests.helpers import assert_close, marked_long
@@ -352,3 +353,17 @@ def test_bytes_of_the_complete_graph_match_the_closed_form(name, payload):
     closed = outer.bytes_per_round(params, 4)
     # An all-reduce of float32 is counted with each piece cut into equal parts.
     assert 0 <= closed - sent <= (2 * 3 * 4 * 6 if payload == "float32" else 0)
+
+
+def test_equal_buckets_share_their_codec_and_keep_their_bits(monkeypatch):
+    rng = np.random.default_rng(0)
+    tree = [rng.standard_normal((3, size), np.float32) for size in (100, 40, 100, 100, 7)]
+    products, results = [], []
+    for limit in (1, 1000):
+        monkeypatch.setattr(shared_code, "GROUP_ENTRIES", limit)
+        mixing = Mixing(TOPOLOGIES["complete"], 3, "int4")
+        _, residual = mixing.mean(tree, mixing.init(tree))
+        results.append(mixing.mean(tree, residual))
+        products.append(jax.jit(mixing.mean).lower(tree, residual).as_text().count("dot_general"))
+    jax.tree.map(np.testing.assert_array_equal, *results)
+    assert products[1] / products[0] == 2 / 5  # the last two buckets are padded to one size

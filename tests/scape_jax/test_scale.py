@@ -65,7 +65,7 @@ def test_the_compiled_program_of_scape_is_linear_in_the_leaves(implementation):
 @long
 @pytest.mark.parametrize("devices", [3, 1])
 def test_groups_that_share_their_code_keep_their_results(devices, monkeypatch):
-    monkeypatch.setattr(layout, "GROUP_ENTRIES", 2 * 40 * 32)
+    monkeypatch.setattr(shared_code, "GROUP_ENTRIES", 2 * 40 * 32)
     shapes = {"a": (40, 32), "b": (32, 40), "c": (40, 32), "d": (40, 32)}
     results, mesh = [], scape_jax.shared_mesh({"data": 3}, devices=jax.devices()[:devices])
     for least in (2, 100):
