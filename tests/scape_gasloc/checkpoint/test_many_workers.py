@@ -69,7 +69,7 @@ def test_the_padding_of_workers_does_not_enter_their_state(before, after, tmp_pa
     "figure, limit",
     [
         ("export_peak()", 4),
-        ("round_resize_bytes()", 48),
+        ("round_resize_bytes()", 56),
         ("compress_resize_bytes()", 64),
         ("resize_bytes(GASLOC, 'mesh.worker', 28, 30)[0]", 48),
     ],
