@@ -36,7 +36,7 @@ help:
 	@echo "make test-gpu-stub  run compress and SCAPE on JAX's CUDA backend with a stub driver (no GPU needed)"
 	@echo "make test-newest  install without constraints.txt into a new environment, and train in one process and in two"
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
-	@echo "make test-libraries  add the libraries alone to the newest JAX, and test them there (JAX=jax==0.11.2 for another)"
+	@echo "make test-libraries  add the libraries alone to the newest JAX, and test them there (JAX=jax==0.12.2 for a given one)"
 	@echo "make test-torch  test the hook for PyTorch, in an environment without JAX"
 	@echo "make test-notebooks  attach to ipyparallel's engines; with CHOICE= also run the notebooks, under Slurm and ssh too"
 	@echo "make lint    ruff and mypy"
@@ -94,7 +94,8 @@ job-stub:
 job-oldest job-torch:
 	$(MAKE) $(@:job-%=test-%) $(REPORT)
 job-libraries:
-	$(MAKE) test-libraries JAX=$(LIBRARY_JAX) LIBRARY_TESTS='$(LIBRARY_CORE_TESTS)' $(REPORT)
+	$(MAKE) test-libraries JAX=$(LIBRARY_JAX) LIBRARY_TESTS='$(LIBRARY_CORE_TESTS)' $(REPORT) \
+		LIBRARY_WHOLE_TESTS=tests/gasloc_jax/test_processes.py
 
 test-weekly:
 	@$(MAKE) --keep-going job-weekly test-newest test-libraries
@@ -150,8 +151,8 @@ test-oldest: .venv-oldest/.complete
 # from a copy, so that they import what was installed; those that need Flax or the trainer are skipped. The newest
 # GPU compiler gets the kernels, and the stub driver launches them. An environment with a named version of JAX is kept.
 JAX ?= jax
-# What test-all takes: the first JAX with Mosaic GPU alone, and the tests that a new JAX is most likely to break.
-LIBRARY_JAX = jax==0.12.2
+# What test-all takes: the pinned JAX, whose kernels its other jobs test, and what a new Python is most likely to break.
+LIBRARY_JAX = $(shell grep '^jax==' constraints.txt)
 LIBRARY_CORE_TESTS = -m "not long" tests/scape_jax/test_compat.py tests/pallas_kernels/test_compat.py \
 	$(foreach name,contract reference backends,tests/scape_jax/test_$(name).py tests/gasloc_jax/test_$(name).py)
 LIBRARY_TESTS ?= -m "not long" tests/scape_jax tests/gasloc_jax
