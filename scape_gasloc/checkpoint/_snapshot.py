@@ -40,12 +40,19 @@ class Snapshot:
                 copies = refill([self._copies[path] for path in paths], [sources[path] for path in paths])
                 self._copies.update(zip(paths, copies, strict=True))
             return dict(self._copies)
-        copied: dict[str, jax.Array] = jax.device_put(sources, places, may_alias=False)
-        if all(device.platform == "cpu" for leaf in sources.values() for device in leaf.devices()):
-            self._copies, self._shapes, self._refills = dict(copied), shapes, []
-            originals = {path: _abstract_array(source, source.sharding) for path, source in sources.items()}
-            threading.Thread(target=self._compile_refills, args=(shapes, originals), name="copy").start()
-        return copied
+        if any(device.platform != "cpu" for leaf in sources.values() for device in leaf.devices()):
+            return dict(jax.device_put(sources, places, may_alias=False))
+        # On a CPU, `device_put` cannot copy what a program has offloaded.
+        self._copies = {
+            path: jnp.copy(x)
+            if x.sharding == places[path]
+            else jax.device_put(x, places[path], may_alias=False)
+            for path, x in sources.items()
+        }
+        self._shapes, self._refills = shapes, []
+        originals = {path: _abstract_array(source, source.sharding) for path, source in sources.items()}
+        threading.Thread(target=self._compile_refills, args=(shapes, originals), name="copy").start()
+        return dict(self._copies)
 
     def _compile_refills(
         self, copies: dict[str, jax.ShapeDtypeStruct], sources: Mapping[str, jax.ShapeDtypeStruct]
