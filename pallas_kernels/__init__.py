@@ -17,13 +17,14 @@
 `touched.py` and `few_bits.py` are plain JAX for messages of few bits: which rows have a gradient, and codes of 1 to 4 bits.
 
 An operation's `reference.py` is its plain-JAX version: it runs on every device, and kernels are tested against it.
-`pallas.py` is a GPU kernel, written in Pallas for its Triton backend, which JAX 0.12.2 has lost. There `triton.py` takes
-its place, in Triton itself and called through jax-triton (the extra `cuda`), or else the reference with its packing and
-compaction by the kernels of a `mosaic.py`, in Pallas for Mosaic GPU. `native.c` holds kernels for CPUs.
+`triton.py` has its GPU kernels, which jax-triton calls (the extra `cuda`). A `mosaic.py` has Pallas kernels for Mosaic GPU,
+which pack and compact masks on Hopper cards. SCAPE's passes can run their reference around these. `native.c` holds kernels
+for CPUs.
 
-Operations with a kernel take `implementation`. None runs the first of these in a program that is lowered for CUDA, if it
-supports the shape and dtype, and the reference elsewhere; "xla", "pallas" and "triton" name one, which then runs or raises
-NotImplementedError. Under `jax.shard_map` kernels see a worker's local arrays; XLA cannot partition one by itself.
+Operations with a kernel take `implementation`. In a program that is lowered for CUDA, None prefers Triton to Mosaic GPU,
+and takes the reference if neither supports the call. "triton", "pallas" (Mosaic GPU) and "xla" (the reference) name one,
+which then runs or raises NotImplementedError. Under `jax.shard_map` kernels see a worker's local arrays; XLA cannot
+partition one by itself.
 
 Before its first use on a card, `_verify.py` compares a kernel with its reference on a call from `_samples.py`. If that
 fails, None takes the reference in all processes (`_admission.py`), and a named kernel raises RuntimeError.

@@ -1,7 +1,7 @@
 """Isolates the kernels' uses and patches of internals of JAX, Triton and jax-triton.
 
 If a patch of the last two finds its names gone, it raises NotImplementedError. For jax-triton's rules the
-kernels in Triton then count as missing: one that was named raises, and otherwise Pallas' kernel or plain JAX runs.
+kernels in Triton then count as missing: one that was named raises, and otherwise a Mosaic GPU kernel or plain JAX runs.
 """
 
 import functools

@@ -12,10 +12,10 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
+from _scape_common.mesh.axis import equally_varying
 from _scape_common.mesh.shared_map import is_shared, on_own_device
 from _scape_common.typing import PyTree
 from pallas_kernels._dispatch import _is_auto_partitioned
-from pallas_kernels._pallas import equally_varying
 
 
 def run(kernel: Callable[..., Any], plain: Callable[..., Any], *args: Any, is_placed: bool = False) -> Any:

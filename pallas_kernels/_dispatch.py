@@ -18,7 +18,7 @@ from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
 from _scape_common.typing import PyTree
-from pallas_kernels import _admission, _compat, _mosaic, _pallas, _samples, _triton
+from pallas_kernels import _admission, _compat, _mosaic, _samples, _triton
 
 IMPLEMENTATIONS = ("xla", "pallas", "triton")
 MIN_CAPABILITY = 8.0  # for which XLA compiles Triton, and products of bfloat16
@@ -42,22 +42,23 @@ def interpret_mode() -> Iterator[None]:
 
 def bind_implementations(
     reference: Callable[..., Any],
-    pallas: Callable[..., Any],
     op: str,
     sample: Callable[..., Any],
     in_mosaic: Mapping[str, Callable[..., Any]],
     **options: Any,
 ) -> dict[str, Any]:
-    """Binds options to an operation's reference, Pallas kernel, equally named Triton kernel and sample, for `run`.
+    """Binds options to an operation's reference, its equally named Triton kernel and its sample, for `run`.
 
     `in_mosaic` has the Mosaic kernels for steps of the reference, by the names of its arguments for them.
     """
-    kernels = {"pallas": pallas, "triton": _triton.lazy_kernel(op, pallas.__name__)}
+    kernels = {
+        "triton": _triton.lazy_kernel(op, reference.__name__),
+        "pallas": _mosaic.inside(reference, **in_mosaic),
+    }
     bound = {name: functools.partial(kernel, **options) for name, kernel in kernels.items()}
     return {
         "reference": functools.partial(reference, **options),
         "kernels": bound,
-        "mosaic": functools.partial(_mosaic.inside(reference, **in_mosaic), **options),
         "sample": functools.partial(sample, **options),
     }
 
@@ -68,7 +69,6 @@ def run(
     reference: Callable[..., Any],
     kernels: Mapping[str, Callable[..., Any]],
     sample: Callable[..., _samples.Sample],
-    mosaic: Callable[..., Any] | None = None,
     implementation: str | None = None,
     unsupported: str | None = None,
     interpret: bool = False,
@@ -80,9 +80,8 @@ def run(
       op: name of the operation, for messages.
       *args: the arrays, at least one.
       reference: the plain-JAX version.
-      kernels: "pallas" or "triton" -> the kernel, best first. It takes the arrays, and interpret=True if asked for.
+      kernels: "triton" or "pallas" -> the kernel, best first. It takes the arrays, and interpret=True if asked for.
       sample: takes the arrays, and returns the small call on which the kernel is verified.
-      mosaic: takes the name "pallas" on a JAX whose Pallas has no Triton backend, and comes last there.
       implementation: None takes the first kernel that can be compiled here if the program is lowered for CUDA, and the
         reference elsewhere, for GPUs that are too old and if the kernel fails its verification; "xla" always takes the
         reference; "pallas" or "triton" that kernel or raises an error.
@@ -107,31 +106,23 @@ def run(
     interpret = interpret or (implementation is not None and _interpreted.get())
     if implementation == "xla":
         return reference(*args)
-    operation = _Operation(op, reference, kernels, sample, unavailable_reason)
-    if mosaic and not _pallas.has_backend():
-        others = {language: kernel for language, kernel in kernels.items() if language != "pallas"}
-        reason = None if interpret else _no_mosaic_reason()
-        operation = operation._replace(
-            kernels=others | {"pallas": mosaic},
-            why_not=lambda language: reason if language == "pallas" else unavailable_reason(language),
-        )
+    operation = _Operation(op, reference, kernels, sample)
     if implementation is None:
         return operation.run_best(args, unsupported or partitioning_obstacle(), plain_if_divided)
     return operation.run_named(implementation, args, unsupported, interpret)
 
 
 class _Operation(NamedTuple):
-    """Holds the arguments of `run`. `why_not` says why a language cannot be compiled here, or returns None."""
+    """Holds the arguments of `run`."""
 
     name: str
     reference: Callable[..., Any]
     kernels: Mapping[str, Callable[..., Any]]
     sample: Callable[..., _samples.Sample]
-    why_not: Callable[[str], str | None]
 
     def run_best(self, args: Sequence[jax.Array], unsupported: str | None, plain_if_divided: bool) -> Any:
         """Runs the first usable kernel if the program is lowered for CUDA, and otherwise the reference."""
-        reasons = {language: self.why_not(language) for language in self.kernels}
+        reasons = {language: unavailable_reason(language) for language in self.kernels}
         best = min(reasons, key=lambda language: reasons[language] is not None)
         unavailable = old_gpu_reason() or (reasons[best] and "; ".join(filter(None, reasons.values())))
         # Also a process that lacks the kernel takes part, so that all fall back together.
@@ -160,15 +151,15 @@ class _Operation(NamedTuple):
                 f"{self.name} has no {language!r} kernel, only {', '.join(self.kernels)}."
             )
         reason = unsupported or (None if interpret else old_gpu_reason())
-        if language == "pallas":  # the other's own message names what to install
-            reason = reason or self.why_not(language)
+        if language == "pallas" and not interpret:  # the other's own message names what to install
+            reason = reason or unavailable_reason(language)
         if reason:
             raise NotImplementedError(
                 f"{self.name}: no {language!r} kernel for this call: {reason}. implementation=None takes what can run."
             )
         if interpret:
             return self.kernels[language](*args, interpret=True)
-        if _has_card() and self.why_not(language) is None:
+        if _has_card() and unavailable_reason(language) is None:
             _admission.this_process.require(self._candidate(language, args))
         return self._launch(language, "named kernel", *args)
 
@@ -221,14 +212,12 @@ def _no_mosaic_reason() -> str | None:
         is_hopper = bool(re.search(r"\bG?H\d", device.device_kind))
     else:
         is_hopper = lowest in (None, 9.0)
-    return None if is_hopper else "on this JAX the kernel is for GPUs of compute capability 9.0 only"
+    return None if is_hopper else "the Mosaic GPU kernel is for GPUs of compute capability 9.0 only"
 
 
 def unavailable_reason(language: str) -> str | None:
     """Returns why kernels in "pallas" or "triton" cannot be compiled here, or None if they can."""
-    if language == "pallas":
-        return None if _pallas.has_backend() else "this JAX has no Triton lowering for Pallas any more"
-    return _triton.unavailable_reason()
+    return _no_mosaic_reason() if language == "pallas" else _triton.unavailable_reason()
 
 
 # The identity. It logs or raises when the program is lowered, since a trace does not know the device.

@@ -1,10 +1,11 @@
-"""Provides helpers for kernels in Mosaic GPU, the only GPU backend of Pallas since JAX 0.12.2.
+"""Provides helpers for kernels in Mosaic GPU, the GPU backend of Pallas.
 
 It has vectors of whole tiles and scalars, but no mask on a load or store, and no index that differs from lane to lane. So
 what depends on data or ends inside a tile is scalar code, and each of a program's four warps takes a share of it.
 """
 
 import functools
+import importlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -12,12 +13,26 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.mesh.axis import as_varying_as, equally_varying
 from pallas_kernels import _ptxas
-from pallas_kernels._pallas import LazyModule, as_varying_as, equally_varying
 
 WARPS = 4
 
-plgpu: Any = LazyModule("jax.experimental.pallas.mosaic_gpu")
+
+class _LazyModule:
+    """Imports a module at its first use, which a run on CPUs may never reach."""
+
+    def __init__(self, name: str):
+        self._name = name
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # asked by tools that look through a module, such as doctest
+            raise AttributeError(name)
+        return getattr(importlib.import_module(self._name), name)
+
+
+pl: Any = _LazyModule("jax.experimental.pallas")
+plgpu: Any = _LazyModule("jax.experimental.pallas.mosaic_gpu")
 
 
 def call(
@@ -28,9 +43,10 @@ def call(
     output: tuple[int, Any],
     interpret: bool,
 ) -> jax.Array:
-    """Runs kernel(program, *operand refs, output ref) on flat buffers, and returns the output. See `_pallas.call`.
+    """Runs kernel(program, *operand refs, output ref) in `programs` programs, and returns the output.
 
-    The interpreter raises an error at a race, and at an access outside a buffer.
+    All buffers are flat, and `output` is (entries, dtype). The interpreter raises an error at a race, and at an access
+    outside a buffer.
     """
     _ptxas.prefer_wheel()
     arrays = equally_varying([jnp.ravel(x) for x in operands])

@@ -15,8 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.mesh.axis import as_varying_as
 from pallas_kernels import _compat, _ptxas
-from pallas_kernels._pallas import as_varying_as
 from pallas_kernels._triton_interpreter import interpret as interpret_kernel
 
 _WANTED = "jax-triton==0.4.1"
@@ -24,8 +24,7 @@ _OPTIONS = {
     # Triton would write the version of its own ptxas, which an older one, such as CUDA 13.0's, refuses. It uses nothing
     # newer than this version.
     "ptx_version": 90,
-    # As in the Pallas kernels: products are not fused with sums, and denormals count. In both, quotients and roots are
-    # approximate.
+    # Products are not fused with sums, and denormals count. Quotients and roots remain approximate.
     "enable_fp_fusion": False,
     "enable_reflect_ftz": False,
 }
@@ -42,6 +41,11 @@ def lazy_kernel(op: str, function: str) -> Callable[..., Any]:
         return getattr(importlib.import_module(f"pallas_kernels.{op}.triton"), function)(*args, **options)
 
     return run
+
+
+def warps(block: int, entries_a_thread: int) -> int:
+    """Returns the number of warps for a program that holds `block` entries, `entries_a_thread` in each thread."""
+    return max(block // (32 * entries_a_thread), 1)
 
 
 def with_worker_axis(function: Callable[..., list[jax.Array]]) -> Callable[..., list[jax.Array]]:

@@ -1,7 +1,7 @@
 """Provides Triton helpers for a row's packed mask bits and the ranks of its kept entries.
 
-These are the functions of `_pallas.py` for `@triton.jit` kernels. Import this file in `<op>/triton.py` only: it needs
-Triton.
+One program holds one row in registers. Buffers come in whole and flat, and every load and store masks the lanes that are
+outside, because Triton checks no bounds. Import this file in `<op>/triton.py` only: it needs Triton.
 """
 
 import triton
@@ -51,7 +51,10 @@ def popcount(words):
 
 @triton.jit
 def ranks(words):
-    """Returns the number of set bits before each bit (n, 32), by a prefix sum over the words' popcounts."""
+    """Returns the number of set bits before each bit (n, 32), by a prefix sum over the words' popcounts.
+
+    A sum over the entries themselves costs 30 times the shuffles, and Triton computes it again for each layout that uses it.
+    """
     number = popcount(words)
     below = (1 << tl.arange(0, 32).to(tl.uint32)) - 1
     return (tl.cumsum(number) - number)[:, None] + popcount(words[:, None] & below[None, :])

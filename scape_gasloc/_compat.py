@@ -35,13 +35,6 @@ def mock_cudnn_checks(version: int, capability: float) -> None:
     vars(attention).update(answers)
 
 
-def describe_cpus_as_h100s() -> None:
-    """Lets Triton kernels be lowered for CPU devices. An abstract mesh could name the card, but must equal the step's."""
-    if not (gpu_info := try_import("jax._src.pallas.triton.gpu_info", "registry")):
-        raise RuntimeError(api_error("JAX", "without a GPU only --optimizer.offload off can be compiled"))
-    gpu_info.registry["cpu"] = lambda: gpu_info.get_gpu_info_from_version(gpu_info.GpuVersion.H100)
-
-
 def device_list(devices: list[Any]) -> Any:
     """Wraps devices in the private `DeviceList` class that a client's `compile` takes."""
     if kind := getattr(getattr(try_import("jax._src.lib"), "_jax", None), "DeviceList", None):

@@ -1,6 +1,6 @@
 """Queries the worker axis from inside a mapped function, and marks values as replicated along it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -34,6 +34,18 @@ def is_simulated(axis_name: str | tuple[str, ...] | None) -> bool:
     mesh = jax.sharding.get_abstract_mesh()
     # On a shared device, an island's axis has the name of a mesh axis but a larger size.
     return any(a not in mesh.manual_axes or mesh.shape[a] != lax.axis_size(a) for a in axes)
+
+
+def as_varying_as(x: jax.Array, *others: Any) -> jax.Array:
+    """Types `x` as varying along every axis along which one of the others varies, for `check_vma`."""
+    axes = frozenset().union(*(jax.typeof(other).manual_axis_type.varying for other in others))
+    missing = tuple(axes - jax.typeof(x).manual_axis_type.varying)
+    return lax.pcast(x, missing, to="varying") if missing else x
+
+
+def equally_varying(arrays: Sequence[jax.Array]) -> list[jax.Array]:
+    """Types all arrays as varying as the outputs of a kernel, which depend on all of them."""
+    return [as_varying_as(x, *arrays) for x in arrays]
 
 
 def varying_marker(axes: tuple[str, ...]) -> Callable[[Any], Any]:

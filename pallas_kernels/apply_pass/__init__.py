@@ -13,7 +13,7 @@ from jax.typing import DTypeLike
 
 from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, fits_at, no_kernel
-from pallas_kernels.apply_pass import pallas, reference
+from pallas_kernels.apply_pass import reference
 from pallas_kernels.apply_pass.reference import Scalars
 from pallas_kernels.apply_pass.rule import BIAS_CORRECTIONS, Coefficients, adams, coefficients, usable_eps
 from pallas_kernels.bits.mosaic import pack
@@ -154,7 +154,7 @@ def apply_pass(
         *arrays,
         *after,
         **_dispatch.bind_implementations(
-            reference.update, pallas.update, "apply_pass", _samples.apply_pass, in_mosaic, **options
+            reference.update, "apply_pass", _samples.apply_pass, in_mosaic, **options
         ),
         implementation=implementation,
         unsupported=no_kernel(rows, theta.dtype, g.dtype, total.dtype, dtype, allowed=DTYPES)

@@ -59,7 +59,7 @@ class Settings:
 def new_moment_and_update(
     h: jax.Array, had_m: jax.Array, total: jax.Array, s: Scalars, settings: Settings
 ) -> tuple[jax.Array, jax.Array]:
-    """Returns AdamS's (m_t, u_t), which count only where this step's mask keeps an entry. The kernel calls it too.
+    """Returns AdamS's (m_t, u_t), which count only where this step's mask keeps an entry.
 
     `h` holds m_{t-1} where `had_m`, and `total` is the payload's sum over the workers.
     """
@@ -72,7 +72,7 @@ def new_moment_and_update(
 def new_parameters(
     theta: Any, u: jax.Array, kept: jax.Array, s: Scalars, settings: Settings, dtype: jnp.dtype
 ) -> jax.Array:
-    """Returns the parameters after the decay and, where `kept`, the step along `u`. The kernel calls it too.
+    """Returns the parameters after the decay and, where `kept`, the step along `u`.
 
     With `settings.update` it returns their change instead, and `theta` may be None for no decay.
     """
@@ -114,10 +114,10 @@ def update(
     word_starts: Callable[..., jax.Array] = compact.word_starts,
     pack: Callable[..., jax.Array] = bits.pack,
 ) -> tuple[jax.Array, ...]:
-    """Updates one leaf like `pallas.update`, and returns (parameters or update, h, mask).
+    """Updates one leaf from the sum over workers, and returns (parameters or update, h, mask).
 
     `last` and `words` are the packed masks of the last step and of this one, and `total[first:]` has the kept entries' sums.
-    The arrays in `after` only order the kernels.
+    All arrays are flat, and `theta` is empty for an update without decay. The arrays in `after` only order the kernels.
     """
     s = scalars_of(packed[:NUM_SCALARS])
     rank = compact.ranks(words, rows=rows, word_starts=word_starts)

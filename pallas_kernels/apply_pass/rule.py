@@ -1,4 +1,4 @@
-"""Implements the elementwise AdamS rule (arXiv 2505.16363), which plain JAX and the kernels share.
+"""Implements the elementwise AdamS rule (arXiv 2505.16363).
 
 m_t = b1 m_{t-1} + (1 - b1) g_t
 v_t = b2 m_{t-1}^2 + (1 - b2) g_t^2

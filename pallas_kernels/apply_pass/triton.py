@@ -1,7 +1,6 @@
 """Implements SCAPE's update after the exchange as one Triton kernel, which reads and writes each buffer once.
 
-Source: arXiv 2607.01678, Algorithm 1, from ghat on; AdamS, arXiv 2505.16363. It mirrors `pallas.py`; the equations are
-those of reference.py and rule.py.
+Source: arXiv 2607.01678, Algorithm 1, from ghat on; AdamS, arXiv 2505.16363. The equations are in reference.py and rule.py.
 """
 
 from typing import Any
@@ -14,12 +13,23 @@ import triton.language as tl
 from pallas_kernels import _triton
 from pallas_kernels._rows import Rows
 from pallas_kernels._triton_rows import keeps, load_words, popcount, ranks, tile, unpack_bits
-from pallas_kernels.apply_pass.pallas import cut
 from pallas_kernels.apply_pass.reference import NUM_SCALARS, Settings
 from pallas_kernels.moment_pass.triton import semi_updated
+from pallas_kernels.select.triton import ENTRIES_A_THREAD as SELECT_ENTRIES_A_THREAD
 from pallas_kernels.select.triton import largest
 
 num_scalars = tl.constexpr(NUM_SCALARS)
+ENTRIES_A_THREAD = 8
+# Entries of a program. With whole rows only one program would fit on a multiprocessor, which would then load, compute and
+# store one after the other.
+PART = 1024
+
+
+def _cut(rows: Rows, settings: Settings) -> tuple[int, int]:
+    """Returns a program's number of entries and warps. Selection needs an entire row in one program."""
+    if settings.select:
+        return rows.block, _triton.warps(rows.block, SELECT_ENTRIES_A_THREAD)
+    return min(rows.block, PART), _triton.warps(min(rows.block, PART), ENTRIES_A_THREAD)
 
 
 @triton.jit
@@ -137,8 +147,8 @@ def update(
     dtype: jnp.dtype,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """Updates one leaf like `pallas.update`, by the Triton kernel."""
-    part, num_warps = cut(rows, settings)
+    """Updates one leaf like `reference.update`, and writes h, the last mask and theta in place."""
+    part, num_warps = _cut(rows, settings)
     constants: dict[str, Any] = {
         "bias_correction": settings.bias_correction,
         "clip_all": settings.clip_all,

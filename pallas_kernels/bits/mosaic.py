@@ -4,8 +4,7 @@ import jax
 import jax.numpy as jnp
 
 from pallas_kernels import _mosaic
-from pallas_kernels._mosaic import plgpu
-from pallas_kernels._pallas import pl
+from pallas_kernels._mosaic import pl, plgpu
 
 WORDS = 128  # of a tile
 TILE = 32 * WORDS

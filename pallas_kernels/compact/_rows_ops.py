@@ -8,7 +8,7 @@ import jax.numpy as jnp
 
 from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, Rows, check_words, no_kernel
-from pallas_kernels.compact import mosaic, pallas, reference
+from pallas_kernels.compact import mosaic, reference
 
 
 def _dispatch_rows(
@@ -19,8 +19,7 @@ def _dispatch_rows(
         op,
         x,
         reference=functools.partial(getattr(reference, name), rows=rows),
-        kernels={"pallas": functools.partial(getattr(pallas, name), rows=rows)},
-        mosaic=functools.partial(getattr(mosaic, name), rows=rows),
+        kernels={"pallas": functools.partial(getattr(mosaic, name), rows=rows)},
         sample=functools.partial(_samples.compaction, name, rows=rows),
         unsupported=no_kernel(rows, x.dtype, allowed=allowed)
         or (None if rows.kept else "no entries are kept"),

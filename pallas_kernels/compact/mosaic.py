@@ -8,8 +8,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from pallas_kernels import _mosaic
-from pallas_kernels._mosaic import WARPS
-from pallas_kernels._pallas import keeps, pl, popcount
+from pallas_kernels._mosaic import WARPS, pl
 from pallas_kernels._rows import Rows
 from pallas_kernels.compact.reference import NO_COLUMN
 
@@ -28,6 +27,20 @@ def _row_word_range(row: jax.Array, rows: Rows) -> tuple[jax.Array, jax.Array]:
     return row * rows.row_words, jnp.minimum((row + 1) * rows.row_words, rows.words)
 
 
+def _popcount(words: jax.Array) -> jax.Array:
+    """Counts the set bits of each word by bit tricks, since Mosaic GPU cannot lower lax.population_count."""
+    add_fields = lambda x, by, mask: (x & mask) + (lax.shift_right_logical(x, jnp.uint32(by)) & mask)  # noqa: E731
+    fields = add_fields(words, 1, jnp.uint32(0x55555555))
+    fields = add_fields(fields, 2, jnp.uint32(0x33333333))
+    fields = add_fields(fields, 4, jnp.uint32(0x0F0F0F0F))
+    return lax.shift_right_logical(fields * jnp.uint32(0x01010101), jnp.uint32(24)).astype(jnp.int32)
+
+
+def _keeps(row: jax.Array, rows: Rows) -> jax.Array:
+    """Returns how many entries a row keeps."""
+    return jnp.where(row < rows.count - 1, jnp.int32(rows.k), jnp.int32(rows.keeps_last))
+
+
 def word_starts(words: jax.Array, k: int, *, interpret: bool = False) -> jax.Array:
     """Counts the kept entries before each word of the packed rows, like `reference.word_starts`."""
     rows = Rows(32 * words.size, 32 * words.shape[1])
@@ -35,7 +48,7 @@ def word_starts(words: jax.Array, k: int, *, interpret: bool = False) -> jax.Arr
     def on_row(row, words_ref, starts_ref):
         def on_word(word, start):
             starts_ref[word] = start
-            return start + popcount(words_ref[word])
+            return start + _popcount(words_ref[word])
 
         lax.fori_loop(*_row_word_range(row, rows), on_word, row * k)
 
@@ -44,16 +57,16 @@ def word_starts(words: jax.Array, k: int, *, interpret: bool = False) -> jax.Arr
 
 
 def indices(words: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
-    """Converts a packed mask to column indices, like `pallas.indices`."""
+    """Converts a packed mask to column indices, like `reference.indices`."""
 
     def on_row(row, words_ref, out_ref):
-        end = row * rows.k + keeps(row, rows)
+        end = row * rows.k + _keeps(row, rows)
 
         def on_word(word, slot):
             def take_lowest_bit(state):
                 bits, slot = state
                 lowest = bits & (jnp.uint32(0) - bits)  # popcount(lowest - 1) is this bit's index
-                out_ref[slot] = (word * 32 + popcount(lowest - 1) - row * rows.block).astype(jnp.uint16)
+                out_ref[slot] = (word * 32 + _popcount(lowest - 1) - row * rows.block).astype(jnp.uint16)
                 return bits ^ lowest, slot + 1
 
             unpadded = jnp.uint32(0xFFFFFFFF) >> jnp.maximum(word * 32 + 32 - rows.size, 0).astype(jnp.uint32)
@@ -70,7 +83,7 @@ def indices(words: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Arr
 
 
 def mask(columns: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
-    """Converts ascending column indices to a packed mask, like `pallas.mask`."""
+    """Converts ascending column indices to a packed mask, like `reference.mask`."""
 
     def on_row(row, columns_ref, words_ref):
         # Each word consumes the next columns that fall into it. The state is (number j of the next column, its position).

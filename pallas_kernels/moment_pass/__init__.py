@@ -11,7 +11,7 @@ from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, MAX_KERNEL_SIZE, Rows, check_entries, check_words, fits_at, no_kernel
 from pallas_kernels.bits.mosaic import pack
 from pallas_kernels.compact.mosaic import indices
-from pallas_kernels.moment_pass import pallas, reference
+from pallas_kernels.moment_pass import reference
 from pallas_kernels.moment_pass.reference import semi_updated
 
 __all__ = ["moment_pass", "select_moment", "semi_updated"]
@@ -107,12 +107,7 @@ def moment_pass(
         "moment_pass",
         *arrays,
         **_dispatch.bind_implementations(
-            reference.payload,
-            pallas.payload,
-            "moment_pass",
-            _samples.moment_pass,
-            {"indices": indices},
-            **options,
+            reference.payload, "moment_pass", _samples.moment_pass, {"indices": indices}, **options
         ),
         implementation=implementation,
         unsupported=_unsupported_reason(rows, g) or (None if rows.kept else "no entries are kept"),
@@ -178,7 +173,7 @@ def select_moment(
         k.astype(jnp.int32),
         jnp.asarray(first_row, jnp.int32),
         **_dispatch.bind_implementations(
-            reference.select, pallas.select, "moment_pass", _samples.select_moment, {"pack": pack}, **options
+            reference.select, "moment_pass", _samples.select_moment, {"pack": pack}, **options
         ),
         implementation=implementation,
         unsupported=_unsupported_reason(rows, g) or (None if num_rows else "there are no rows"),

@@ -46,7 +46,25 @@ def payload(
     squares: bool,
     indices: Callable[..., jax.Array] = compact.indices,
 ) -> tuple[jax.Array, ...]:
-    """Gathers the payload, and optionally each row's sum of squares, like `pallas.payload`."""
+    """Gathers g + e / (1-b1) on the kept entries, and sums g^2 in each row.
+
+    Args:
+      h: float32 (size,).
+      g: float32 or bfloat16 (size,).
+      last: uint32 (words,), where h holds m.
+      words: uint32 (words,), the entries to take.
+      rest: float32 (1,), 1 - b1.
+      *buffer: dtype (size,), at most one: the payload is written into it.
+      rows: how the leaf is cut and what is kept.
+      size: entries of the buffer that is written, at least first + rows.kept.
+      first: place in it of the first entry. Kernels take it as an operand, so that leaves of one shape share one.
+      dtype: of the payload.
+      squares: return the sums of squares too.
+      indices: converts the mask to column indices.
+
+    Returns:
+      (the buffer, undefined where nothing was written; float32 (R,) if `squares`).
+    """
     g32 = g.astype(jnp.float32)
     taken = g32 + jnp.where(unpack(last, rows.size), 0.0, h) / rest[0]
     kept = compact.gather(taken, indices(words, rows=rows), rows=rows).astype(dtype)
@@ -72,6 +90,22 @@ def select(
     finite: bool,
     pack: Callable[..., jax.Array] = pack,
 ) -> jax.Array:
-    """Returns the packed mask of the largest |mt| in a window of rows, like `pallas.select`."""
+    """Returns the packed mask of the k largest |mt| of each row in a window.
+
+    Args:
+      h: float32 (size,).
+      g: float32 or bfloat16 (size,).
+      last: uint32 (words,), where h holds m.
+      rates: float32 (2,), b1 and 1 - b1.
+      k: int32 (num_rows,).
+      first_row: int32 ().
+      rows: how the leaf is cut.
+      num_rows: rows of the window; those behind the last row are empty.
+      finite: a gradient that is not finite, or is beyond LARGEST, counts as zero.
+      pack: packs the mask.
+
+    Returns:
+      uint32 (num_rows * B / 32,).
+    """
     score = semi_updated(h, g.astype(jnp.float32), unpack(last, rows.size), rates[0], rates[1], finite)
     return select_words(score, k, first_row, rows=rows, pack=pack)

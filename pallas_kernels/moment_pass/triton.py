@@ -1,6 +1,6 @@
 """Implements two Triton kernels that run before SCAPE's exchange, for the payload and for the next mask.
 
-Source: arXiv 2607.01678, Algorithm 1. They mirror `pallas.py`: they use the same buffers and read each entry as often.
+Source: arXiv 2607.01678, Algorithm 1. Neither writes into h: only after the exchange is it known whether the step is taken.
 """
 
 from typing import Any
@@ -10,13 +10,14 @@ import jax.numpy as jnp
 import triton
 import triton.language as tl
 
-from pallas_kernels import _pallas, _triton
+from pallas_kernels import _triton
 from pallas_kernels._rows import Rows
 from pallas_kernels._triton_rows import keeps, load_words, popcount, ranks, tile, unpack_bits
-from pallas_kernels.moment_pass.pallas import ENTRIES_A_THREAD, SELECT_ENTRIES_A_THREAD
 from pallas_kernels.moment_pass.reference import LARGEST
+from pallas_kernels.select.triton import ENTRIES_A_THREAD as SELECT_ENTRIES_A_THREAD
 from pallas_kernels.select.triton import largest
 
+ENTRIES_A_THREAD = 16
 largest_gradient = tl.constexpr(LARGEST)
 
 
@@ -46,7 +47,7 @@ def moment_pass(
     block: tl.constexpr,
     slots: tl.constexpr,
 ):
-    # One program gathers g + e / (1-b1) on the mask of one row. `pallas.payload` describes the buffers.
+    # One program gathers g + e / (1-b1) on the mask of one row. `reference.payload` describes the buffers.
     row = tl.program_id(0)
     row_words: tl.constexpr = block // 32
     words = load_words(words_ptr, row * row_words, row_words, size)
@@ -80,7 +81,7 @@ def payload(
     squares: bool,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """Gathers the payload like `pallas.payload`, by the Triton kernel."""
+    """Gathers the payload like `reference.payload`, by the Triton kernel."""
     constants: dict[str, Any] = {
         "squares": squares,
         "size": rows.size,
@@ -99,7 +100,7 @@ def payload(
             [(size, dtype), *([(rows.count, jnp.float32)] if squares else [])],
             constants=constants if squares else constants | {"squares_ptr": None},
             into=dict(enumerate(buffer)),
-            num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),
+            num_warps=_triton.warps(rows.block, ENTRIES_A_THREAD),
             interpret=interpret,
         )
     )
@@ -118,7 +119,7 @@ def select_moment(
     size: tl.constexpr,
     block: tl.constexpr,
 ):
-    # One program selects in one row of the window. `pallas.select` describes the buffers.
+    # One program selects in one row of the window. `reference.select` describes the buffers.
     program = tl.program_id(0)
     row = tl.load(first_row_ptr) + program
     row_words: tl.constexpr = block // 32
@@ -144,7 +145,7 @@ def select(
     finite: bool,
     interpret: bool = False,
 ) -> jax.Array:
-    """Selects the next mask like `pallas.select`, by the Triton kernel."""
+    """Selects the next mask like `reference.select`, without materializing mt."""
     (out,) = _triton.call(
         select_moment,
         "select_moment",
@@ -152,7 +153,7 @@ def select(
         [h, g, last, rates, k, first_row],
         [(num_rows * rows.row_words, jnp.uint32)],
         constants={"finite": finite, "size": rows.size, "block": rows.block},
-        num_warps=_pallas.warps(rows.block, SELECT_ENTRIES_A_THREAD),
+        num_warps=_triton.warps(rows.block, SELECT_ENTRIES_A_THREAD),
         interpret=interpret,
     )
     return out

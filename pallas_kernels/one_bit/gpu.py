@@ -11,9 +11,10 @@ import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
+from _scape_common.mesh.axis import equally_varying
 from _scape_common.mesh.shared_map import is_batched, on_own_device
 from _scape_common.typing import Scalar
-from pallas_kernels import _dispatch, _pallas, _samples, _triton, touched
+from pallas_kernels import _dispatch, _samples, _triton, touched
 from pallas_kernels._rows import MAX_KERNEL_BLOCK, MAX_KERNEL_SIZE
 from pallas_kernels.one_bit import reference
 from pallas_kernels.one_bit._tiles import MIN_ROW, SIGNS_A_WORD, tiles_of
@@ -174,4 +175,4 @@ def _dispatch_pass(
         )
 
     dispatch.defjvp(lambda args, tangents: jax.jvp(plain, args, tangents))
-    return on_own_device(dispatch)(*_pallas.equally_varying(arrays))
+    return on_own_device(dispatch)(*equally_varying(arrays))

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 from pallas_kernels import _dispatch, _samples
 from pallas_kernels._rows import BLOCK, Rows, no_kernel
 from pallas_kernels.bits.mosaic import pack
-from pallas_kernels.select import pallas
 from pallas_kernels.select.reference import select, select_words
 
 __all__ = ["select", "select_rows"]
@@ -54,7 +53,7 @@ def select_rows(
         raise TypeError(f"x must be a floating-point array, got {x.dtype}.")
     rows = Rows(x.size, block, k, k_last)
     forms = _dispatch.bind_implementations(
-        select_words, pallas.select, "select", _samples.select_rows, {"pack": pack}, rows=rows
+        select_words, "select", _samples.select_rows, {"pack": pack}, rows=rows
     )
     unsupported = no_kernel(rows, x.dtype, allowed=DTYPES)
     choice: dict[str, Any] = {

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels._pallas import as_varying_as
+from _scape_common.mesh.axis import as_varying_as
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import pack
 from pallas_kernels.compact import row_indices

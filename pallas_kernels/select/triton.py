@@ -1,6 +1,10 @@
 """Selects the exact top-k of |x| in each row by a Triton kernel, which searches the row in registers.
 
-The search is that of `pallas.py`. Ties are settled on the packed words, and only in rows that have some at the threshold.
+The bits of a non-negative float order like its value. The threshold, the k-th largest |x|, lies in an interval of bit
+patterns, which each count of the entries at or above a trial narrows until exactly k reach it or one pattern is left.
+The trial is guessed as in `reference.py`, by regula falsi on the logarithm of the count against |x|: 5 to 8 counts in a
+row of 4096 normal entries, where halving takes 16 to 18. Ties are settled on the packed words, and only in rows that have
+some at the threshold.
 """
 
 from typing import Any
@@ -10,14 +14,14 @@ import jax.numpy as jnp
 import triton
 import triton.language as tl
 
-from pallas_kernels import _pallas, _triton
+from pallas_kernels import _triton
 from pallas_kernels._rows import Rows
 from pallas_kernels._triton_rows import keeps, pack_bits, popcount, tile
-from pallas_kernels.select import pallas
 
 # Many, for few warps a row: each count of the search crosses them.
 ENTRIES_A_THREAD = 32
-GUESSES = tl.constexpr(pallas.GUESSES)
+# Guided steps before the search halves the interval, which ends it within 31 more halvings.
+GUESSES = tl.constexpr(12)
 
 
 @triton.jit
@@ -85,7 +89,7 @@ def largest(x, candidate, k, key_bits: tl.constexpr):
         if stalled:  # the last trial fell into a gap between keys, so try the largest key below it
             trial = tl.max(tl.where(key < high, key, -1))
         trial = tl.minimum(tl.maximum(trial, low + 1), high - 1)
-        # As `pallas._count_at_least`.
+        # The sign of a difference takes fewer instructions than a comparison.
         count = x.numel - tl.sum(((key - trial).to(tl.uint32) >> 31).to(tl.int32))
         enough, ratio = count >= k, (log(count) - log_k).to(tl.float32)
         # If one end moves twice in a row, the other's value is scaled down (Anderson-Bjorck), or it would never move.
@@ -121,7 +125,7 @@ def select_rows(
     block: tl.constexpr,
     key_bits: tl.constexpr,
 ):
-    # One program selects in one row. `pallas.select` describes the buffers.
+    # One program selects in one row.
     row = tl.program_id(0)
     keep = keeps(row, count, k, k_last)
     at = tile(row * block, block // 32)
@@ -131,8 +135,8 @@ def select_rows(
     tl.store(words_ptr + word, words, mask=word < num_words)
 
 
-def select(x: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
-    """Selects each row's top k like `pallas.select`, by the Triton kernel."""
+def select_words(x: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
+    """Returns the packed top-k mask of a flat leaf's rows, uint32 (rows.words,)."""
     constants: dict[str, Any] = {
         "num_words": rows.words,
         "size": rows.size,
@@ -149,7 +153,7 @@ def select(x: jax.Array, *, rows: Rows, interpret: bool = False) -> jax.Array:
         [x],
         [(rows.words, jnp.uint32)],
         constants=constants,
-        num_warps=_pallas.warps(rows.block, ENTRIES_A_THREAD),
+        num_warps=_triton.warps(rows.block, ENTRIES_A_THREAD),
         interpret=interpret,
     )
     return out

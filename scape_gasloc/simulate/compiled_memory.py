@@ -13,8 +13,8 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from scape_gasloc import _compat, models
 from scape_gasloc import config as settings
+from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.simulate import gpu_compiler
 from scape_gasloc.train._memory import _has_attention_kernel
@@ -77,7 +77,6 @@ def _compiled_memory_stats(config: settings.Config) -> Any:
     if config.optimizer.offload == "off" or count != config.mesh.devices:
         return _compile_step(config, count).memory_analysis()
     # Devices that exist only for the compiler have no host memory, so programs that use it are lowered for CPU devices.
-    _compat.describe_cpus_as_h100s()
     config = _with_kernels(config)
     step = _build_step(config, jax.devices("cpu")[:count])
     return gpu_compiler.compile_lowered(
@@ -100,9 +99,8 @@ def _with_kernels(config: settings.Config) -> settings.Config:
     """Selects the GPU kernels explicitly, since "auto" would not choose them on CPU devices."""
     if config.optimizer.implementation != "auto" or config.mesh.devices_of_worker > 1:
         return config
-    language = "triton" if config.optimizer.name == "onebit" else "pallas"
     try:
-        named = settings.update(config, {"optimizer.implementation": language})
+        named = settings.update(config, {"optimizer.implementation": "triton"})
         make_optimizer(named, lambda step: 0.0, AXIS_NAME)
     except ValueError, NotImplementedError:  # no kernels exist for these settings
         return config

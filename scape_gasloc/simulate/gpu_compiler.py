@@ -36,13 +36,11 @@ runtime_version { major: 13 minor: 0 patch: 0 }
 device_description_str: "NVIDIA H100 80GB HBM3"
 """
 
-# Pallas warns at every lowering of a kernel. Which kernels JAX uses is decided in pallas_kernels/_dispatch.py.
-_KNOWN_WARNING = "ignore:The Pallas Triton backend is deprecated:DeprecationWarning"
 _CUDNN = 90700  # version 9.7 as in H100, in cuDNN's own notation
 _WITHOUT_DEVICE = (
     "--xla_gpu_autotune_level=0",  # nothing can be timed
     "--xla_gpu_enable_triton_gemm=false",  # so cuBLAS has to do the matrix products
-    "--xla_gpu_experimental_disable_binary_libraries=true",  # from JAX 0.12.1 on, XLA would ask cuDNN for its plans
+    "--xla_gpu_experimental_disable_binary_libraries=true",  # or XLA would ask cuDNN for its plans
 )
 
 
@@ -106,7 +104,7 @@ def run(
     } | dict(environment or {})  # fmt: skip
     environment.pop("TRITON_INTERPRET", None)
     code = f"import {module}; {module}.main(*{arguments!r})"
-    command = [sys.executable, "-W", _KNOWN_WARNING, "-c", code]
+    command = [sys.executable, "-c", code]
     done = subprocess.run(
         command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=timeout_secs
     )

@@ -48,20 +48,17 @@ def lowest_share(rows: Sequence[Row], op: str, kernel: str) -> tuple[float | Non
 def goals(result: Row) -> list[Row]:
     """Lists all goals, with the value reached and whether it is enough; None if it was not measured.
 
-    The goals of the passes are for the kernels that the optimizer uses by default. The rows also have the value of Triton.
+    The goals of the passes are for the kernels that the optimizer uses by default. The rows also have the value of Pallas.
     """
     rows = []
     for op in (name for name, op in OPS.items() if op.is_pass):
-        language = "triton" if op.endswith("_bits") else "pallas"  # onebit has no Pallas kernels
-        reached, complete = lowest_share(result["bandwidth"], op, language)
+        reached, complete = lowest_share(result["bandwidth"], op, "triton")
         met = None
         if reached is not None and (complete or reached < PASS_GOAL):
             met = reached >= PASS_GOAL
-        goal = (
-            f"{op} by {language.title()} reaches {PASS_GOAL:.0%} of the copy's bandwidth on every large shape"
-        )
-        triton, _ = lowest_share(result["bandwidth"], op, "triton")
-        rows.append({"goal": goal, "reached": reached, "met": met, "triton": triton})
+        goal = f"{op} by Triton reaches {PASS_GOAL:.0%} of the copy's bandwidth on every large shape"
+        pallas, _ = lowest_share(result["bandwidth"], op, "pallas")
+        rows.append({"goal": goal, "reached": reached, "met": met, "pallas": pallas})
     for row in result["update"]:
         if row["method"].startswith("scape") and "," not in row["method"]:
             ratio = row.get("ratio_median")
@@ -146,9 +143,9 @@ def goals_text(rows: Sequence[Row]) -> str:
     words = {True: "met", False: "missed", None: "not measured"}
     figure = lambda x: "" if x is None else f"{x:.2f}"  # noqa: E731
     lines = [
-        (row["goal"], figure(row["reached"]), words[row["met"]], figure(row.get("triton"))) for row in rows
+        (row["goal"], figure(row["reached"]), words[row["met"]], figure(row.get("pallas"))) for row in rows
     ]
-    return table("Goals", ("goal", "reached", "", "Triton reaches"), lines)
+    return table("Goals", ("goal", "reached", "", "Pallas reaches"), lines)
 
 
 def summary_text(result: Row) -> str:

@@ -10,7 +10,6 @@ from typing import Any
 
 import jax
 
-from pallas_kernels import _pallas
 from pallas_kernels._arg_specs import Call
 from pallas_kernels._dispatch import unavailable_reason
 from scripts.gpu._calls import Op
@@ -49,7 +48,7 @@ class Limits:
 
 def quick_shape(op: Op) -> str:
     """Ten rows, of which the last is shorter; or 13 entries where Mosaic's interpreter would call Python for each."""
-    return "tiny" if "tiny" in op.calls and not _pallas.has_backend() else "odd_tail"
+    return "tiny" if "tiny" in op.calls else "odd_tail"
 
 
 def memory_limit() -> float:

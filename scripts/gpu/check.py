@@ -8,7 +8,7 @@ Needs a CUDA GPU of 8 GB or more, JAX with optax, Triton and jax-triton, and thi
 kernel is compared with its plain-JAX reference on the same device, bit for bit if the operation is exact: first on one shape
 of every operation, starting with those of `compress`, and then on the other shapes as far as the time reaches. Its bandwidth
 is compared with that of a copy, and updates of 513.6 M parameters, or as many as fit, by SCAPE and onebit with one of
-optax.adamw, all jitted and with donated arguments. Goals: each pass by Pallas reaches 80 % of the copy's bandwidth, and
+optax.adamw, all jitted and with donated arguments. Goals: each pass by Triton reaches 80 % of the copy's bandwidth, and
 SCAPE's update takes no longer than adamw's.
 
 `--quick` runs all of it on a CPU in a minute or two, with small shapes and interpreted kernels. Its times mean nothing.

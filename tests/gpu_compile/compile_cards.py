@@ -40,10 +40,10 @@ def target_of(capability: str) -> str:
     return target.replace("NVIDIA H100 80GB HBM3", kind).replace("optin: 232448", f"optin: {shared_bytes}")
 
 
-def compiled(op: Any, mesh: Mesh, implementation: str | None) -> list[str]:
+def compiled(op: Any, mesh: Mesh) -> list[str]:
     call = op.calls[next(name for name in SHAPES if name in op.calls)]
     arrays = deviceless.replicated(mesh, call.arrays)
-    jitted = jax.jit(functools.partial(op.function, **call.static, implementation=implementation))
+    jitted = jax.jit(functools.partial(op.function, **call.static))
     return [
         x.name for x in entry_operations(deviceless.compile_on(mesh, jitted, *arrays, spills=True).as_text())
     ]
@@ -56,17 +56,14 @@ def main(capability: str, *names: str) -> None:
     mock.patch.object(_dispatch, "capability", return_value=float(capability)).start()
     mock.patch.object(_compat, "assumed_capability", return_value=round(10 * float(capability))).start()
     for name in names or OPS:
-        for implementation in (None, "triton"):
-            line: dict[str, Any] = {"op": name, "implementation": implementation}
-            try:
-                line["operations"] = compiled(OPS[name], mesh, implementation)
-            except Exception as error:
-                if "has no 'triton' kernel" in str(error):
-                    continue
-                line["error"] = f"{type(error).__name__}: {error}"[:1000]
-            line |= {"kernels": deviceless.ptxas_reports(), "shared_bytes": max(shared.values(), default=0)}
-            shared.clear()
-            print(json.dumps(line), flush=True)
+        line: dict[str, Any] = {"op": name}
+        try:
+            line["operations"] = compiled(OPS[name], mesh)
+        except Exception as error:
+            line["error"] = f"{type(error).__name__}: {error}"[:1000]
+        line |= {"kernels": deviceless.ptxas_reports(), "shared_bytes": max(shared.values(), default=0)}
+        shared.clear()
+        print(json.dumps(line), flush=True)
 
 
 if __name__ == "__main__":
@@ -79,4 +76,4 @@ if __name__ == "__main__":
                 for k, n in line["kernels"].items()
                 if "fusion" not in k
             }
-            print(card, line["op"], line["implementation"], line.get("error") or ours, line["shared_bytes"])
+            print(card, line["op"], line.get("error") or ours, line["shared_bytes"])

@@ -23,14 +23,12 @@ from tests.gpu_compile.compile_cards import h100_with
 BLOCKS = [1 << n for n in range(MIN_BLOCK.bit_length() - 1, MAX_KERNEL_BLOCK.bit_length())]
 
 
-def calls(block: int, language: str) -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
+def calls(block: int) -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
     """Function, call, and the arguments that it replaces. Triton's layouts follow dtypes and whether a size is even."""
     even, odd = Leaf((1024, 1536), 0.1, block=block), Leaf((1001, 37), 0.1, "bfloat16", block)
     for call in map(apply_specs._make_call_spec, (even, odd)):
         yield compile_kernels.apply_with, call, compile_kernels.in_place(compile_kernels.apply_with, call)
-    if (
-        language == "triton" and gpu.no_kernel(block, even.size, block) is None
-    ):  # onebit has no Pallas kernels
+    if gpu.no_kernel(block, even.size, block) is None:
         for leaf in (Leaf(even.shape, 1.0, block=block), Leaf(odd.shape, 32 / block, "bfloat16", block)):
             yield gpu.encode, bits_specs._encode_arg_specs(leaf), (0,)
             yield gpu.combine, bits_specs._combine_call(leaf), (0,)
@@ -42,18 +40,18 @@ def calls_of_compress() -> Iterator[tuple[Any, Call, tuple[int, ...]]]:
         yield _compress.subtract_sent, strip_specs.SUBTRACT_SENT[name], (0,)
 
 
-def main(language: str, capability: str = "") -> None:
+def main(capability: str = "") -> None:
     """With a capability, such as 89, it takes the kernels of compress, whose layouts follow the tensor cores."""
     deviceless.record_jax_triton()
     card = h100_with(str(int(capability or 90) / 10))
     mesh = Mesh(np.array(deviceless.devices(1, card)), ("one",))
-    groups = {block: calls(block, language) for block in BLOCKS}
+    groups = {block: calls(block) for block in BLOCKS}
     if capability:
         groups = {None: calls_of_compress()}
         mock.patch.object(_compat, "assumed_capability", return_value=int(capability)).start()
     for block, group in groups.items():
         for function, call, donated in group:
-            bound = functools.partial(function, **call.static, implementation=language)
+            bound = functools.partial(function, **call.static, implementation="triton")
             arrays = deviceless.replicated(mesh, call.arrays)
             deviceless.compile_on(mesh, jax.jit(bound, donate_argnums=donated), *arrays, spills=True)
             for kernel, numbers in deviceless.ptxas_reports().items():

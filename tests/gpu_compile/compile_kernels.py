@@ -1,10 +1,6 @@
-"""Compiles every kernel on its named shapes for sm_90, and all of them under shard_map; one line of JSON for each.
-
-What has a Triton twin is compiled a second time, by its name, through jax-triton.
-"""
+"""Compiles every kernel on its named shapes for sm_90, and all of them under shard_map; one line of JSON for each."""
 
 import functools
-import itertools
 import json
 from typing import Any
 
@@ -42,21 +38,7 @@ CALLS = [
     (select_moment, "select_moment", moment_specs.SELECT_MOMENT),
     (apply_with, "apply_pass", apply_specs.APPLY_PASS),
 ]
-# Those of them that have a Triton twin.
-TWINS = (select_rows, moment_pass, select_moment, apply_with)
-# Name -> check_vma, the implementation of what has a twin.
-SHARDED = {
-    "sharded": (False, "pallas"),
-    "sharded_check_vma": (True, "pallas"),
-    "sharded_triton": (False, "triton"),
-    "sharded_triton_check_vma": (True, "triton"),
-}
-
-
-def forms(function: Any) -> dict[str, dict[str, Any]]:
-    """Name in the report -> options of each form in which a function is compiled."""
-    name = function.__name__
-    return {name: {}} | ({f"{name}, triton": {"implementation": "triton"}} if function in TWINS else {})
+SHARDED = {"sharded": False, "sharded_check_vma": True}  # name -> check_vma
 
 
 def shapes(specs: dict[str, Call]) -> dict[str, Call]:
@@ -72,11 +54,11 @@ def in_place(function: Any, call: Call) -> tuple[int, ...]:
     return (*theta, 1, 3)
 
 
-def sharded(mesh: Mesh, check_vma: bool, twin: str) -> Any:
+def sharded(mesh: Mesh, check_vma: bool) -> Any:
     """One worker's part of an exchange: select, gather the masks' columns, and sum what the shared mask keeps."""
 
     def body(x):
-        words = select_rows(x[:4096], 41, implementation=twin)
+        words = select_rows(x[:4096], 41, implementation="triton")
         columns = index_rows(words, 4096, 41, implementation="pallas")
         columns = jax.lax.all_gather(columns, "worker", tiled=True, to="invarying")
         shared = mask_rows(columns, x.size, implementation="pallas")
@@ -91,17 +73,17 @@ def main() -> None:
     deviceless.record_jax_triton()
     one = Mesh(np.array(deviceless.devices(1)), ("one",))
     for function, _, specs in CALLS:
-        for (op, options), (name, call) in itertools.product(forms(function).items(), shapes(specs).items()):
+        for name, call in shapes(specs).items():
             donated = in_place(function, call)
-            jitted = jax.jit(functools.partial(function, **call.static, **options), donate_argnums=donated)
+            jitted = jax.jit(functools.partial(function, **call.static), donate_argnums=donated)
             arrays = deviceless.replicated(one, call.arrays)
-            report(op, name, one, jitted, *arrays, donated=donated)
+            report(function.__name__, name, one, jitted, *arrays, donated=donated)
     eight = Mesh(np.array(deviceless.devices(8)), ("worker",))
     x = jax.ShapeDtypeStruct(
         (8 * 8 * 4096,), np.float32, sharding=NamedSharding(eight, PartitionSpec("worker"))
     )
-    for name, (check_vma, twin) in SHARDED.items():
-        report(name, "8 workers", eight, sharded(eight, check_vma, twin), x)
+    for name, check_vma in SHARDED.items():
+        report(name, "8 workers", eight, sharded(eight, check_vma), x)
 
 
 def report(op: str, spec: str, mesh: Mesh, jitted: Any, *arrays: Any, donated: tuple[int, ...] = ()) -> None:

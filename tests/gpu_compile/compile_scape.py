@@ -34,13 +34,10 @@ UPDATES: dict[str, dict[str, Any]] = {
     "d=.1, bfloat16 payload": {"density": 0.1, "payload_dtype": jnp.bfloat16},
     "d=.01": {"density": 0.01},
     "d=.01, kept checked": {"density": 0.01, "skip_nonfinite": "kept"},
-    "d=.01, Triton": {"density": 0.01, "implementation": "triton"},
     "d=.01, plain XLA": {"density": 0.01, "implementation": "xla"},
     "d=.1, plain XLA": {"density": 0.1, "implementation": "xla"},
 }
-ALONE = {
-    f"{name}, one worker": UPDATES[name] for name in ("d=.1", "d=.1, kept checked", "d=.01", "d=.01, Triton")
-}
+ALONE = {f"{name}, one worker": UPDATES[name] for name in ("d=.1", "d=.1, kept checked", "d=.01")}
 TRAIN_STEPS = {"train step": 1, "train step, 2 micro-batches": 2}
 SECTOR = 8  # float32 entries that the memory moves together
 

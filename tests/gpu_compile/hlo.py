@@ -16,9 +16,9 @@ _HEAD = re.compile(r"^(?:ENTRY )?%?([\w.\-]+) \(.*\{$")
 _CALLS = re.compile(r"calls=%?([\w.\-]+)")
 _IN_PLACE = {"dynamic-update-slice": 1, "scatter": 2}  # the place of the operand that they write
 _NAMES_ONLY = ("parameter", "constant", "bitcast", "get-tuple-element", "tuple")
-_KERNEL = re.compile(r'op_name="[^"]*?/(\w+)/(?:pallas_call|mpmd_map|triton_kernel_call)"')
-# Of Pallas with either backend, then of jax-triton.
-KERNEL_CALLS = ("__gpu$xla.gpu.triton", "mosaic_gpu_v2", "triton_kernel_call", "triton_kernel_call_ffi")
+_KERNEL = re.compile(r'op_name="[^"]*?/(\w+)/(?:mpmd_map|triton_kernel_call)"')
+# Of Mosaic GPU, then of jax-triton.
+KERNEL_CALLS = ("mosaic_gpu_v2", "triton_kernel_call", "triton_kernel_call_ffi")
 
 
 class _Line(NamedTuple):

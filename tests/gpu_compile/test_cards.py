@@ -2,7 +2,6 @@
 
 import pytest
 
-from pallas_kernels import _pallas
 from scripts.gpu._calls import OPS
 from tests.gpu_compile import compile_cards, deviceless
 from tests.helpers import long
@@ -26,10 +25,10 @@ SAMPLES = dict.fromkeys(("8.0", "8.9"), ("index_rows", "decode_strips"))
 def test_every_kernel_compiles_or_falls_back(compiler, capability):
     names = list(SAMPLES.get(capability, OPS) if deviceless.has_own_plugin() else WITHOUT_TRITON)
     lines = deviceless.run("tests.gpu_compile.compile_cards", capability, *names)
-    assert [line["op"] for line in lines if line["implementation"] is None] == names
+    assert [line["op"] for line in lines] == names
     for line in lines:
         assert "error" not in line
-        gives_way = line["op"] in WITHOUT_TRITON and not _pallas.has_backend() and capability != "9.0"
+        gives_way = line["op"] in WITHOUT_TRITON and capability != "9.0"
         assert (line["op"] in line["operations"]) != gives_way, line
         assert line["shared_bytes"] <= compile_cards.CARDS[capability][1], line
     if not deviceless.has_own_plugin():

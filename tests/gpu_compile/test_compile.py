@@ -20,9 +20,8 @@ def reports(compiler):
 @pytest.mark.parametrize(
     ("op", "kernel", "spec"),
     [
-        (op, kernel, spec)
+        (function.__name__, kernel, spec)
         for function, kernel, specs in compile_kernels.CALLS
-        for op in compile_kernels.forms(function)
         for spec in compile_kernels.shapes(specs)
     ],
 )
@@ -42,19 +41,21 @@ def test_each_op_compiles_to_one_kernel_without_spills(reports, op, kernel, spec
 
 
 @long
-@pytest.mark.parametrize("language", ["pallas", "triton"])
-def test_no_warp_overwrites_what_another_has_yet_to_read(language):
+def test_no_warp_overwrites_what_another_has_yet_to_read():
     """All warps of apply_pass read the last mask, and the first alone writes the new one over it."""
-    reports = deviceless.run("tests.gpu_compile.compile_in_place", language)
-    of_onebit = {"encode_bits", "combine_bits"} if language == "triton" else set()
-    assert {x["kernel"] for x in reports if x["block"] == 1024} == {"apply_pass", *of_onebit}
+    reports = deviceless.run("tests.gpu_compile.compile_in_place")
+    assert {x["kernel"] for x in reports if x["block"] == 1024} == {
+        "apply_pass",
+        "encode_bits",
+        "combine_bits",
+    }
     assert not [x for x in reports if x["races"]]
 
 
 @long
 @pytest.mark.parametrize("capability", ["89", "90", "100"])
 def test_compress_overwrites_its_residual_without_a_race(capability):
-    reports = deviceless.run("tests.gpu_compile.compile_in_place", "triton", capability)
+    reports = deviceless.run("tests.gpu_compile.compile_in_place", capability)
     assert [(x["kernel"], x["races"]) for x in reports] == [("project_strips", 0), ("decode_strips", 0)] * 4
 
 
@@ -96,9 +97,6 @@ def test_the_exchange_reads_and_writes_each_state_buffer_once(compiler):
 
 
 @long
-def test_fallback_compiles_where_pallas_is_unsupported(compiler):
-    """Plain JAX for an older GPU, which XLA refuses a kernel for; the twin where JAX does not lower Pallas to Triton."""
-    found = {line.pop("case"): line for line in deviceless.run("tests.gpu_compile.compile_elsewhere")}
-    assert "Ampere" in found["T4, kernel"]["error"]
-    assert found["T4"]["operations"] and "select_rows" not in found["T4"]["operations"]
-    assert found["H100, later JAX"]["operations"] == ["select_rows"]
+def test_plain_jax_compiles_for_a_gpu_that_is_too_old_for_kernels(compiler):
+    (found,) = deviceless.run("tests.gpu_compile.compile_elsewhere")
+    assert found["operations"] and not {"select_rows", "pack_rows"} & set(found["operations"])

@@ -57,8 +57,6 @@ def test_the_update_moves_little_more_than_it_must(reports, density):
     floor = reports[density]["floor_bytes"]
     assert reports[f"{density}, kept checked"]["kernel_bytes"] <= 1.18 * floor
     assert reports[density]["kernel_bytes"] <= 1.15 * (floor + 4 * entries)
-    if density == "d=.01":
-        assert reports["d=.01, Triton"]["kernel_bytes"] == reports[density]["kernel_bytes"]
     assert reports[f"{density}, plain XLA"]["kernel_bytes"] > 1.5 * floor, "else the kernels are not worth it"
 
 

@@ -27,15 +27,14 @@ def pointer_fault(signature, launch):
     pointers = [
         Pointer(*x) for x in launch["arguments"] if x[0]
     ]  # Triton adds null pointers for scratch memory
-    batch, rest = divmod(launch["blocks"], signature["programs"])  # vmap adds an axis to the grid of Pallas
-    if rest or (batch > 1 and signature["language"] != "pallas"):
+    if launch["blocks"] != signature["programs"]:
         return f"{launch['blocks']} blocks for {signature['programs']} programs"
     # Mosaic GPU orders a kernel's parameters by their first use.
     orders = itertools.permutations(pointers) if signature["language"] == "mosaic" else [pointers]
-    return min((_fault_in_order(signature, x, batch) for x in orders), key=bool)
+    return min((_fault_in_order(signature, x) for x in orders), key=bool)
 
 
-def _fault_in_order(signature, pointers, batch):
+def _fault_in_order(signature, pointers):
     operands, outputs, in_place = signature["operands"], signature["outputs"], signature["in_place"]
     if len(pointers) - len(operands) - len(outputs) not in (0, len(in_place)):
         return f"{len(pointers)} pointers for {len(operands)} operands and {len(outputs)} outputs"
@@ -46,8 +45,8 @@ def _fault_in_order(signature, pointers, batch):
     buffers = [(f"operand {i}", pointers[i], size) for i, size in enumerate(operands)]
     buffers += [(f"output {i}", results[i], size) for i, size in enumerate(outputs)]
     for name, x, size in buffers:
-        if max(x.read_bytes, x.written_bytes) > batch * size:
-            return f"{name} has {batch * size} bytes, but is accessed as {x}"
+        if max(x.read_bytes, x.written_bytes) > size:
+            return f"{name} has {size} bytes, but is accessed as {x}"
         if x.written_bytes and name.startswith("operand"):
             return f"{name} is written"
     for (first, a, a_size), (second, b, b_size) in itertools.combinations(buffers, 2):

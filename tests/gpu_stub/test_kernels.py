@@ -4,44 +4,37 @@ import re
 
 import pytest
 
-from pallas_kernels import _pallas
 from scripts.gpu._calls import OPS
 from tests.gpu_compile import deviceless
-from tests.gpu_compile.test_cards import IN_MOSAIC
+from tests.gpu_compile.test_cards import IN_MOSAIC, WITHOUT_TRITON
 from tests.gpu_stub.log import pointer_fault
 from tests.gpu_stub.stub import SCAPE
 from tests.helpers import long
 
+IN_TRITON = [name for name in OPS if name not in WITHOUT_TRITON]
 WITH_PRODUCTS = [name for name in OPS if name.endswith(("_strips", "_bits"))]
 
 
 @long
-@pytest.mark.parametrize(("capability", "names"), [(90, list(OPS)), (89, WITH_PRODUCTS)], ids=["90", "89"])
-def test_every_kernel_equals_its_reference(machine, capability, names):
+@pytest.mark.parametrize(("capability", "names"), [(90, IN_TRITON), (89, WITH_PRODUCTS)], ids=["90", "89"])
+def test_every_triton_kernel_equals_its_reference(machine, capability, names):
     """The two cards have different instructions for their tensor cores."""
-    if not _pallas.has_backend():
-        pytest.skip("this JAX has other kernels")
+    if not deviceless.has_own_plugin():
+        pytest.skip("the kernels in Triton need the GPU compiler of this very JAX")
     machine.capability = capability
-    output = machine.run("-m", "tests.gpu_stub.kernels_process", "pallas,triton", *names)
+    output = machine.run("-m", "tests.gpu_stub.kernels_process", "triton", *names)
     assert {line.split()[0] for line in output.splitlines() if line.endswith(" equal")} == set(names)
     assert machine.log().kernels_in_training() == {x["kernel"] for x in machine.log().of("signature")}
 
 
 @long
-def test_the_kernels_of_the_newest_jax(machine):
-    if _pallas.has_backend():
-        pytest.skip("Mosaic GPU needs JAX 0.12.2: make test-libraries")
+def test_every_mosaic_kernel_equals_its_reference(machine):
     machine.run("-m", "tests.gpu_stub.kernels_process", "pallas", *IN_MOSAIC)
     assert machine.log().kernels_in_training() == set(IN_MOSAIC.values())
-    if not deviceless.has_own_plugin():
-        pytest.skip("Mosaic GPU passed; the kernels in Triton need the GPU compiler of this very JAX")
-    machine.run("-m", "tests.gpu_stub.kernels_process", "triton")
 
 
 @long
 def test_scape_trains_with_mosaic_kernels_as_with_plain_jax(machine):
-    if _pallas.has_backend():
-        pytest.skip("Mosaic GPU needs JAX 0.12.2: make test-libraries")
     machine.devices = 2
     outputs = [machine.run("-m", "tests.gpu_stub.chain_process", name) for name in ("xla", "pallas")]
     plain, mosaic = ([float(x) for x in re.findall(r"^loss (\S+)", text, re.MULTILINE)] for text in outputs)

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pallas_kernels import _triton
 from pallas_kernels import apply_pass as op
 from pallas_kernels._rows import Rows
 from tests.helpers import assert_bit_equal, assert_close
@@ -23,7 +24,7 @@ from tests.pallas_kernels.test_rows import (
     masks,
     wide,
 )
-from tests.pallas_kernels.triton_on_cpu import both_kernels
+from tests.pallas_kernels.triton_on_cpu import needs_triton
 
 NUMBERS = {
     "scale": 0.25,
@@ -186,8 +187,8 @@ def test_fused_selection_matches_reference(form, ok):
     assert_bit_equal(np.asarray(got.last), numpy_pack(want if ok else mask))
 
 
-@both_kernels("apply_pass", "update")
-def test_the_kernel_stays_inside_its_buffers(kernel):
+@needs_triton
+def test_the_kernel_stays_inside_its_buffers():
     """Behind every buffer stands what must not change, or must have no influence."""
     rows = CUTS[4]
     had_m, mask = some_masks(rows)
@@ -195,7 +196,7 @@ def test_the_kernel_stays_inside_its_buffers(kernel):
     rule = op.coefficients(np.float32(3), b1=0.9, b2=0.95, eps=1e-8)
     packed = op.reference.pack_scalars(op.Scalars(1, 0.25, 0.5, 0.1, 0.01, rule))
     kernel = functools.partial(
-        kernel,
+        _triton.lazy_kernel("apply_pass", "update"),
         rows=rows,
         first=5,
         settings=op.reference.Settings(),

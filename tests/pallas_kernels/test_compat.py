@@ -10,7 +10,7 @@ import pytest
 from jax._src import xla_bridge
 from jax.interpreters import partial_eval
 
-from pallas_kernels import _compat, _dispatch, _pallas, _triton, select
+from pallas_kernels import _compat, _dispatch, _triton, select
 
 
 def test_a_trace_starts_the_devices_only_if_jax_does_not_tell(monkeypatch):
@@ -30,7 +30,6 @@ def changed_jax_triton(monkeypatch):
         monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
     for name in ("unavailable_reason", "_import_patched_jax_triton"):
         monkeypatch.setattr(_triton, name, getattr(_triton, name).__wrapped__)
-    monkeypatch.setattr(_pallas, "has_backend", lambda: False)
     monkeypatch.setattr(_dispatch, "capability", lambda: 8.0)  # which has no Mosaic kernels
     _dispatch._log_fallback.cache_clear()
 

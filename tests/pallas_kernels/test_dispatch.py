@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from pallas_kernels import _dispatch, _triton, compact, select
+from pallas_kernels import _dispatch, _mosaic, _triton, compact, select
 from pallas_kernels.apply_pass.arg_specs import APPLY_PASS
 from pallas_kernels.compact.arg_specs import INDEX_ROWS, MASK_ROWS
 from pallas_kernels.moment_pass import moment_pass, select_moment
@@ -33,12 +33,10 @@ OPERATIONS = {
     "apply_pass": (apply_with, APPLY_PASS),
 }
 WITH_TRITON = ("select_rows", "moment_pass", "select_moment", "apply_pass")
-KERNEL = "__gpu$xla.gpu.triton"
+KERNEL = "@mosaic_gpu"  # also the default here, since Triton only interprets in this process
 H100 = jax.sharding.AbstractDevice("NVIDIA H100 80GB HBM3", 132, "gpu")
 
 each_operation = pytest.mark.parametrize("op", OPERATIONS)
-# JAX 0.12 says at every lowering that this backend will go; `triton` kernels are there for that day.
-pytestmark = pytest.mark.filterwarnings("ignore:The Pallas Triton backend is deprecated")
 
 
 def lowered(fn, *arrays, platform, mesh=None) -> str:
@@ -77,35 +75,31 @@ def test_plain_jax_for_gpus_that_triton_is_not_for(op, monkeypatch, caplog):
         jax.eval_shape(functools.partial(fn, implementation="pallas"), *arrays)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("has_triton", [True, False])
-def test_triton_takes_over_where_pallas_cannot_be_lowered(has_triton, monkeypatch, caplog):
-    """And plain JAX, with a word, where these are not installed either."""
+@pytest.mark.parametrize(
+    ("has_triton", "capability", "chosen"),
+    [(True, 9.0, ["triton"]), (False, 9.0, ["pallas"]), (False, 8.0, [])],
+)
+def test_the_default_prefers_triton_to_mosaic(has_triton, capability, chosen, monkeypatch, caplog):
+    """And takes plain JAX, with both reasons, where neither can run."""
     _dispatch._log_fallback.cache_clear()
-    monkeypatch.setattr(_dispatch._pallas, "has_backend", lambda: False)
-    monkeypatch.setattr(
-        _dispatch._triton, "unavailable_reason", lambda: None if has_triton else "it needs jax-triton"
-    )
     called = []
-    kernels = {"pallas": None, "triton": lambda x: called.append("twin") or x + 1}
-    run = functools.partial(_dispatch.run, "op", reference=lambda x: x + 1, kernels=kernels, sample=None)
-    with caplog.at_level(logging.WARNING, logger="pallas_kernels"):
-        lowered(run, jnp.ones(3), platform="cuda")
-    assert called == ["twin"] * has_triton
-    assert ("no Triton lowering for Pallas any more; it needs jax-triton" in caplog.text) != has_triton
-    with pytest.raises(NotImplementedError, match="no 'pallas' kernel for this call: this JAX has no Triton"):
-        run(jnp.ones(3), implementation="pallas")
+    monkeypatch.setattr(_dispatch, "capability", lambda: capability)
+    monkeypatch.setattr(_triton, "unavailable_reason", lambda: None if has_triton else "it needs jax-triton")
+    monkeypatch.setattr(_triton, "lazy_kernel", lambda *_: lambda x: called.append("triton") or x)
+    monkeypatch.setattr(_mosaic, "inside", lambda *_: lambda x: called.append("pallas") or x)
+    forms = _dispatch.bind_implementations(jnp.abs, "op", jnp.abs, {})
+    lowered(functools.partial(_dispatch.run, "op", **forms), jnp.ones(3), platform="cuda")
+    assert called == chosen
+    assert ("it needs jax-triton; the Mosaic GPU kernel is for" in caplog.text) == (not chosen)
 
 
 @pytest.mark.long
-def test_the_package_does_without_pallas_triton():
-    """As with a JAX that has lost it. Triton itself is there, but nobody has asked for it."""
+def test_no_language_is_imported_before_its_use():
     code = (
-        "import sys; sys.modules['jax.experimental.pallas.triton'] = None\n"
-        "import jax.numpy as jnp, scape_jax\n"
-        "from pallas_kernels import _pallas, compact\n"
-        "assert not {'jax.experimental.pallas', 'triton', 'jax_triton'} & set(sys.modules), 'imported before their use'\n"
-        "assert not _pallas.has_backend(); print(compact.mask_rows(jnp.arange(5)[None], 5))"
+        "import sys, jax.numpy as jnp, scape_jax\n"
+        "from pallas_kernels import compact\n"
+        "assert not {'jax.experimental.pallas', 'triton', 'jax_triton'} & set(sys.modules)\n"
+        "print(compact.mask_rows(jnp.arange(5)[None], 5))"
     )
     with_triton = os.environ | {"PYTHONPATH": f"{deviceless.ROOT}{os.pathsep}{deviceless.triton_folder()}"}
     done = subprocess.run(
@@ -179,7 +173,8 @@ def test_what_is_not_installed_is_named(op, module, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "implementation", ["pallas", pytest.param("triton", marks=[needs_triton, pytest.mark.long])]
+    "implementation",
+    [pytest.param("pallas", marks=pytest.mark.long), pytest.param("triton", marks=needs_triton)],
 )
 def test_interpreted_is_for_what_is_traced_inside(implementation):
     x = np.array([0.0, -3.0, 1.0, 3.0], np.float32)
@@ -203,7 +198,6 @@ def test_triton_says_what_decides_how_it_runs():
 
 @needs_triton
 def test_the_default_is_plain_jax_where_triton_only_interprets(monkeypatch, caplog):
-    monkeypatch.setattr(_dispatch._pallas, "has_backend", lambda: False)
     monkeypatch.setattr(_dispatch, "capability", lambda: 8.0)  # which has no Mosaic kernels
     monkeypatch.setattr(_triton, "_import_patched_jax_triton", lambda: None)
     monkeypatch.setattr(_triton, "unavailable_reason", _triton.unavailable_reason.__wrapped__)

@@ -8,13 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pallas_kernels import _triton
 from pallas_kernels import moment_pass as op
 from pallas_kernels._rows import Rows
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.reference_numpy import numpy_compact, numpy_pack
 from tests.pallas_kernels.test_rows import (
     CUTS,
-    FORMS_WITH_TRITON,
+    FORMS,
     B,
     cut_of,
     every_form,
@@ -24,7 +25,7 @@ from tests.pallas_kernels.test_rows import (
     selected,
     wide,
 )
-from tests.pallas_kernels.triton_on_cpu import both_kernels, needs_triton
+from tests.pallas_kernels.triton_on_cpu import needs_triton
 
 # XLA may divide by 1 - b1 or multiply by its inverse. Where bits are compared, b1 is HALF: there both are exact.
 B1, HALF = np.float32(0.9), np.float32(0.5)
@@ -111,8 +112,8 @@ def test_the_payload_lies_between_its_neighbours(rows, every, form):
     assert_bit_equal(np.asarray(jitted(payload, form, rows=rows, squares=False, first=5)(*arrays)[0]), want)
 
 
-@both_kernels("moment_pass", "payload")
-def test_the_kernel_reads_inside_its_buffers(kernel):
+@needs_triton
+def test_the_kernel_reads_inside_its_buffers():
     """Behind h and g stands NaN, behind the masks all is set."""
     rows = CUTS[4]
     h, g = np.random.default_rng(0).standard_normal((2, rows.size)).astype(np.float32)
@@ -120,6 +121,7 @@ def test_the_kernel_reads_inside_its_buffers(kernel):
     ones, rest = 0xFFFFFFFF, np.array([HALF])
     options = {"rows": rows, "size": rows.kept, "first": 0, "dtype": jnp.dtype(jnp.float32), "squares": True}
     masks = [wide(numpy_pack(m), ones) for m in (last, mask)]
+    kernel = _triton.lazy_kernel("moment_pass", "payload")
     kept, squares = kernel(wide(h, np.nan), wide(g, np.nan), *masks, rest, **options, interpret=True)
     want = numpy_compact(numpy_taken(h, g, last), mask, rows.block, rows.k, rows.keeps_last)
     assert_bit_equal(np.asarray(kept), want)
@@ -147,7 +149,7 @@ def test_next_mask_against_numpy(form, data, size, dtype):
     assert_bit_equal(got, numpy_pack(whole[first * B : (first + 2) * B]))
 
 
-@pytest.mark.parametrize("form", ["xla", "pallas", pytest.param("triton", marks=needs_triton)])
+@every_form
 def test_a_dropped_gradient_wins_no_place_in_the_next_mask(form):
     h, g = np.random.default_rng(0).standard_normal((2, B)).astype(np.float32)
     h[:3], g[:3], had_m = 0, (np.inf, np.nan, 2.0**41), np.zeros(B, bool)
@@ -174,7 +176,7 @@ def test_next_mask_at_the_default_block_against_numpy(form):
     size = 2 * 4096 + 100
     h, g = rng.standard_normal((2, size)).astype(np.float32)
     had_m = rng.random(size) < 0.1
-    call = functools.partial(op.select_moment, b1=0.5, first_row=1, num_rows=2, **FORMS_WITH_TRITON[form])
+    call = functools.partial(op.select_moment, b1=0.5, first_row=1, num_rows=2, **FORMS[form])
     got = call(h, g, numpy_pack(had_m), np.array([705, 17], np.int32))
     want = np.zeros(4 * 4096, bool)
     want[:size] = selected(numpy_score(h, g, had_m), [410, 705, 17], 4096)

@@ -1,6 +1,6 @@
-"""The kernels in Mosaic GPU, as a JAX without Pallas' Triton backend takes them: interpreted, against NumPy.
+"""The kernels in Mosaic GPU, interpreted, against NumPy.
 
-The interpreter calls Python for each scalar, so the arrays are small. `make test-libraries` also compiles the kernels.
+The interpreter calls Python for each scalar, so the arrays are small. tests/gpu_compile also compiles the kernels.
 """
 
 import functools
@@ -10,7 +10,7 @@ import jax
 import numpy as np
 import pytest
 
-from pallas_kernels import _dispatch, _mosaic, _pallas, _triton, compact, select
+from pallas_kernels import _dispatch, _mosaic, _triton, compact, select
 from pallas_kernels._rows import Rows
 from scripts.gpu._calls import OPS
 from tests.helpers import assert_bit_equal, long, make_mesh
@@ -21,21 +21,16 @@ from tests.pallas_kernels.reference_numpy import (
     with_garbage,
 )
 
-pytestmark = [long, pytest.mark.skipif(jax.__version_info__ < (0, 12, 2), reason="needs JAX 0.12.2 or later")]
-# One entry, a last row of one, more rows than a program has warps, a short last row that keeps less, all kept.
-CUTS = [Rows(1, 32, 1), Rows(65, 64, 21, 1), Rows(5 * 64 + 13, 64, 9, 4), Rows(97, 32, 32)]
+# More rows than a program has warps and a short last one that keeps less, one entry, a last row of one, all kept.
+CUTS = [Rows(5 * 64 + 13, 64, 9, 4), Rows(1, 32, 1), Rows(65, 64, 21, 1), Rows(97, 32, 32)]
 NAMED = {"implementation": "pallas", "interpret": True}
-
-
-@pytest.fixture(autouse=True)
-def later_jax(monkeypatch):
-    monkeypatch.setattr(_pallas, "has_backend", lambda: False)
 
 
 def run(op, *arrays, **static):
     return np.asarray(jax.jit(functools.partial(op, **static))(*arrays))
 
 
+@long
 @pytest.mark.parametrize(("stride", "message"), [(0, "RACE DETECTED"), (1, "Out-of-bounds")])
 def test_the_interpreter_finds_a_race_and_a_write_behind_the_result(stride, message):
     def kernel(program, x_ref, out_ref):
@@ -48,6 +43,7 @@ def test_the_interpreter_finds_a_race_and_a_write_behind_the_result(stride, mess
         run(lambda x: _mosaic.call(kernel, "faulty", 1, [x], (1, x.dtype), True), np.int32([1, 2]))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rows", CUTS, ids=str)
 @pytest.mark.parametrize("density", [0.1, 0.6, 1.0])
 def test_compaction_ops_match_numpy(rows, density):
@@ -61,6 +57,7 @@ def test_compaction_ops_match_numpy(rows, density):
     assert_bit_equal(run(compact.mask_rows, columns, **options, **NAMED), want)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [13, 4096 + 37])
 def test_packing_matches_plain_jax(size):
     """Less than a tile, and more."""
@@ -70,19 +67,22 @@ def test_packing_matches_plain_jax(size):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("density", [0.05, 0.6])
 def test_the_passes_match_numpy(density):
-    rows = CUTS[2]
+    rows = CUTS[0]
     had_m, mask = np.random.default_rng(0).random((2, rows.size)) < density
     test_apply_pass.check("pallas", rows, {}, had_m, mask, words=with_garbage(numpy_pack(mask), rows.size))
     test_moment_pass.test_the_payload_lies_between_its_neighbours(rows, round(1 / density), "pallas")
 
 
+@long
 def test_the_next_masks_match_numpy():
     test_apply_pass.test_fused_selection_matches_reference("pallas", ok=1)
     test_moment_pass.test_a_dropped_gradient_wins_no_place_in_the_next_mask("pallas")
 
 
+@long
 @pytest.mark.parametrize("name", ["moment_pass", "select_moment", "apply_pass"])
 def test_the_default_without_jax_triton_is_mosaic(name, monkeypatch):
     monkeypatch.setattr(_triton, "unavailable_reason", lambda: "it needs jax-triton")
@@ -96,6 +96,7 @@ def test_columns_behind_a_row_are_ignored():
     assert run(compact.mask_rows, columns, size=40, block=32, **NAMED).tolist() == [1 | 1 << 31, 1 << 7]
 
 
+@long
 @pytest.mark.parametrize(
     ("kind", "capability", "is_kernel"),
     [
@@ -117,6 +118,7 @@ def test_other_cards_than_hopper_get_plain_jax(kind, capability, is_kernel, monk
     assert ("compute capability 9.0 only" in caplog.text) != is_kernel
 
 
+@long
 def test_kernels_type_check_under_check_vma():
     """A kernel and its plain form must have one type, and a CPU runs the plain one."""
 

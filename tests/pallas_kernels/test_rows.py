@@ -1,11 +1,10 @@
-"""The operations on rows against NumPy, each in every form that runs here: plain JAX, and the kernels interpreted.
+"""The operations on rows against NumPy, each in every form that runs here: plain JAX, and the Triton kernels interpreted.
 
 Bit for bit, because none of them computes with a value. Buffers that a kernel writes are longer than what it should
 write, and so are those it reads: the rest must stay as it was and have no influence. A negative position would wrap
 around into that rest.
 """
 
-import contextlib
 import functools
 from unittest import mock
 
@@ -17,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from pallas_kernels import _pallas, _triton, compact, select
+from pallas_kernels import _triton, compact, select
 from pallas_kernels._rows import Rows
 from tests.helpers import assert_bit_equal, long
 from tests.pallas_kernels.reference_numpy import (
@@ -28,12 +27,13 @@ from tests.pallas_kernels.reference_numpy import (
     numpy_unpack,
     with_garbage,
 )
-from tests.pallas_kernels.triton_on_cpu import both_kernels, needs_triton
+from tests.pallas_kernels.triton_on_cpu import needs_triton
 
-FORMS = {"xla": {"implementation": "xla"}, "pallas": {"implementation": "pallas", "interpret": True}}
-# Of the operations that have a Triton kernel too.
-FORMS_WITH_TRITON = {**FORMS, "triton": {"implementation": "triton", "interpret": True}}
-every_form = pytest.mark.parametrize("form", [*FORMS, pytest.param("triton", marks=[needs_triton, long])])
+FORMS = {"xla": {"implementation": "xla"}} | {
+    name: {"implementation": name, "interpret": True} for name in ("triton", "pallas")
+}
+# Mosaic's interpreter is too slow for these tests, and test_mosaic.py calls some of them with small arrays.
+every_form = pytest.mark.parametrize("form", ["xla", pytest.param("triton", marks=needs_triton)])
 B = 64
 # Entries and what each row keeps: one row, a full row, one more, a short last row that keeps less, all.
 CUTS = [
@@ -53,15 +53,11 @@ many_rows = st.sampled_from(CUTS[3:])
 
 @functools.cache
 def jitted(op, form, **static):
-    return jax.jit(functools.partial(op, **static, **FORMS_WITH_TRITON[form]))
+    return jax.jit(functools.partial(op, **static, **FORMS[form]))
 
 
-def in_every_form(op, *arrays, **static):
-    """The result, equal in all forms, as NumPy array."""
-    results = [np.asarray(jitted(op, form, **static)(*arrays)) for form in FORMS]
-    for other in results[1:]:
-        assert_bit_equal(other, results[0])
-    return results[0]
+def in_plain_jax(op, *arrays, **static):
+    return np.asarray(jitted(op, "xla", **static)(*arrays))
 
 
 def as_dtype(x: np.ndarray, dtype) -> np.ndarray:
@@ -160,9 +156,9 @@ def test_select_at_the_default_block_against_numpy(form):
 @given(st.data(), many_rows)
 def test_columns_and_back_against_numpy(data, rows):
     mask, words = data.draw(masks(rows))
-    columns = in_every_form(compact.index_rows, words, size=rows.size, k=rows.k, block=rows.block)
+    columns = in_plain_jax(compact.index_rows, words, size=rows.size, k=rows.k, block=rows.block)
     assert_bit_equal(columns, numpy_columns(mask, rows.block, rows.k))
-    back = in_every_form(compact.mask_rows, columns, size=rows.size, block=rows.block)
+    back = in_plain_jax(compact.mask_rows, columns, size=rows.size, block=rows.block)
     assert_bit_equal(back, numpy_first(mask, rows))
 
 
@@ -177,47 +173,24 @@ def numpy_first(mask, rows):
 
 
 @long
-def test_bfloat16_round_trips_at_the_default_block():
+@every_form
+def test_bfloat16_round_trips_at_the_default_block(form):
     """The whole way at once: select, columns and back."""
     x = as_dtype(np.random.default_rng(1).standard_normal(4096 + 100).astype(np.float32), jnp.bfloat16)
     cut = {"k": 705, "k_last": 17, "block": 4096}
-    words = in_every_form(select.select_rows, x, **cut)
+    words = np.asarray(jitted(select.select_rows, form, **cut)(x))
     assert numpy_unpack(words, x.size).sum() == 722
-    columns = in_every_form(compact.index_rows, words, size=x.size, k=705)
-    assert_bit_equal(in_every_form(compact.mask_rows, columns, size=x.size), words)
+    columns = in_plain_jax(compact.index_rows, words, size=x.size, k=705)
+    assert_bit_equal(in_plain_jax(compact.mask_rows, columns, size=x.size), words)
 
 
-def check_inside(kernel, wanted, sentinel, *arrays, **static):
-    """The kernel's output in the front of a longer buffer of sentinels, and the sentinels behind it."""
-    into = wide(np.full(wanted.shape, sentinel, wanted.dtype), sentinel)
-    with contextlib.ExitStack() as patches:
-        for language in (_pallas, _triton):
-            patches.enter_context(
-                mock.patch.object(language, "call", functools.partial(language.call, into={0: into}))
-            )
-        got = np.asarray(kernel(*arrays, **static, interpret=True))
-    assert_bit_equal(got, wide(wanted, sentinel))
-
-
-@both_kernels("select", "select")
+@needs_triton
 @pytest.mark.parametrize("rows", CUTS[3:5], ids=str)
-def test_select_stays_inside_its_buffers(rows, kernel):
+def test_select_stays_inside_its_buffers(rows):
     """What lies behind x would be selected before all else."""
     x = np.random.default_rng(0).standard_normal(rows.size).astype(np.float32)
     mask = selected(x, [rows.k] * (rows.count - 1) + [rows.keeps_last], rows.block)
-    check_inside(kernel, numpy_pack(mask), 7, wide(x, np.inf), rows=rows)
-
-
-@long
-@pytest.mark.parametrize("every", [1, 40], ids=["more than is kept", "fewer than is kept"])
-@pytest.mark.parametrize("rows", CUTS[3:5], ids=str)
-def test_kernels_stay_inside_their_buffers(rows, every):
-    """What lies behind a buffer is all ones or zeros. Too many set bits must not run over the end, nor what stands for
-    the missing ones where there are too few.
-    """
-    mask = np.arange(rows.size) % every == 0
-    words = wide(numpy_pack(mask), 0xFFFFFFFF)
-    columns = numpy_columns(mask, rows.block, rows.k)
-    listed = Rows(rows.size, rows.block, rows.k, rows.k)
-    check_inside(compact.pallas.indices, columns.reshape(-1), 7, words, rows=listed)
-    check_inside(compact.pallas.mask, numpy_first(mask, rows), 7, wide(columns.reshape(-1), 0), rows=listed)
+    into = np.full(rows.words + SENTINELS, 7, np.uint32)
+    with mock.patch.object(_triton, "call", functools.partial(_triton.call, into={0: into})):
+        got = _triton.lazy_kernel("select", "select_words")(wide(x, np.inf), rows=rows, interpret=True)
+    assert_bit_equal(np.asarray(got), wide(numpy_pack(mask), 7))

@@ -1,6 +1,6 @@
 """The calls on which kernels are verified reach every path, so a fault in any of them is found before training.
 
-Triton's interpreter runs each kernel on its sample. The Pallas kernels mirror these, and get the same samples.
+Triton's interpreter runs each kernel on its sample.
 """
 
 import collections

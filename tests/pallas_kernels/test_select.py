@@ -6,6 +6,9 @@ comparison (`test_denormals_are_ordered_by_their_bits` shows both). A score that
 selection, as SCAPE's is, is flushed there.
 """
 
+import importlib
+from unittest import mock
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -14,9 +17,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from pallas_kernels.select import pallas, select
-from tests.pallas_kernels.reference_numpy import numpy_select
+from pallas_kernels.select import select, select_rows
+from tests.pallas_kernels.reference_numpy import numpy_pack, numpy_select
 from tests.pallas_kernels.test_rows import leaves
+from tests.pallas_kernels.triton_on_cpu import needs_triton
 
 BLOCK = 4096
 ROWS, WIDTHS = 3, (1, 32, 65)
@@ -81,9 +85,9 @@ def test_empty_input_gives_empty_output():
 
 
 def gradients(kind):
-    """float32 (64, 4096), rows that occur in training, or that no guess is good for."""
+    """float32 (8, 4096), rows that occur in training, or that no guess is good for."""
     rng = np.random.default_rng(4)
-    x = rng.standard_normal((64, BLOCK))
+    x = rng.standard_normal((8, BLOCK))
     if kind == "momentum":
         x *= np.exp(rng.standard_normal(x.shape))
     elif kind == "embedding":
@@ -97,24 +101,18 @@ def gradients(kind):
     return x.astype(np.float32)
 
 
-search_rows = jax.jit(jax.vmap(lambda key, k: pallas.search(key, k, shift=0), in_axes=(0, None)))
-
-
 # Mean counts of a row of each kind. Halving the interval of bit patterns takes 14 to 18 for the first two, and 31 where
 # many are equal.
 @pytest.mark.long
+@needs_triton
 @pytest.mark.parametrize(
     ("kind", "most"),
     [("normal", 9), ("momentum", 10), ("embedding", 12), ("equal", 13), ("powers", 25), ("bits", 25)],
 )
 @pytest.mark.parametrize("k", [0, 41, 410, 2048, BLOCK])
 def test_the_kernels_search_is_guided(kind, most, k):
-    key = np.abs(gradients(kind)).view(np.int32)
-    threshold, reached, counts = (np.asarray(a) for a in search_rows(key, np.int32(k)))
-    assert counts.mean() < most
-    assert counts.max() <= pallas.GUESSES + 62
-    number = (key >= threshold[:, None]).sum(1)
-    # Where a tie keeps it from exactly k, the k-th largest itself.
-    kth = np.sort(key, axis=1)[:, ::-1][:, max(k - 1, 0)]
-    assert ((number == k) | (threshold == kth)).all()
-    assert ((reached == number) | (threshold == 0)).all()
+    x, kernels = gradients(kind), importlib.import_module("pallas_kernels.select.triton")
+    with mock.patch.object(kernels, "value", wraps=kernels.value) as value:  # called twice for each count
+        words = np.asarray(select_rows(x, k, implementation="triton", interpret=True))
+    assert 0 < value.call_count / 2 / len(x) < most
+    np.testing.assert_array_equal(words, numpy_pack(numpy_select(x, k).reshape(-1)))

@@ -108,7 +108,6 @@ def kernels_in(lowered: jax.stages.Lowered) -> dict[str, set[str]]:
     """The names of a program's kernels by language: those in C, and the interpreted ones of the GPU."""
     patterns = {
         "c": r"custom_call @((?:masked|dense_pass|one_bit)_\w+)",
-        "pallas": r"(\w+)\)*/pallas_call",
         "triton": r"(\w+)\)*/pure_callback",
     }
     text = lowered.as_text(debug_info=True)

@@ -19,7 +19,7 @@ import scape_jax
 from pallas_kernels import _dispatch
 from scape_jax._scape import backend_gpu
 from tests.helpers import assert_close, long, make_mesh
-from tests.pallas_kernels.triton_on_cpu import needs_pallas, needs_triton
+from tests.pallas_kernels.triton_on_cpu import needs_triton
 from tests.reference import scape as reference
 from tests.reference.compensated import Compensated
 from tests.scape_jax.side_by_side import (
@@ -96,10 +96,10 @@ BACKENDS: dict[str, dict[str, Any]] = {
 }
 # Slow cells whose code other quick cells run.
 LEFT_TO_LONG = {
-    "triton": ["bfloat16"],
+    "pallas": list(ROWS),
     "gpu fallback": ["rates", "warm-up", "bfloat16"],
 }
-NEEDS = {"pallas": [needs_pallas], "gpu fallback": [needs_pallas], "triton": [needs_triton]}
+NEEDS = {"triton": [needs_triton]}
 
 
 def fits_kernels(options):
@@ -129,7 +129,7 @@ def falls_back(backend, options):
 def cells():
     for name, row in ALL_ROWS.items():
         for backend, fixed in BACKENDS.items():
-            if backend == "gpu fallback" and name in LONG_ROWS:  # Pallas runs the same step
+            if backend in ("pallas", "gpu fallback") and name in LONG_ROWS:  # Triton runs the same step
                 continue
             first = "apply" if fixed.get("sharded") else row.form
             for form in ("apply", "update") if name in ROWS else (first,):
@@ -251,6 +251,8 @@ def check_kernels(backend, options, traced, lowered):
         assert not found
     elif backend == "gpu fallback":
         assert not found and "pallas_kernels_note" in str(traced.jaxpr)
+    elif backend == "pallas":
+        assert "name=word_starts" in str(traced.jaxpr)
     else:
         assert set(found) == {backend} and found[backend] >= {"moment_pass", "apply_pass"}
 

@@ -16,6 +16,7 @@ from scape_jax._core.exchange import communicating_states
 from scape_jax._scape import decay_factor
 from scape_jax._scape.migration import ShardedCompensatedState
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh, marked_long
+from tests.pallas_kernels import triton_on_cpu
 from tests.scape_jax.own_steps import tree_step
 from tests.scape_jax.side_by_side import (
     linear_loss,
@@ -31,12 +32,20 @@ SCAPE = functools.partial(
     scape_jax.scape, 0.01, density=0.25, block_size=64, density_warmup_steps=0, axis_name="data"
 )
 PAPER = functools.partial(SCAPE, rule="paper")
+
+
+def paper_by_triton(**options):
+    if not triton_on_cpu.AVAILABLE:
+        pytest.skip("Triton is not installed: make gpu-compile")
+    return PAPER(implementation="triton", **options)
+
+
 METHODS = {
     "scape": SCAPE,
     "sharded": functools.partial(SCAPE, sharded=True),
     "paper": PAPER,
     "paper by indices": functools.partial(PAPER, codec="index"),
-    "paper pallas": functools.partial(PAPER, implementation="pallas"),
+    "paper triton": paper_by_triton,
     "paper sharded": functools.partial(PAPER, sharded=True),
     "onebit": functools.partial(scape_jax.onebit, 0.01, density=0.5, block_size=128, axis_name="data"),
     **{
@@ -142,7 +151,7 @@ def test_a_dense_run_goes_on_as_a_sparse_one_and_back(before, after, store, tmp_
 @pytest.mark.parametrize(
     "name",
     marked_long(
-        ["scape", "paper", "paper by indices", "paper pallas"], "paper", "paper by indices", "paper pallas"
+        ["scape", "paper", "paper by indices", "paper triton"], "paper", "paper by indices", "paper triton"
     ),
 )
 @_dispatch.interpret_mode()

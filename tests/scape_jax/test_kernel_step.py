@@ -16,7 +16,6 @@ from jax.sharding import PartitionSpec as P
 import scape_jax
 from scape_jax._scape import backend_gpu
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
-from tests.pallas_kernels.triton_on_cpu import needs_pallas
 from tests.scape_jax.side_by_side import (
     BLOCK,
     make_batches,
@@ -164,7 +163,9 @@ def traced_kernels(**settings):
     )
     params = {"w": jnp.zeros((8, 64))}
     update = functools.partial(tx.update, level=tx.final_level)
-    return "pallas_call" in str(jax.make_jaxpr(update)(params, jax.eval_shape(tx.init, params), params))
+    return "pallas_kernels_note" in str(
+        jax.make_jaxpr(update)(params, jax.eval_shape(tx.init, params), params)
+    )
 
 
 @long
@@ -193,7 +194,6 @@ def test_too_many_kept_entries_for_one_payload_go_the_plain_way(on_gpu, monkeypa
     assert "a device keeps more than 10 entries" in caplog.text
 
 
-@needs_pallas
 def test_a_named_kernel_runs_or_says_why_not():
     with pytest.raises(NotImplementedError, match="lowered for cpu"):
         steps(1, count=2, implementation="pallas")

@@ -57,7 +57,7 @@ def answer(name, value):
 AFTER_IMPORT = {
     "jax._src.hardware_utils": answer("has_visible_nvidia_gpu", True),
     "_scape_common.hosts.consistency": answer("gpu_models", {os.environ["STUB_NAME"]}),
-    **{f"pallas_kernels._{language}": log_signatures for language in ("pallas", "triton", "mosaic")},
+    **{f"pallas_kernels._{language}": log_signatures for language in ("triton", "mosaic")},
 }
 if "STUB_CACHED" in os.environ:
     AFTER_IMPORT["jax_triton.triton_lib"] = compile_cache.cache_triton
