@@ -33,11 +33,8 @@ def interpret_mode() -> Iterator[None]:
 
     A function that was jitted and traced outside is not traced again.
     """
-    token = _interpreted.set(True)
-    try:
+    with _interpreted.set(True):
         yield
-    finally:
-        _interpreted.reset(token)
 
 
 def bind_implementations(

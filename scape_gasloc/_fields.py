@@ -34,11 +34,8 @@ def gather_problems() -> Iterator[list[str]]:
         yield outer
         return
     problems: list[str] = []
-    token = _gathered.set(problems)
-    try:
+    with _gathered.set(problems):
         yield problems
-    finally:
-        _gathered.reset(token)
     if len(problems) == 1:
         raise ValueError(problems[0])
     if problems:

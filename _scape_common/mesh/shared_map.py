@@ -10,7 +10,7 @@ collectives goes through `loop_over_workers`, which turns the vmap into a loop.
 import contextlib
 import contextvars
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -101,7 +101,7 @@ def _vmap_over_axis(
 
         def one_worker(*leaves: Any) -> tuple[list[Any], list[Any]]:
             nonlocal out_dims, out_tree
-            with _set_context(_MapContext(workers, axis)):
+            with _context.set(_MapContext(workers, axis)):
                 results = fn(*in_tree.unflatten(leaves))
             out_dims, out_tree = sharded_dims(out_specs, results), jax.tree.structure(results)
             pairs = list(zip(jax.tree.leaves(results), out_dims, strict=True))
@@ -129,19 +129,10 @@ def _concatenate_shards(shards: jax.Array, d: int) -> jax.Array:
     return lax.collapse(jnp.moveaxis(shards, 0, d), d, d + 2)
 
 
-@contextlib.contextmanager
-def _set_context(context: _MapContext | None) -> Iterator[None]:
-    token = _context.set(context)
-    try:
-        yield
-    finally:
-        _context.reset(token)
-
-
 def as_one_worker() -> contextlib.AbstractContextManager[None]:
     """Returns a context for tracing what `loop_over_workers` is going to run."""
     context = _context.get()
-    return _set_context(context._replace(axis=None) if context and not context.workers.together else context)
+    return _context.set(context._replace(axis=None) if context and not context.workers.together else context)
 
 
 def loop_over_workers(fn: Callable) -> Callable:
@@ -162,14 +153,14 @@ def loop_over_workers(fn: Callable) -> Callable:
         ):
             return fn(*args)
         leaves, in_tree = jax.tree.flatten(args)
-        with _set_context(context._replace(axis=None)):
+        with _context.set(context._replace(axis=None)):
             closed, like = jax.make_jaxpr(fn, return_shape=True)(*args)
 
         def replay(*values: Any) -> list[Any]:
             return jax.core.eval_jaxpr(closed.jaxpr, values[len(leaves) :], *values[: len(leaves)])
 
         def retrace(*values: Any) -> list[Any]:
-            with _set_context(context._replace(axis=None)):
+            with _context.set(context._replace(axis=None)):
                 return jax.tree.leaves(fn(*in_tree.unflatten(values[: len(leaves)])))
 
         run: Any = replay

@@ -158,10 +158,7 @@ def bind_island_axes(step: Callable[..., Any], axes: tuple[str, ...]) -> Callabl
 
     @functools.wraps(step)
     def step_on_island(*args: Any) -> Any:
-        token = _island.set(axes)
-        try:
+        with _island.set(axes):
             return step(*args)
-        finally:
-            _island.reset(token)
 
     return step_on_island if axes else step

@@ -92,8 +92,6 @@ def _download(source: BucketPath, to: Path, version: str) -> None:
         print(f"downloading {source} ({size / 1e9:.2f} GB) to {to.parent}", file=sys.stderr, flush=True)
     starts = range(0, size, _PIECE_BYTES)
     with replace_atomically(to) as file, ThreadPoolExecutor(_PARALLEL_READS) as pool:
-        for first in range(0, len(starts), _PARALLEL_READS):
-            some = starts[first : first + _PARALLEL_READS]
-            file.writelines(pool.map(lambda x: source.read_bytes(x, min(x + _PIECE_BYTES, size)), some))
+        file.writelines(pool.map(source.read_bytes, starts, [*starts[1:], size], buffersize=_PARALLEL_READS))
         if source.version() != version:
             raise ValueError(f"{source} was replaced while it was downloaded. Start again.")

@@ -274,6 +274,6 @@ def start_worker(folder: str, *settings: Any) -> None:
     _encoder = Encoder(get_tokenizer(folder), *settings)
 
 
-def encode(block: Block) -> Encoded:
-    """Encodes a block in a worker process."""
-    return _encoder(block)
+def encode(block: Block) -> tuple[Block, Encoded]:
+    """Returns a block without its text, and its tokens, in a worker process."""
+    return dataclasses.replace(block, items=[]), _encoder(block)

@@ -4,7 +4,6 @@ The output depends only on the source, the tokenizer and the settings. Every few
 OUT/.unfinished, with the position in the source. However a call ends, the next one resumes from there.
 """
 
-import collections
 import concurrent.futures
 import contextlib
 import dataclasses
@@ -173,15 +172,7 @@ def _encoded_blocks(
     start: tuple[Any, Any] = _encoder.start_worker, (spec, *settings.for_encoder)
     pool = concurrent.futures.ProcessPoolExecutor(workers, context, *start)
     try:
-        # A few blocks per worker are submitted ahead, and their results are taken in order.
-        waiting: collections.deque[tuple[Block, concurrent.futures.Future[Encoded]]] = collections.deque()
-        for block in blocks:
-            waiting.append((dataclasses.replace(block, items=[]), pool.submit(_encoder.encode, block)))
-            if len(waiting) > 2 * workers:
-                block, future = waiting.popleft()
-                yield block, future.result()
-        for block, future in waiting:
-            yield block, future.result()
+        yield from pool.map(_encoder.encode, blocks, buffersize=2 * workers)
     except concurrent.futures.process.BrokenProcessPool as error:
         raise RuntimeError(
             "a process that encodes was killed, probably because memory ran out. Start again with fewer --workers: it "

@@ -79,12 +79,10 @@ def open_text(path: pathlib.Path, encoding: str) -> Iterator[tuple[TextIO, Binar
                 "--encoding cp1252 for Windows in Western Europe. If only a few bytes are wrong, --encoding utf-8 "
                 "replaces them."
             ) from None
-        except Exception as error:
-            # An OSError with a number is the system's. The module of ZstdError may not be installed.
-            is_corrupt = isinstance(error, EOFError | OSError | zlib.error | lzma.LZMAError)
-            if (is_corrupt and not getattr(error, "errno", None)) or type(error).__name__ == "ZstdError":
-                raise Damaged(str(error)) from error
-            raise
+        except (EOFError, OSError, zlib.error, lzma.LZMAError, zstd.ZstdError) as error:
+            if getattr(error, "errno", None):  # An OSError with a number is the system's.
+                raise
+            raise Damaged(str(error)) from error
 
 
 def split_text(file: TextIO, name: str, separator: str, limit: int, kind: Kind) -> Iterator[Item]:

@@ -54,16 +54,14 @@ def _infer_axis_from_chain() -> AxisName:
 
     In the latter case, `update` asks for the argument if it gets the gradients of several workers.
     """
-    token = probing_axis.set(True)
     try:
-        for chain in running_chains("init_fn"):
-            inits = chain.get("init_fns") or [tx.init for _, tx in chain.get("transforms", ())]
-            for init in inits if "params" in chain else ():
-                jax.eval_shape(lambda init=init, params=chain["params"]: init(params))
+        with probing_axis.set(True):
+            for chain in running_chains("init_fn"):
+                inits = chain.get("init_fns") or [tx.init for _, tx in chain.get("transforms", ())]
+                for init in inits if "params" in chain else ():
+                    jax.eval_shape(lambda init=init, params=chain["params"]: init(params))
     except AxisFound as found:
         return found.args[0]
-    finally:
-        probing_axis.reset(token)
     return None
 
 
