@@ -4,7 +4,7 @@ import functools
 import inspect
 import warnings
 from collections.abc import Iterator
-from types import FrameType, SimpleNamespace
+from types import FrameType
 from typing import Any
 
 import jax
@@ -48,13 +48,13 @@ def discharge_references(closed: Any) -> tuple[Any, list[Any]]:
     references = [(x, var) for x, var in zip(closed.consts, consts, strict=True) if isinstance(x, jax.Ref)]
     finals = zip(references, outputs[len(jaxpr.outvars) :], strict=True)
     written = [(x, final) for (x, var), final in finals if final is not var]
-    view = SimpleNamespace(
-        constvars=[*pure.jaxpr.constvars, *consts],
-        invars=pure.jaxpr.invars[count:],
+    jaxpr = pure.replace(
+        constvars=[*pure.constvars, *consts],
+        consts=[*pure.consts, *closed.consts],
+        invars=pure.invars[count:],
         outvars=[*outputs[: len(jaxpr.outvars)], *(final for _, final in written)],
-        eqns=pure.jaxpr.eqns,
     )
-    return SimpleNamespace(jaxpr=view, consts=[*pure.consts, *closed.consts]), [x for x, _ in written]
+    return jaxpr, [x for x, _ in written]
 
 
 def coordination() -> tuple[Any, int, int] | None:

@@ -29,11 +29,6 @@ def bind_equation(eqn: JaxprEqn, operands: Sequence[Any], params: dict[str, Any]
     return results if eqn.primitive.multiple_results else [results]
 
 
-def open_jaxpr(program: Any) -> tuple[Jaxpr, Sequence[Any]]:
-    """Returns the jaxpr and the constants of an open or closed jaxpr."""
-    return getattr(program, "jaxpr", program), getattr(program, "consts", ())
-
-
 def scan_counts(eqn: JaxprEqn) -> tuple[int, int]:
     """Returns the numbers of a scan's constants and carries."""
     consts, carries, _ = eqn.params["ft_in"].unpack()
@@ -46,9 +41,9 @@ def named_axes(eqn: JaxprEqn) -> tuple[str, ...]:
     return tuple(a for a in (axes if isinstance(axes, tuple) else [axes]) if isinstance(a, str))
 
 
-def all_equations(program: Any) -> Iterator[JaxprEqn]:
-    """Yields the equations of an open or closed jaxpr, each followed by those of the functions that it calls."""
-    for eqn in open_jaxpr(program)[0].eqns:
+def all_equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
+    """Yields the equations of a jaxpr, each followed by those of the functions that it calls."""
+    for eqn in jaxpr.eqns:
         yield eqn
         for inner in jaxprs_in_params(eqn.params):
             yield from all_equations(inner)

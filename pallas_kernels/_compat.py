@@ -57,15 +57,15 @@ def patch_dce_rule(library: Any) -> None:
         rules[primitive] = lambda *args: ([True] * len(args[-1].invars), args[-1])
 
 
-def assumed_capability(library: Any) -> int | None:
-    """Returns Hopper's compute capability if jax-triton cannot determine one without a GPU, and None otherwise.
+def assumed_capability() -> int | None:
+    """Returns Hopper's compute capability if there is no GPU, and otherwise None, for which jax-triton asks the card.
 
     Asking a driver that is not there can end the process.
     """
     has_no_card = (
         jax.default_backend() != "gpu" if may_ask_devices() else jax.config.values["jax_platforms"] == "cpu"
     )
-    return _SM_90 if has_no_card and getattr(library, "gpu_info", None) is None else None
+    return _SM_90 if has_no_card else None
 
 
 @functools.cache

@@ -190,7 +190,7 @@ def _call_with_jax_triton(
             kernel=kernel,
             out_type=[*shapes[len(old) :], *shapes[: len(old)]],
             input_output_aliases={len(operands) + i: fresh + i for i in old},
-            compute_capability=_compat.assumed_capability(jax_triton.triton_lib),
+            compute_capability=_compat.assumed_capability(),
             backend_options={**_OPTIONS, "maxnreg": registers},
             **{names[i]: x for i, x in old.items()},
             **arguments,

@@ -129,7 +129,7 @@ def _concatenate_shards(shards: jax.Array, d: int) -> jax.Array:
     return lax.collapse(jnp.moveaxis(shards, 0, d), d, d + 2)
 
 
-def as_one_worker() -> contextlib.AbstractContextManager[None]:
+def as_one_worker() -> contextlib.AbstractContextManager[Any]:
     """Returns a context for tracing what `loop_over_workers` is going to run."""
     context = _context.get()
     return _context.set(context._replace(axis=None) if context and not context.workers.together else context)

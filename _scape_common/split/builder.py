@@ -13,9 +13,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.extend import source_info_util
-from jax.extend.core import JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
-from _scape_common.jaxpr_interpreter import all_equations, named_axes, open_jaxpr
+from _scape_common.jaxpr_interpreter import all_equations, named_axes
 from _scape_common.split import row_rules
 from _scape_common.split.graph import (
     ORIGINAL,
@@ -86,11 +86,12 @@ class Builder:
     def is_forward(self, eqn: JaxprEqn) -> bool:
         return not self.is_backward and "transpose(" not in str(self.names + eqn.source_info.name_stack)
 
-    def add_jaxpr(self, program: Any, twin: Any, arguments: Sequence[Value]) -> list[Value]:
-        """Adds the equations of an open or closed jaxpr, and returns its outputs."""
-        (jaxpr, consts), (twin, twin_consts) = open_jaxpr(program), open_jaxpr(twin)
+    def add_jaxpr(self, jaxpr: Jaxpr, twin: Jaxpr, arguments: Sequence[Value]) -> list[Value]:
+        """Adds the equations of a jaxpr, and returns its outputs."""
         _check_correspondence(jaxpr, twin)
-        constants = map(self._constant, jaxpr.constvars, twin.constvars, consts, twin_consts, strict=True)
+        constants = map(
+            self._constant, jaxpr.constvars, twin.constvars, jaxpr.consts, twin.consts, strict=True
+        )
         values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *arguments], strict=True))
 
         def read(atoms: Sequence[Any], twins: Sequence[Any]) -> list[Value]:

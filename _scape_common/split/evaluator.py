@@ -107,7 +107,7 @@ class Evaluator:
             is_collected = op.outputs and op.outputs[0] in self.task.collected
             if is_collected or self._live_keys(op.inner if isinstance(op, Nested) else op.outputs):
                 names = source_info_util.current_name_stack() + op.names
-                with op.eqn.ctx.manager:  # from JAX 0.12.2 on, the context has no attribute for its mesh
+                with op.eqn.ctx.manager:  # the context has no attribute for its mesh
                     traced = jax.sharding.get_abstract_mesh()
                 mesh = worker_mesh(traced, self.liveness.graph.axes)
                 with (

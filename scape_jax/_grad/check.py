@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import ClosedJaxpr, Jaxpr
+from jax.extend.core import Jaxpr
 
 from _scape_common.mesh.user_mesh import find_mesh
 from _scape_common.typing import PyTree
@@ -122,7 +122,7 @@ def _derandomize(x: Any, rows: int, dtypes: set[Any]) -> Any:
     if type(x) is tuple:
         return tuple(_derandomize(y, rows, dtypes) for y in x)
     if not isinstance(x, Jaxpr):
-        return x.replace(jaxpr=_derandomize(x.jaxpr, rows, dtypes)) if isinstance(x, ClosedJaxpr) else x
+        return x
     eqns = []
     for eqn in x.eqns:
         dtypes |= {y.aval.dtype for y in eqn.outvars if hasattr(y.aval, "dtype")}

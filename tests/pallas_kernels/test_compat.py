@@ -78,9 +78,9 @@ def test_results_in_place_come_last_for_the_launcher(monkeypatch):
     """It hands out the results in order, and a kernel has no pointer for an aliased one. The stub runs the real one."""
     calls = []
     triton_call = lambda *_, **options: calls.append(options) or options["out_type"]  # noqa: E731
-    library = types.SimpleNamespace(triton_call=triton_call, triton_lib=None)
+    library = types.SimpleNamespace(triton_call=triton_call)
     monkeypatch.setattr(_triton, "_import_patched_jax_triton", lambda: library)
-    monkeypatch.setattr(_compat, "assumed_capability", lambda _: 90)
+    monkeypatch.setattr(_compat, "assumed_capability", lambda: 90)
     monkeypatch.setattr(_compat, "add_unused_pointers", lambda kernel, *_: kernel)
     kernel = types.SimpleNamespace(params=[types.SimpleNamespace(name=x, is_constexpr=False) for x in "xab"])
     shapes = ["in place", "fresh"]
