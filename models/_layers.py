@@ -16,6 +16,7 @@ from flax import nnx
 from jax import Array
 
 from pallas_kernels import decoder
+from pallas_kernels._dispatch import capability
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling
 
 Rotary = tuple[Array, Array]
@@ -89,19 +90,13 @@ def attention_implementation(config: Config) -> Literal["xla", "cudnn"]:
     """Returns the configured attention backend. The default is cuDNN where it can run, and XLA elsewhere."""
     if config.attention is not None:
         return config.attention
-    on_gpu = jax.default_backend() == "gpu" and _gpu_generation() >= 8
+    on_gpu = jax.default_backend() == "gpu" and (capability() or 0) >= 8
     return "cudnn" if on_gpu and fits_cudnn(config) else "xla"
 
 
 def fits_cudnn(config: Config) -> bool:
     """Returns whether cuDNN's flash attention (Ampere or newer) supports the model: bfloat16, head size 8, 16, .. 128."""
     return config.dtype == "bfloat16" and config.head_size % 8 == 0 and config.head_size <= 128
-
-
-def _gpu_generation() -> int:
-    """Returns an NVIDIA GPU's major compute capability, or 0 for other vendors."""
-    major = str(getattr(jax.devices()[0], "compute_capability", "")).split(".")[0]
-    return int(major) if major.isdigit() else 0
 
 
 def causal_attention(config: Config) -> Attend:

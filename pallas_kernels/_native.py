@@ -54,9 +54,7 @@ class Library:
         # A program that was compiled by another process calls kernels without a trace.
         with contextlib.suppress(OSError):
             if os.environ.get("SCAPE_NATIVE") != "0":
-                vars(self)["_loaded"] = self._register_ffi_targets(
-                    ctypes.CDLL(str(_cache_path(self.source, self.flags)))
-                )
+                self._register_ffi_targets(ctypes.CDLL(str(_cache_path(self.source, self.flags))))
 
     def is_available(self) -> bool:
         """Returns whether JAX runs on CPUs and has these kernels."""

@@ -45,13 +45,13 @@ def share_trace(fn: Callable[..., Any], *, share_fusions: bool = False) -> Calla
     return call
 
 
-def split(x: jax.Array, sizes: Sequence[int], axis: int = 0) -> Sequence[jax.Array]:
+def split(x: jax.Array, sizes: Sequence[int], axis: int = 0) -> list[jax.Array]:
     """Computes `lax.split`, on CPUs at offsets that XLA cannot see, since it compiles a kernel for each that it can.
 
     A GPU would lose its aligned loads that way.
     """
     if len(sizes) - len(set(sizes)) < _MIN_REPEATS or x.shape[axis] >= 2**31 or on_gpu():
-        return lax.split(x, sizes, axis)
+        return list(lax.split(x, sizes, axis))
     starts = materialize([jnp.uint32(n) for n in itertools.accumulate([0, *sizes[:-1]])])
     return [lax.dynamic_slice_in_dim(x, *piece, axis) for piece in zip(starts, sizes, strict=True)]
 

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from _scape_common.arrays.fusion import materialize_on_cpu
+from _scape_common.arrays.fusion import materialize, materialize_on_cpu
 from pallas_kernels._compress.codes import (
     decode_scale,
     encode_scale,
@@ -30,7 +30,7 @@ dot = functools.partial(jnp.matmul, precision="highest")
 
 def transposed_dot(narrow: jax.Array, x: jax.Array) -> jax.Array:
     """Returns narrow^T x. XLA would fold a transposition into the product, which then takes a slow path on a CPU."""
-    return lax.optimization_barrier(dot(materialize_on_cpu(narrow.mT), x))
+    return materialize(dot(materialize_on_cpu(narrow.mT), x))
 
 
 def width_of(short: int) -> int:

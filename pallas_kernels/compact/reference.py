@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize
+from _scape_common.mesh.axis import as_varying_as
 from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels._rows import Rows
 from pallas_kernels.bits import ones_mask
@@ -119,13 +120,7 @@ def in_turn(turn: jax.Array, fn: Callable[..., Any], *args: Any) -> Any:
     like = jax.eval_shape(fn, *args)
 
     def never(*_: Any) -> Any:
-        def zeros(x: Any) -> jax.Array:
-            axis_type = x.manual_axis_type
-            axes = tuple(axis_type.varying) if axis_type else ()
-            value = jnp.zeros(x.shape, x.dtype)
-            return lax.pcast(value, axes, to="varying") if axes else value
-
-        return jax.tree.map(zeros, like)
+        return jax.tree.map(lambda x: as_varying_as(jnp.zeros(x.shape, x.dtype), x), like)
 
     return lax.platform_dependent(
         _any_over_vmap(turn) if is_shared() else turn,

@@ -9,6 +9,7 @@ import numpy as np
 from pallas_kernels.few_bits import hadamard
 
 MIN_ROW = 256  # tensor cores multiply matrices from 16 x 16 on
+ENTRIES_A_THREAD = 16  # in the kernels that do not rotate
 SIGNS_A_WORD = 16  # `decode` writes -1, 0 and 1 in two bits
 TINY = float(np.finfo(np.float32).tiny)
 _SURVEYED = 8192  # entries of one program of `survey`
@@ -23,11 +24,6 @@ def sides(row: int) -> tuple[int, int]:
 def rotation(row: int) -> np.ndarray:
     """Returns the bfloat16 Hadamard matrix H_height, whose upper left corner is H_width."""
     return hadamard(sides(row)[0]).astype(jnp.bfloat16)
-
-
-def warps(entries: int) -> int:
-    """Returns the number of warps for a program that holds this many entries."""
-    return max(entries // 512, 1)
 
 
 def rotating_warps(row: int) -> int:

@@ -16,7 +16,15 @@ import triton.language as tl
 from pallas_kernels import _triton
 from pallas_kernels._triton_rows import pack_bits, unpack_bits
 from pallas_kernels.few_bits import NEARLY_ALL
-from pallas_kernels.one_bit._tiles import SIGNS_A_WORD, TINY, rotating_warps, rotation, sides, tiles_of, warps
+from pallas_kernels.one_bit._tiles import (
+    ENTRIES_A_THREAD,
+    SIGNS_A_WORD,
+    TINY,
+    rotating_warps,
+    rotation,
+    sides,
+    tiles_of,
+)
 
 nearly_all, signs_a_word, tiny, infinity = map(tl.constexpr, (NEARLY_ALL, SIGNS_A_WORD, TINY, math.inf))
 
@@ -118,7 +126,7 @@ def survey(g: jax.Array, *, finite: bool, interpret: bool = False) -> list[jax.A
         [g],
         [(workers * size, dtype) for size, dtype in tiles.outputs],
         constants=dict(finite=finite, rows=rows, columns=columns, height=tiles.height, width=tiles.width),
-        num_warps=warps(tiles.height * tiles.width),
+        num_warps=_triton.warps(tiles.height * tiles.width, ENTRIES_A_THREAD),
         interpret=interpret,
     )
 
@@ -235,7 +243,7 @@ def combine(
         constants=dict(senders=senders, rows=rows, row=m.shape[2], k=k),
         into={0: m},
         keep_shapes=True,
-        num_warps=warps(k),
+        num_warps=_triton.warps(k, ENTRIES_A_THREAD),
         interpret=interpret,
     )
 

@@ -50,8 +50,13 @@ class Corpus:
 
 def split_of(relative_path: str) -> Split:
     """Returns the split to which a document belongs. It depends only on the relative path."""
-    digest = hashlib.blake2b(relative_path.encode("utf-8", "surrogateescape"), digest_size=8).digest()
-    return "validation" if int.from_bytes(digest, "big") < VALIDATION_FRACTION * 2**64 else "train"
+    return split_of_text(relative_path.encode("utf-8", "surrogateescape"), VALIDATION_FRACTION)
+
+
+def split_of_text(text: bytes, validation_fraction: float) -> Split:
+    """Assigns a document to a split by hashing its text, so that duplicates land in the same split."""
+    digest = hashlib.blake2b(text, digest_size=8).digest()
+    return "validation" if int.from_bytes(digest, "big") < validation_fraction * 2**64 else "train"
 
 
 def decode_source(data: bytes) -> tuple[str, bool]:

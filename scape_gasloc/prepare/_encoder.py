@@ -1,7 +1,6 @@
 """Converts the blocks of a source to token ids, in worker processes."""
 
 import dataclasses
-import hashlib
 import multiprocessing
 import os
 import signal
@@ -14,7 +13,7 @@ from numpy.typing import NDArray
 
 from scape_gasloc.data._chat_template import Unfit
 from scape_gasloc.data._fast_tokenizer import TEMPLATE, FastTokenizer
-from scape_gasloc.data.corpus import SPLITS, Split
+from scape_gasloc.data.corpus import SPLITS, Split, split_of_text
 from scape_gasloc.data.token_file import token_dtype
 from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer, replace_surrogates
 from scape_gasloc.prepare import _documents
@@ -58,12 +57,6 @@ class _Document(NamedTuple):
     ids: NDArray[np.integer]
     counted: NDArray[np.bool_] | None = None
     """Of a chat: whether each id, and the end-of-text token after them, is a target."""
-
-
-def split_of_text(text: bytes, validation_fraction: float) -> Split:
-    """Assigns a document to a split by hashing its text, so that duplicates land in the same split."""
-    digest = hashlib.blake2b(text, digest_size=8).digest()
-    return "validation" if int.from_bytes(digest, "big") < validation_fraction * 2**64 else "train"
 
 
 class Encoder:

@@ -79,11 +79,6 @@ def flat_positions(columns: jax.Array, layout: LeafLayout, density: float) -> ja
     return (columns[: layout.rows] + start).reshape(-1)[: layout.count_kept(density)[2]]
 
 
-def split_rows(x: jax.Array, counts: Sequence[int], axis: int = 0) -> list[jax.Array]:
-    """Splits an array that holds the rows of several leaves along `axis` into one array per leaf."""
-    return list(split(x, counts, axis))
-
-
 def materialize_indices(
     masks: Sequence[LeafMask], layouts: Sequence[LeafLayout], density: float, turn: jax.Array
 ) -> list[LeafMask]:
@@ -127,7 +122,7 @@ def _word_offsets(
 
 def _split_offsets_by_leaf(layouts: Sequence[LeafLayout], starts: jax.Array) -> list[jax.Array]:
     """Splits a group's word offsets by leaf, and counts each leaf's from 0."""
-    by_leaf = zip(layouts, split_rows(starts, [lay.rows for lay in layouts]), strict=True)
+    by_leaf = zip(layouts, split(starts, [lay.rows for lay in layouts]), strict=True)
     # The first offset is known, but as a constant it would give each leaf a kernel of its own.
     return [(rows - rows[0, 0]).reshape(-1)[: lay.mask_words] for lay, rows in by_leaf]
 
@@ -138,7 +133,7 @@ def _indices_and_offsets(
     """Returns, for each leaf, the flat indices of its kept entries and the number of them before each mask word."""
     k, words = layouts[0].count_kept(density)[0], _concatenate_mask_rows(masks, layouts)
     starts = word_starts(words, k)
-    columns = split_rows(row_indices(words, k, starts), [lay.rows for lay in layouts])
+    columns = split(row_indices(words, k, starts), [lay.rows for lay in layouts])
     at = [flat_positions(x, lay, density) for x, lay in zip(columns, layouts, strict=True)]
     return at, _split_offsets_by_leaf(layouts, starts)
 

@@ -7,8 +7,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from pallas_kernels._shared_code import split
 from scape_jax._core import collectives
-from scape_jax._core.leaf_mask import split_rows
 from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
 from scape_jax._core.varying import AxisName
 from scape_jax._onebit.backend import Passes
@@ -66,7 +66,7 @@ class BitExchange:
         m, signs = passes.combine(m, received, self.b1**turns, self.momentum, count, ok)
 
         gathered, moves = gather_from_owners(signs.reshape(-1), moves, self.axis_name)
-        per_leaf = split_rows(gathered.reshape(-1, signs.shape[1])[: sum(rows)], rows)
+        per_leaf = split(gathered.reshape(-1, signs.shape[1])[: sum(rows)], rows)
         steps = [passes.decode(x, count, row=self.row) for x in per_leaf]
         residuals, m = jax.tree.map(lambda x, old: x.reshape(old.shape), ([r for r, _ in encoded], m), stored)
         return residuals, m, steps, moves

@@ -21,12 +21,13 @@ import jax.numpy as jnp
 
 from _scape_common.arrays.fusion import materialize
 from _scape_common.typing import Scalar
+from pallas_kernels._shared_code import split
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import in_turn, is_computed
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, pack_control, unpack_control
-from scape_jax._core.leaf_mask import LeafMask, materialize_indices, split_rows
+from scape_jax._core.leaf_mask import LeafMask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.backend_xla import semi_updated_moment, sequence_after
@@ -132,7 +133,7 @@ def update_and_gather(
     if updated:
         values = [value for _, value in updated]
         gathered = collectives.all_gather(jnp.concatenate(values), step.opts.axis_name)
-        received = iter(split_rows(gathered, [x.size for x in values], axis=1))
+        received = iter(split(gathered, [x.size for x in values], axis=1))
     results = []
     sparse_inputs, dense_means = iter(zip(masks, updated, strict=True)), iter(dense)
     for i, leaf in enumerate(step.leaves):
@@ -175,7 +176,7 @@ def _reduce_scatter_means(
         sent.append(jnp.pad(values, (0, padding)).reshape(num_workers, entries.exists.size))
     payload = jnp.concatenate(sent, axis=1).astype(opts.payload_dtype)
     sums = collectives.reduce_scatter(payload, opts.axis_name)
-    return split_rows(sums / num_workers, [entries.exists.size for entries in owned])
+    return split(sums / num_workers, [entries.exists.size for entries in owned])
 
 
 def _corrected_gradient(step: Step, leaf: Leaf, kept: LeafMask) -> jax.Array:

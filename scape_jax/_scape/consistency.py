@@ -12,10 +12,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from pallas_kernels._shared_code import split
 from pallas_kernels.bits.reference import WORD_BITS
 from scape_jax._core import collectives
 from scape_jax._core.layout import LeafLayout, group_leaves
-from scape_jax._core.leaf_mask import split_rows
 from scape_jax._scape.types import Step
 
 
@@ -29,7 +29,7 @@ def with_fitted_masks(step: Step) -> Step:
         keep, length = _row_sizes(step, [layouts[i] for i in group], num_rows, shard)
         # No mask has been selected before the first step.
         words = _fit_rows(jnp.concatenate(rows), keep * (step.count > 0), length)
-        fitted += [x.reshape(1, -1) for x in split_rows(words, num_rows)]
+        fitted += [x.reshape(1, -1) for x in split(words, num_rows)]
     remaining = iter(fitted)
     leaves = [
         dataclasses.replace(x, next_mask=next(remaining)) if x.layout.sparse else x for x in step.leaves

@@ -16,7 +16,7 @@ from pallas_kernels.bits import ones_mask
 from pallas_kernels.compact import row_indices
 from scape_jax._core import collectives
 from scape_jax._core.layout import INDEX16_MAX_ROW, LeafLayout, group_leaves
-from scape_jax._core.leaf_mask import LeafMask, flat_positions, split_rows
+from scape_jax._core.leaf_mask import LeafMask, flat_positions
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.types import Step
@@ -99,7 +99,7 @@ def selected_columns(step: Step, keep: list[int]) -> list[jax.Array]:
     columns: list[jax.Array] = []
     for group in group_leaves([leaf.layout for leaf in step.sparse], [x.size for x in words]):
         group_columns = row_indices(jnp.concatenate([words[i] for i in group]), keep[group[0]])
-        columns += split_rows(group_columns, [words[i].shape[0] for i in group])
+        columns += split(group_columns, [words[i].shape[0] for i in group])
     return columns
 
 

@@ -8,13 +8,12 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels._shared_code import share_trace
+from pallas_kernels._shared_code import share_trace, split
 from pallas_kernels.bits import pack
 from pallas_kernels.compact import is_computed
 from pallas_kernels.select import select
 from scape_jax._core import collectives
 from scape_jax._core.layout import LeafLayout, group_leaves
-from scape_jax._core.leaf_mask import split_rows
 from scape_jax._scape.types import Leaf, LeafResult, Step
 
 
@@ -79,7 +78,7 @@ def make_selector(
             per_leaf = [candidates(step, step.sparse[i], keeps[i], delayed_worker) for i in group]
             scores, k, valid = (jnp.concatenate(x) for x in zip(*per_leaf, strict=True))
             words = top_k(scores, k, valid).reshape(scores.shape[0], -1)
-            rows += [x.reshape(1, -1) for x in split_rows(words, [layouts[i].owned_rows for i in group])]
+            rows += [x.reshape(1, -1) for x in split(words, [layouts[i].owned_rows for i in group])]
             turn = is_computed(words)
         return rows
 

@@ -9,9 +9,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from pallas_kernels._shared_code import split
 from scape_jax._core import collectives
 from scape_jax._core.layout import LeafLayout
-from scape_jax._core.leaf_mask import split_rows
 from scape_jax._scape.decay_factor import follow_copy
 from scape_jax._scape.options import ScapeOptions
 
@@ -43,7 +43,7 @@ def update_weights(
     ]
     messages = [message for _, message in stepped]
     gathered = collectives.all_gather(jnp.concatenate(messages), opts.axis_name)
-    received = split_rows(gathered, [x.size for x in messages], axis=1)
+    received = split(gathered, [x.size for x in messages], axis=1)
     results = []
     for layout, old, at, (master, _), values in zip(
         layouts, weights, positions, stepped, received, strict=True

@@ -30,11 +30,11 @@ from jax import lax
 
 from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.typing import Grads, OptState, Scalar
-from pallas_kernels._shared_code import share_trace
+from pallas_kernels._shared_code import share_trace, split
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, Gradients, StepStats, all_reduce_mean
 from scape_jax._core.layout import LeafLayout
-from scape_jax._core.leaf_mask import LeafMask, split_rows
+from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape.checksum import Checksum, compute_checksum
@@ -127,7 +127,7 @@ class _Step:
         step_length = jnp.minimum(tau, jnp.sqrt(tau / (1 - opts.b1)))
         m, u = _adams(opts, self.state.count, ghat, m_prev, step_length)
         results = materialize_on_cpu((jnp.where(ok & is_due, at, _NOWHERE), m, u))
-        positions, ms, us = (split_rows(x, [w.slots for w in self.windows]) for x in results)
+        positions, ms, us = (split(x, [w.slots for w in self.windows]) for x in results)
         leaves = [write(*x) for x in zip(now.leaves, positions, ms, us, offsets, strict=True)]
         weights = now.weights and masters.update_weights(
             opts, self.layouts, now.weights, positions, us, self.state.scale

@@ -259,6 +259,7 @@ def test_default_attention_is_cudnn_where_it_can_run(monkeypatch, backend, capab
         else types.SimpleNamespace(compute_capability=capability)
     )
     monkeypatch.setattr(jax, "default_backend", lambda: backend)
-    monkeypatch.setattr(jax, "devices", lambda: [device])
+    jax.devices()  # a card is asked only once JAX has started
+    monkeypatch.setattr(jax, "local_devices", lambda: [device])
     config = dataclasses.replace(models.preset("llama500m"), **change)
     assert attention_implementation(config) == want

@@ -87,7 +87,7 @@ def test_a_tpu_gets_plain_xla(changes, monkeypatch):
 def test_document_masks_lower_for_a_shared_gpu(shape, together, attention, by_cudnn, monkeypatch):
     """Under a vmap cuDNN's attention raises for a mask that all heads share. Workers in turns must not lose it."""
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-    monkeypatch.setattr(_layers, "_gpu_generation", lambda: 9)
+    monkeypatch.setattr(_layers, "capability", lambda: 9.0)
     monkeypatch.setattr(cudnn, "check_cudnn_version", lambda: 90700)
     monkeypatch.setattr(cudnn, "check_compute_capability", lambda least: True)
     monkeypatch.setattr(cudnn, "is_cuda_compute_capability_equal", lambda one: one == "9.0")
