@@ -1,7 +1,7 @@
 """Isolates the kernels' uses and patches of internals of JAX, Triton and jax-triton.
 
 If a patch of the last two finds its names gone, it raises NotImplementedError. For jax-triton's rules the
-kernels in Triton then count as missing: one that was named raises, and otherwise Pallas' kernel or plain JAX runs.
+kernels in Triton then count as missing: one that was named raises, and otherwise a Mosaic GPU kernel or plain JAX runs.
 """
 
 import functools
@@ -57,15 +57,15 @@ def patch_dce_rule(library: Any) -> None:
         rules[primitive] = lambda *args: ([True] * len(args[-1].invars), args[-1])
 
 
-def assumed_capability(library: Any) -> int | None:
-    """Returns Hopper's compute capability if jax-triton cannot determine one without a GPU, and None otherwise.
+def assumed_capability() -> int | None:
+    """Returns Hopper's compute capability if there is no GPU, and otherwise None, for which jax-triton asks the card.
 
     Asking a driver that is not there can end the process.
     """
     has_no_card = (
         jax.default_backend() != "gpu" if may_ask_devices() else jax.config.values["jax_platforms"] == "cpu"
     )
-    return _SM_90 if has_no_card and getattr(library, "gpu_info", None) is None else None
+    return _SM_90 if has_no_card else None
 
 
 @functools.cache
