@@ -78,7 +78,7 @@ def estimate_memory(
         memory = dataclasses.replace(memory, update_bytes=update_bytes)
     gaps = _GAPS * (memory.gradients_bytes + memory.update_bytes + memory.activations_bytes)
     if on_gpu and config.optimizer.sharded:  # XLA plans about this much more for the new working copy
-        gaps += memory.parameters_bytes / 4
+        gaps += memory.parameters_bytes / 2
     # A swarm member's first device holds three full models, however they are sharded: its proposal, a peer's, and their
     # pull. Narrow messages are smaller, but come with the mean that they are made from. In int4, a peer that is one
     # round late costs a fourth.
@@ -198,9 +198,9 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
         saved = itemsize * width + (0 if on_gpu else (fused + 4 * _F32 * scores) / model.n_layers)
     elif not on_gpu:
         saved = fused + 4 * _F32 * scores
-    elif model.scan_unroll >= model.n_layers:  # Without a loop it keeps less, and grouped heads' scores once.
+    elif model.scan_unroll >= model.n_layers:  # Without a loop it keeps less, and the scores once or twice.
         saved = itemsize * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
-        saved += scores * _F32 * (1 if is_grouped else 2)
+        saved += 2 * _F32 * scores
     else:
         # A loop stacks all that JAX's derivatives ask for: six values around the activation, three in float32 of each norm,
         # and the scores before and after the softmax, which for grouped heads are also transposed.

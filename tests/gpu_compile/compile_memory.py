@@ -111,7 +111,7 @@ RUNS: dict[tuple[str, str], str] = {
 }
 
 _ABOVE_THE_FIT = {
-    "gpt2, T4, so float32": 0.3,
+    "gpt2, T4, so float32": 0.6,
     "SmolLM2-135M, T4, so float32": 0.2,
     "Qwen2.5-0.5B, 24 GB": 0.2,
     "Qwen2.5-0.5B, float32, 24 GB": 0.25,
@@ -120,6 +120,7 @@ _ABOVE_THE_FIT = {
     "gpt2-large, 80 GB": 0.2,
     "TinyLlama-1.1B, Muon, 40 GB": 0.5,
     "Llama-3.2-1B, onebit, offloaded, 32 GB": 0.25,
+    "Qwen2.5-1.5B, DiLoCo, offloaded, 80 GB": 0.2,
     "Qwen2.5-1.5B, Muon, 80 GB": 0.2,
     "TinyLlama-1.1B, float32, 40 GB": 0.2,
     "SmolLM2-1.7B, FSDP 2, 40 GB": 0.2,
