@@ -130,6 +130,8 @@ def test_documented_scripts_agree_across_hosts(name, tmp_path):
     start = "import jax, scape_jax\nscape_jax.join_hosts()\n"
     if '"fsdp"' in code:  # each host is a worker of two devices
         start += "jax.config.update('jax_num_cpu_devices', 2)\n"
+    if "with_gossip(" in code:  # each host would print the loss of its own workers
+        code = code.replace("{loss:", "{step.all_reduce(loss):")
     (tmp_path / "pasted.py").write_text(start + code)
     for _ in range(2 if name == "checkpoints" else 1):
         told = trained(tmp_path, (), two(tmp_path), program=tmp_path / "pasted.py")
@@ -190,11 +192,11 @@ def test_older_cpu_gets_no_unsupported_instructions(corpus, tmp_path):
 @pytest.mark.skipif("avx2" not in Path("/proc/cpuinfo").read_text(), reason="needs a processor with AVX2")
 def test_compress_finishes_on_hosts_that_round_differently(corpus, tmp_path):
     """One host resumes without fused multiply-add."""
-    flags = "--optimizer.name adamw --optimizer.bits 2 --optimizer.dense norm bias scale --run.steps 2"
+    arguments = arguments_of(corpus, STEPS | BITS | {"run.steps": 2})
     hosts = [
         {"variables": {"SCAPE_NATIVE": "0", "XLA_FLAGS": f"--xla_cpu_max_isa={x}"}} for x in ("AVX2", "AVX")
     ]
-    trained(tmp_path, [*arguments_of(corpus, STEPS), *flags.split()], two(tmp_path, hosts[0], hosts[0]))
+    trained(tmp_path, arguments, two(tmp_path, hosts[0], hosts[0]))
     for host in hosts:
         host["variables"]["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "0"
     told = trained(tmp_path, ["--resume", "run", "--run.steps", "6"], two(tmp_path, *hosts))

@@ -18,9 +18,9 @@ from tests.scripts.test_reproduce import TINY
 pytestmark = long
 
 SMALL = (
-    "--model.vocab_size 61 --model.n_layers 1 --eval.every 0 --eval.final_batches 1 --log.tensorboard False "
-    "--optimizer.block_size 64 --optimizer.dense norm attention up gate"
+    "--model.vocab_size 61 --model.n_layers 1 --eval.every 0 --eval.final_batches 1 --log.tensorboard False"
 ).split()
+SCAPE = "--optimizer.block_size 64 --optimizer.dense norm attention up gate".split()
 ROUNDS = "--optimizer.name adamw --mesh.data 1 --outer.name gasloc".split()
 
 
@@ -85,7 +85,7 @@ def test_the_nodes_are_two_hosts(cluster):
 
 
 def test_scape_saves_before_the_time_limit_and_continues(cluster, project):
-    job = Job(cluster, project, "llama500m", "--run.steps", "1000000", "--checkpoint.every", "0")
+    job = Job(cluster, project, "llama500m", *SCAPE, "--run.steps", "1000000", "--checkpoint.every", "0")
     job.wait_for(lambda: job.has_passed(0))
     cluster.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=2")  # --signal is due
     job.wait_for(lambda: job.state() == ("RUNNING", 1))
