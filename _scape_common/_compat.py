@@ -41,18 +41,18 @@ def discharge_references(closed: Any) -> tuple[Any, list[Any]]:
         return closed, []
     from jax._src.state.discharge import discharge_state
 
-    jaxpr, count = closed.jaxpr, len(closed.consts)
-    with_arguments = jax.make_jaxpr(lambda consts, args: jax.core.eval_jaxpr(jaxpr, consts, *args))
-    pure = discharge_state(with_arguments([x.aval for x in jaxpr.constvars], closed.in_avals))
-    consts, outputs = pure.jaxpr.invars[:count], pure.jaxpr.outvars
+    count = len(closed.consts)
+    with_arguments = jax.make_jaxpr(lambda consts, args: jax.core.eval_jaxpr(closed, consts, *args))
+    pure = discharge_state(with_arguments([x.aval for x in closed.constvars], closed.in_avals))
+    consts, outputs = pure.invars[:count], pure.outvars
     references = [(x, var) for x, var in zip(closed.consts, consts, strict=True) if isinstance(x, jax.Ref)]
-    finals = zip(references, outputs[len(jaxpr.outvars) :], strict=True)
+    finals = zip(references, outputs[len(closed.outvars) :], strict=True)
     written = [(x, final) for (x, var), final in finals if final is not var]
     jaxpr = pure.replace(
         constvars=[*pure.constvars, *consts],
         consts=[*pure.consts, *closed.consts],
         invars=pure.invars[count:],
-        outvars=[*outputs[: len(jaxpr.outvars)], *(final for _, final in written)],
+        outvars=[*outputs[: len(closed.outvars)], *(final for _, final in written)],
     )
     return jaxpr, [x for x, _ in written]
 

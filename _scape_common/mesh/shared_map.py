@@ -157,7 +157,7 @@ def loop_over_workers(fn: Callable) -> Callable:
             closed, like = jax.make_jaxpr(fn, return_shape=True)(*args)
 
         def replay(*values: Any) -> list[Any]:
-            return jax.core.eval_jaxpr(closed.jaxpr, values[len(leaves) :], *values[: len(leaves)])
+            return jax.core.eval_jaxpr(closed, values[len(leaves) :], *values[: len(leaves)])
 
         def retrace(*values: Any) -> list[Any]:
             with _context.set(context._replace(axis=None)):

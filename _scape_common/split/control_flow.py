@@ -49,7 +49,7 @@ def fill_graph(graph: Graph, base: Any, twin: Any, part_traces: Callable[[], Any
         "collective": add_collective,
     }
     builder = Builder(graph, (base, part_traces), nested)
-    arguments = [builder.new_value(*pair) for pair in zip(base.jaxpr.invars, twin.jaxpr.invars, strict=True)]
+    arguments = [builder.new_value(*pair) for pair in zip(base.invars, twin.invars, strict=True)]
     for x in arguments:
         x.layout = Layout(Fraction(1), ORIGINAL) if x.has_rows else Layout()
     graph.outputs = builder.add_jaxpr(base, twin, arguments)

@@ -78,7 +78,7 @@ class FlatStep:
             return specs
         try:
             with warnings.catch_warnings(action="ignore"):  # they would be about a program that never runs
-                jaxpr = jax.make_jaxpr(lambda *args: self(*args)[0])(leaves, values).jaxpr
+                jaxpr = jax.make_jaxpr(lambda *args: self(*args)[0])(leaves, values)
         except NameError:  # a collective over the workers, which its program refuses with a better message
             return specs
         positions = {id(x): i for atoms in (jaxpr.invars, jaxpr.outvars) for i, x in enumerate(atoms)}

@@ -82,7 +82,7 @@ class LocalProgram:
         draws = rows.shared_draws()
         direct = jax.jit(lambda: self._map(lambda _, *args: self._step(*args), [], *args), inline=True)
         try:
-            _check_annotations(direct.trace().jaxpr.jaxpr, self._axis_name)
+            _check_annotations(direct.trace().jaxpr, self._axis_name)
         except _CommunicationError:
             raise
         except Exception as error:
@@ -165,7 +165,7 @@ def _trace_alone(take: Any, axis_name: str, *args: Any) -> Jaxpr:
     _check_no_worker_collectives(closed, axis_name)
     pure, written = discharge_references(closed)
     _check_no_outer_references(written)
-    return pure.jaxpr
+    return pure
 
 
 def _check_no_outer_references(written: list[Any]) -> None:

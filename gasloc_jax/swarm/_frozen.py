@@ -37,7 +37,7 @@ def frozen_checksums(
     def before_and_after(inner: InnerState) -> list[jax.Array]:
         return candidate_weights(inner) + candidate_weights(local_step.step(params, inner, batch)[1])
 
-    jaxpr, weights = jax.make_jaxpr(before_and_after)(inner).jaxpr, candidate_weights(inner)
+    jaxpr, weights = jax.make_jaxpr(before_and_after)(inner), candidate_weights(inner)
     sources = _source_inputs(jaxpr)
     before, after = sources[: len(weights)], sources[len(weights) :]
     frozen = [x[0] for x, old, new in zip(weights, before, after, strict=True) if new == old]
@@ -53,7 +53,7 @@ def _source_inputs(jaxpr: Jaxpr) -> list[int | None]:
         if eqn.primitive.name in _RESHAPES:
             sources[eqn.outvars[0]] = source_of(eqn.invars[0])
         elif eqn.primitive.name == "jit":
-            for x, i in zip(eqn.outvars, _source_inputs(eqn.params["jaxpr"].jaxpr), strict=True):
+            for x, i in zip(eqn.outvars, _source_inputs(eqn.params["jaxpr"]), strict=True):
                 sources[x] = None if i is None else source_of(eqn.invars[i])
     return [source_of(x) for x in jaxpr.outvars]
 

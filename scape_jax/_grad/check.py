@@ -111,7 +111,7 @@ def _compare_with_dense(call: LossCall) -> tuple[_Comparison, int, float]:
 
     closed, dtypes = jax.make_jaxpr(compare)(call.arrays), set[Any]()
     closed = _derandomize(closed, len(call.arrays.batch[0]) // parts, dtypes)
-    program = jax.jit(lambda consts, args: jax.core.eval_jaxpr(closed.jaxpr, consts, *args))
+    program = jax.jit(lambda consts, args: jax.core.eval_jaxpr(closed, consts, *args))
     result = _Comparison(*map(float, program(closed.consts, jax.tree.leaves(call.arrays))))
     eps = max(float(jnp.finfo(x).eps) for x in dtypes if jnp.issubdtype(x, jnp.floating))
     return result, parts, min(max(FLOAT32_TOLERANCE, 4 * eps), 0.1)

@@ -59,7 +59,7 @@ def _is_linear(update: Any, state: OptState, variables: dict[str, Any]) -> bool:
     """Returns whether a transformation is elementwise and affine. One that cannot be traced by itself is trusted."""
     grads, params, extra = variables["updates"], variables.get("params"), variables.get("extra_args", {})
     try:
-        jaxpr = jax.make_jaxpr(lambda grads: update(grads, state, params, **extra)[0])(grads).jaxpr
+        jaxpr = jax.make_jaxpr(lambda grads: update(grads, state, params, **extra)[0])(grads)
     except Exception:
         return True
     flow = GradientFlow(

@@ -113,7 +113,7 @@ def check_exchange(
     except Exception:
         # A correct transformation can still be badly typed; without types, look for the collective alone.
         untyped = shard_map(lambda p, s: update(p, s, p), (param_specs, specs), False)
-        if not _reduces_over(jax.make_jaxpr(untyped)(params, state).jaxpr, axes):
+        if not _reduces_over(jax.make_jaxpr(untyped)(params, state), axes):
             differing["updates"] = [name for name, _ in named_leaves(params)]
     if differing["updates"]:
         raise ValueError(

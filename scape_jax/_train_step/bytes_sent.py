@@ -78,7 +78,7 @@ def collective_operand_bytes(
       {"all_reduce": bytes, "num_all_reduce": count}, and the same for "all_gather" and "reduce_scatter". An all-to-all
       counts as the latter: it takes bfloat16 values to where they are added.
     """
-    levels = _count_jaxpr(jax.make_jaxpr(fn)(*args).jaxpr, 1, set(inner_axes))
+    levels = _count_jaxpr(jax.make_jaxpr(fn)(*args), 1, set(inner_axes))
     counts = levels[-1 if level is None else min(level, len(levels) - 1)]
     kinds = ("all_reduce", "all_gather", "reduce_scatter")
     return {f"{num}{kind}": counts[f"{num}{kind}"] for kind in kinds for num in ("", "num_")}
@@ -117,9 +117,9 @@ def _count_equation(eqn: JaxprEqn, times: int, inner: set[str]) -> Iterator[list
         if not inner.issuperset(named_axes(eqn)):
             yield [Counter({kind: times * sum(map(_nbytes, eqn.invars)), f"num_{kind}": times})]
     elif eqn.params.get("branches_platforms"):  # an all-reduce, which on CPU is made of other collectives
-        yield _count_jaxpr(eqn.params["branches"][-1].jaxpr, times, inner)
+        yield _count_jaxpr(eqn.params["branches"][-1], times, inner)
     elif name == "cond":
-        branches = [_count_jaxpr(branch.jaxpr, times, inner) for branch in eqn.params["branches"]]
+        branches = [_count_jaxpr(branch, times, inner) for branch in eqn.params["branches"]]
         if all(branch[-1] for branch in branches):  # the choice of the density level, which may be nested
             yield [counts for branch in branches for counts in branch]
         else:  # the choice between gathering a mask and keeping the old one
