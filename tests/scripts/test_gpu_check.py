@@ -103,8 +103,8 @@ def planted(op, wrong):
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        (lambda x: x.at[3].add(1), r"1 of 1157 entries of output 0 differ; entry 3 is"),
-        (lambda x: x[:-1], r"output 0 is uint32 \(1156,\), must be uint32 \(1157,\)"),
+        (lambda x: x + 1, r"1 of 1 entries of output 0 differ; entry 0 is"),
+        (lambda x: x[:-1], r"output 0 is uint32 \(0,\), must be uint32 \(1,\)"),
         (lambda x: 1 / 0, "ZeroDivisionError"),
     ],
 )
@@ -118,7 +118,7 @@ def test_wrong_kernel_is_reported_and_hides_no_other(wrong, message, tmp_path, m
     )
     assert bad["status"] in ("wrong", "error") and re.search(message, bad["detail"])
     assert good["status"] == "equal"
-    assert f"mask_rows odd_tail, pallas: {bad['status']}: {bad['detail']}" in capsys.readouterr().out
+    assert f"mask_rows tiny, pallas: {bad['status']}: {bad['detail']}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("error", [RuntimeError, NotImplementedError])
