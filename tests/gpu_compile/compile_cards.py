@@ -43,7 +43,7 @@ def target_of(capability: str) -> str:
 def compiled(op: Any, mesh: Mesh) -> list[str]:
     call = op.calls[next(name for name in SHAPES if name in op.calls)]
     arrays = deviceless.replicated(mesh, call.arrays)
-    jitted = jax.jit(functools.partial(op.function, **call.static))
+    jitted = jax.jit(functools.partial(op.function, **call.static, implementation=None))
     return [
         x.name for x in entry_operations(deviceless.compile_on(mesh, jitted, *arrays, spills=True).as_text())
     ]
