@@ -75,4 +75,6 @@ class Finder:
 
 
 sys.meta_path.insert(0, Finder)
+# JAX would load the real libraries, which torch brings along, in place of the stub's.
+sys.modules.update({"nvidia.nccl": None, "nvidia.cudnn": None})
 gc.set_threshold(50_000, 20, 100)  # as in tests/conftest.py
