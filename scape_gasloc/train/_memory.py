@@ -198,7 +198,7 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
         saved = itemsize * width + (0 if on_gpu else (fused + 4 * _F32 * scores) / model.n_layers)
     elif not on_gpu:
         saved = fused + 4 * _F32 * scores
-    elif model.scan_unroll >= model.n_layers:  # Without a loop it keeps less, and the scores once or twice.
+    elif model.scan_unroll >= model.n_layers:  # Without a loop it keeps less, and the scores at most twice.
         saved = itemsize * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
         saved += 2 * _F32 * scores
     else:
