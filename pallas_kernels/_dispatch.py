@@ -22,6 +22,7 @@ from pallas_kernels import _admission, _compat, _mosaic, _samples, _triton
 
 IMPLEMENTATIONS = ("xla", "pallas", "triton")
 MIN_CAPABILITY = 8.0  # for which XLA compiles Triton, and products of bfloat16
+MOSAIC_CAPABILITY = 9.0
 
 _logger = logging.getLogger("pallas_kernels")
 _interpreted = contextvars.ContextVar("interpreted", default=False)
@@ -208,8 +209,12 @@ def _no_mosaic_reason() -> str | None:
     if lowest is None and device is not None and device.platform != "cpu":
         is_hopper = bool(re.search(r"\bG?H\d", device.device_kind))
     else:
-        is_hopper = lowest in (None, 9.0)
-    return None if is_hopper else "the Mosaic GPU kernel is for GPUs of compute capability 9.0 only"
+        is_hopper = lowest in (None, MOSAIC_CAPABILITY)
+    return (
+        None
+        if is_hopper
+        else f"the Mosaic GPU kernel is for GPUs of compute capability {MOSAIC_CAPABILITY} only"
+    )
 
 
 def unavailable_reason(language: str) -> str | None:

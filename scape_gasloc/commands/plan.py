@@ -33,7 +33,7 @@ from rich.console import Console
 from rich.table import Table
 
 from _scape_common.mesh.shared_mesh import largest_divisor
-from pallas_kernels._dispatch import MIN_CAPABILITY
+from pallas_kernels._dispatch import MIN_CAPABILITY, MOSAIC_CAPABILITY
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc._broken_pipe import exit_if_closed
@@ -295,10 +295,12 @@ def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, 
     # Without the workers, `finetune` would count the GPUs of this machine.
     request = request._replace(flags={**request.flags, **workers, **added})
     now = _resolver.resolve(request)
-    is_old_gpu = gpu.capability < MIN_CAPABILITY
-    if is_old_gpu and (implementation := now.config.optimizer.implementation) != "xla":
+    is_old_gpu, implementation = gpu.capability < MIN_CAPABILITY, now.config.optimizer.implementation
+    if is_old_gpu and implementation != "xla":
         added |= {} if implementation == "auto" else {"optimizer.implementation": "xla"}
         now = now.set({"optimizer.implementation": "xla"}, "derived", "a card on which no kernel runs")
+    elif implementation == "pallas" and gpu.capability != MOSAIC_CAPABILITY:
+        added["optimizer.implementation"] = "auto"
     if not resumed:
         now = _finetuning.fit_to_devices(_finetuning.set_up_data(now, 1, gpu), gpu)
     if explains:

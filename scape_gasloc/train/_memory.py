@@ -13,7 +13,7 @@ import jax
 
 from _scape_common.mesh.replica import make_replica
 from pallas_kernels import decoder
-from pallas_kernels._dispatch import old_gpu_reason
+from pallas_kernels._dispatch import capability, old_gpu_reason, unavailable_reason
 from scape_gasloc import models
 from scape_gasloc._available_memory import available_bytes, device_bytes
 from scape_gasloc.config import Config, dotted, update
@@ -220,12 +220,20 @@ def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
     return models.fits_cudnn(model) and not refused and jax.default_backend() != "tpu"
 
 
+def _has_fused_update(config: Config) -> bool:
+    """Returns whether Triton's kernels compute the update. Without a GPU to ask, they are taken to be installed."""
+    optimizer = config.optimizer
+    if optimizer.implementation not in ("auto", "triton") or config.mesh.devices_of_worker > 1:
+        return False
+    if not OPTIMIZERS[optimizer.name].takes("implementation"):
+        return False
+    return capability() is None or not (old_gpu_reason() or unavailable_reason("triton"))
+
+
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the peak scratch memory of the update and its collectives, excluding the gradients."""
     optimizer, kind = config.optimizer, OPTIMIZERS[config.optimizer.name]
-    wants_kernels = kind.takes("implementation") and optimizer.implementation != "xla"
-    has_kernels = wants_kernels and old_gpu_reason() is None
-    in_plain_jax = kind.compresses and not (has_kernels and config.mesh.devices_of_worker == 1)
+    in_plain_jax = kind.compresses and not _has_fused_update(config)
     # The bytes per parameter below are fitted to XLA's compiled programs.
     if config._bits:
         per_parameter = 15 if on_gpu else 16

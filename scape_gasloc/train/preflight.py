@@ -14,7 +14,7 @@ import numpy as np
 from _scape_common.hosts.consistency import format_ranks
 from _scape_common.hosts.texts import of_all
 from pallas_kernels import _gram, _whiten, decoder, dense_pass, masked, one_bit
-from pallas_kernels._dispatch import MIN_CAPABILITY, capability
+from pallas_kernels._dispatch import MIN_CAPABILITY, capability, old_gpu_reason, unavailable_reason
 from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.config import Config
@@ -98,16 +98,19 @@ def missing_kernel(config: Config) -> str | None:
     name, platform = config.optimizer.implementation, jax.default_backend()
     if name in ("auto", "xla"):
         return None
-    asked = f"optimizer.implementation: {name} "
+    asked, advice = f"optimizer.implementation: {name} ", "Pass --optimizer.implementation auto."
     if not OPTIMIZERS[config.optimizer.name].takes("implementation"):
-        return f"{asked}is for {names_taking('implementation')}, this run has {config.optimizer.name}. Leave it at auto."
+        return (
+            f"{asked}is for {names_taking('implementation')}, this run has {config.optimizer.name}. {advice}"
+        )
     if platform != "gpu":
-        return f"{asked}needs CUDA devices, this run has {platform} devices. Leave it at auto."
+        return f"{asked}needs CUDA devices, this run has {platform} devices. {advice}"
     try:
         make_optimizer(config, lambda step: 0.0, "data")
     except NotImplementedError as error:
-        return f"{asked}cannot run with these settings: {error}"
-    return None
+        return f"{asked}cannot run with these settings: {error} {advice}"
+    reason = old_gpu_reason() or unavailable_reason(name)
+    return reason and f"{asked}cannot run here: {reason}. {advice}"
 
 
 def agree_on_kernels(config: Config) -> None:

@@ -250,13 +250,18 @@ def test_what_does_not_fit_is_reported_in_a_line(arguments, message, capsys):
             "--mesh.worker 4 --mesh.data 1",
         ),
         ("--config llama134m --device t4", "--model.dtype float32"),
+        ("--config llama500m --device h100 --optimizer.implementation pallas", ""),
+        (
+            "--config llama500m --device a100 --optimizer.implementation pallas",
+            "--optimizer.implementation auto",
+        ),
     ],
 )
 def test_train_takes_the_planned_run_with_the_flags_that_are_named(arguments, added):
     options, config, flags = plan._parse(arguments.split())
     assert plan.as_flags(flags) == added
     of_train = re.sub(r"--(workers|device) \S+", "", f"--config llama1p8b {arguments} {added}")
-    kernels = {"optimizer.implementation": "xla" if options.device == "t4" else "auto"}
+    kernels = {"optimizer.implementation": "xla"} if options.device == "t4" else {}
     assert config == settings.update(pretrain.parse(of_train.split())[0], kernels)
 
 

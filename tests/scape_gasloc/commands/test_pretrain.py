@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
+from pallas_kernels import _dispatch, _triton
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints
@@ -144,6 +145,49 @@ def test_a_named_kernel_that_cannot_run_is_reported_before_anything_is_compiled(
     monkeypatch.setattr(jax, "default_backend", lambda: platform)
     problem = preflight.missing_kernel(settings.update(settings.preset("scape-demo"), changes))
     assert (problem is None) == (told is None) and (told or "") in (problem or "")
+
+
+@pytest.mark.parametrize(
+    ("name", "card", "no_triton", "told"),
+    [
+        ("pallas", 8.0, None, "compute capability 9.0 only"),
+        ("triton", 7.5, None, "this one has 7.5"),
+        ("triton", 9.0, "needs jax-triton", "needs jax-triton"),
+    ],
+)
+def test_a_named_kernel_that_this_machine_lacks_is_reported_with_its_flag(
+    monkeypatch, name, card, no_triton, told
+):
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    monkeypatch.setattr(_dispatch, "capability", lambda: card)
+    monkeypatch.setattr(_triton, "unavailable_reason", lambda: no_triton)
+    config = settings.update(settings.preset("scape-demo"), {"optimizer.implementation": name})
+    problem = preflight.missing_kernel(config)
+    assert told in problem and problem.endswith("Pass --optimizer.implementation auto.")
+    assert preflight.missing_kernel(settings.update(config, {"optimizer.implementation": "auto"})) is None
+
+
+@pytest.mark.parametrize(
+    ("name", "no_triton", "is_fused"),
+    [
+        ("auto", None, True),
+        ("triton", None, True),
+        ("pallas", None, False),
+        ("auto", "needs jax-triton", False),
+    ],
+)
+def test_the_estimate_counts_on_a_fused_update_only_with_triton(monkeypatch, name, no_triton, is_fused):
+    monkeypatch.setattr(_memory, "capability", lambda: 9.0)
+    monkeypatch.setattr(_triton, "unavailable_reason", lambda: no_triton)
+    short = {"data.global_batch": 32, "data.accumulate": 1, "data.length": 256}
+    chosen, plain = (
+        _memory.estimate_memory(
+            settings.update(settings.preset("llama500m"), short | {"optimizer.implementation": x}),
+            on_gpu=True,
+        ).total_bytes
+        for x in (name, "xla")
+    )
+    assert chosen < plain if is_fused else chosen == plain
 
 
 @pytest.mark.parametrize(
