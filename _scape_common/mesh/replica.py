@@ -181,8 +181,8 @@ def make_replica(params: Params, specs: Specs, mesh: Mesh, workers: tuple[str, .
 def _disable_compilation_cache() -> None:
     """Makes this process compile every program itself.
 
-    A CPU program that XLA has deserialized no longer orders the collectives inside a loop against those outside it (JAX 0.10
-    and 0.12). A sharded model has both kinds, so two devices could each wait in another one. JAX has no setting per program.
+    A CPU program that XLA has deserialized no longer orders the collectives inside a loop against those outside it.
+    A sharded model has both kinds, so two devices could each wait in another one. JAX has no setting per program.
     """
     jax.config.update("jax_enable_compilation_cache", False)
     compilation_cache.reset_cache()  # JAX reads that setting only once

@@ -161,7 +161,7 @@ def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:
 
     if x.dtype == jnp.bfloat16:
         return send_shards(reduce_by_all_to_all, x, 1)
-    # Between processes on CPUs the reduce-scatter of jaxlib before 0.12 fails when one is 30 s late, and may add up wrongly.
+    # On CPUs an all-to-all sends as many bytes, and gives the sum one order, whichever workers share a process.
     psum_scatter = functools.partial(lax.psum_scatter, axis_name=axis_name, scatter_dimension=0, tiled=False)
     return send_shards(
         lambda x: lax.platform_dependent(x, cpu=reduce_by_all_to_all, default=psum_scatter), x, 1

@@ -204,9 +204,9 @@ def scape(
         paper's listing does, which makes the step larger whenever clipping acts.
       codec: how the published rule encodes masks: "bitmap", "index", or "auto" for the cheaper one.
       implementation: for the published rule. None takes kernels on GPUs where they fit (block_size a power of two up to
-        8192, not sharded) and plain JAX elsewhere; "xla" is plain JAX everywhere; "pallas" or "triton" is that kind of
-        kernel (the mask's codec is Pallas' in both) or NotImplementedError. XLA cannot partition kernels by itself, so with
-        several devices give axis_name.
+        8192, not sharded) and plain JAX elsewhere; "xla" is plain JAX everywhere; "triton", or "pallas" on an H100 or
+        GH200, is that kind of kernel or NotImplementedError. XLA cannot partition kernels by itself, so with several
+        devices give axis_name.
 
     Returns:
       An ordinary optax transformation. With an axis_name it takes per-worker gradients: under `jax.set_mesh` those of

@@ -169,7 +169,7 @@ def excess(config: settings.Config, planned: dict[str, Any]) -> float:
 
 
 def most_excess(run: tuple[str, str]) -> float:
-    """The limit of `excess`. The estimate was fitted to JAX 0.10, which planned more for some runs."""
+    """The limit of `excess`. The estimate must not be too low for any run, which leaves it high for some."""
     return _ABOVE_THE_FIT.get(name_of(run), 0.15)
 
 

@@ -93,7 +93,7 @@ def test_fewer_bytes_than_the_replicated_form():
 
 
 def test_no_reduce_scatter_on_cpus():
-    """gloo's fails where a process is 30 s late, and may add up wrongly, before JAX 0.12."""
+    """The order of its sum would be up to gloo."""
     mesh, x = make_mesh(2), jnp.arange(12.0).reshape(4, 3)
     added = jax.shard_map(
         lambda x: reduce_scatter(x, "data"),
