@@ -233,7 +233,6 @@ def _has_fused_update(config: Config) -> bool:
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the peak scratch memory of the update and its collectives, excluding the gradients."""
     optimizer, kind = config.optimizer, OPTIMIZERS[config.optimizer.name]
-    in_plain_jax = kind.compresses and not _has_fused_update(config)
     # The bytes per parameter below are fitted to XLA's compiled programs.
     if config._bits:
         per_parameter = 15 if on_gpu else 16
@@ -241,10 +240,12 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
         per_parameter = _F32
     elif optimizer._compensates and not optimizer.whiten:
         per_parameter = 2
-    elif optimizer.whiten or (in_plain_jax and not optimizer.sharded):
-        per_parameter = 13 if optimizer.whiten and in_plain_jax else 8
+    elif optimizer.whiten:
+        per_parameter = 13 if kind.compresses and not _has_fused_update(config) else 8
     elif optimizer.sharded:  # the new bfloat16 copy of the parameters
         per_parameter = 1 + _BF16
+    elif kind.compresses and not _has_fused_update(config):
+        per_parameter = 8
     else:  # the parameters that a round receives
         per_parameter = 1 if config.outer.name == "none" else _F32
     total = _whitening_cost(config).scratch_bytes
