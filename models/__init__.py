@@ -3,6 +3,7 @@
 `scape_gasloc/models` is a link to this folder. Its modules import each other by that name, so both give the same classes.
 """
 
+from scape_gasloc.models._attention import fits_cudnn
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling
 from scape_gasloc.models._decoder import Decoder, build
 from scape_gasloc.models._families import config_from_dict
@@ -19,7 +20,7 @@ from scape_gasloc.models._functional import (
 )
 from scape_gasloc.models._generate import Sampling, generate
 from scape_gasloc.models._hf import export_hf, import_hf, read_hf_config
-from scape_gasloc.models._layers import fits_cudnn, rotary_frequencies
+from scape_gasloc.models._layers import rotary_frequencies
 from scape_gasloc.models._log_likelihood import score_fn
 from scape_gasloc.models._loss import token_losses
 from scape_gasloc.models._partitioning import Partitioning

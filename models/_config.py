@@ -75,10 +75,10 @@ class DecoderConfig:
         stream use ``init_std / sqrt(2 * n_layers)`` (Radford et al. 2019, section 2.3).
       dtype: what matrix products compute in. Parameters, norms, softmax and loss are always float32.
       attention: implementation of ``jax.nn.dot_product_attention``: "xla", "cudnn" (flash attention; runs
-        or raises), or None: cuDNN on a GPU where dtype and head size allow it, our kernel in float32 on a CPU,
-        XLA elsewhere.
+        or raises), or None: cuDNN on a GPU where dtype and head size allow it, and XLA elsewhere.
       remat: recompute each layer's inner activations in the backward pass instead of keeping them.
-      scan_unroll: layers per iteration of the scan; n_layers removes the loop, for a slower compile.
+      scan_unroll: layers per iteration of the scan; n_layers removes the loop, for faster steps and a slower
+        compile. None removes it where that pays. Layers whose parameters are sharded always run one by one.
       loss_chunk: number of positions whose logits are in memory at a time in the loss; None: all.
     """
 
@@ -99,17 +99,18 @@ class DecoderConfig:
     dtype: Literal["float32", "bfloat16"] = "bfloat16"
     attention: Literal["xla", "cudnn"] | None = None
     remat: bool = False
-    scan_unroll: int = 1
+    scan_unroll: int | None = None
     loss_chunk: int | None = None
 
     def __post_init__(self) -> None:
         owner = type(self).__name__
-        for name in ("vocab_size", "max_length", "n_layers", "width", "n_heads", "ff_width", "scan_unroll"):
+        for name in ("vocab_size", "max_length", "n_layers", "width", "n_heads", "ff_width"):
             _check_positive_int(owner, name, getattr(self, name))
         for name in ("norm_eps", "init_std"):
             _check_positive_float(owner, name, getattr(self, name))
-        if self.loss_chunk is not None:
-            _check_positive_int(owner, "loss_chunk", self.loss_chunk)
+        for name in ("scan_unroll", "loss_chunk"):
+            if getattr(self, name) is not None:
+                _check_positive_int(owner, name, getattr(self, name))
         if not isinstance(self.remat, bool):
             raise ValueError(f"{owner}.remat must be True or False, got {self.remat!r}. Set one of the two.")
         if self.dtype not in DTYPES:
@@ -141,6 +142,16 @@ class DecoderConfig:
         """Returns `head_dim`, which is never None after construction."""
         assert self.head_dim is not None
         return self.head_dim
+
+    @property
+    def layers_unrolled(self) -> int:
+        """Returns the layers per iteration of the scan, which is all of them if there is no loop."""
+        if self.scan_unroll is not None:
+            return min(self.scan_unroll, self.n_layers)
+        # A loop copies every activation twice. Without it each layer takes time to compile, which the slow steps of a wide
+        # model repay sooner. Recomputed layers have few activations to copy.
+        most = 48 if self.width >= 512 else 12 if self.width >= 128 else 0
+        return self.n_layers if self.n_layers <= most and not self.remat else 1
 
     def window_in(self, length: int) -> int | None:
         """Returns the sliding window size for this sequence length, or None for full causal attention."""

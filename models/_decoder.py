@@ -1,7 +1,7 @@
-"""Defines the decoder as a flax.nnx module: embedding, scanned layers, final norm and output head.
+"""Defines the decoder as a flax.nnx module: embedding, layers, final norm and output head.
 
-Sources: Radford et al. 2019 (GPT-2); Touvron et al. 2023 (Llama). Stacking one layer's parameters on a
-leading axis keeps compile time independent of depth.
+Sources: Radford et al. 2019 (GPT-2); Touvron et al. 2023 (Llama). The layers' parameters are stacked on a leading axis, so
+that optimizers see few leaves and a scan can run them.
 """
 
 import jax
@@ -9,19 +9,9 @@ import jax.numpy as jnp
 from flax import nnx
 from jax import Array
 
-from _scape_common.mesh.shared_map import is_batched
-from pallas_kernels import decoder
+from scape_gasloc.models._attention import causal_attention
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig
-from scape_gasloc.models._layers import (
-    Attend,
-    Embedding,
-    Layer,
-    attention_implementation,
-    causal_attention,
-    make_norm,
-    prefer_cpu_kernel,
-    rotary_at,
-)
+from scape_gasloc.models._layers import Embedding, Layer, make_norm, rotary_at
 from scape_gasloc.models._partitioning import Partitioning, remat_gathered
 
 
@@ -61,13 +51,8 @@ class Decoder(nnx.Module):
         """
         config, length = self.config, _validate_tokens(self.config, tokens_BxL)
         x_BxLxD = self.embed(tokens_BxL, config.dtype)
-        rotary, attend = None, None
-        positions_BxL = jnp.arange(length)[None]
-        if documents_BxL is not None:
-            positions_BxL = document_positions(documents_BxL)
-            attend = document_attention(config, documents_BxL, self.division)
-        elif self.division is not None:
-            attend = self.division.on_own_heads(causal_attention(config))
+        rotary, attend = None, causal_attention(config, documents_BxL, self.division)
+        positions_BxL = jnp.arange(length)[None] if documents_BxL is None else document_positions(documents_BxL)
         if isinstance(config, LlamaConfig):
             rotary = rotary_at(config, positions_BxL)
         elif documents_BxL is None:
@@ -82,14 +67,16 @@ class Decoder(nnx.Module):
                 x, one_layer = self.division.rows(x), self.division.gathered(one_layer)
             return nnx.merge(graphdef, one_layer)(x, rotary, attend), None
 
+        # Only a loop keeps XLA from gathering the sharded weights of many layers at once.
+        unroll = config.layers_unrolled if self.division is None else 1
         if config.remat:
             # Inside a loop XLA cannot undo the recomputation by common-subexpression elimination; in
             # unrolled code it can.
-            run = jax.checkpoint(run, prevent_cse=config.scan_unroll > 1)
+            run = jax.checkpoint(run, prevent_cse=unroll > 1)
         elif self.division is not None:
-            run = jax.checkpoint(run, prevent_cse=config.scan_unroll > 1, policy=remat_gathered)
-        if config.scan_unroll < config.n_layers or self.division is not None:
-            x_BxLxD, _ = jax.lax.scan(run, x_BxLxD, stacked, unroll=min(config.scan_unroll, config.n_layers))
+            run = jax.checkpoint(run, prevent_cse=False, policy=remat_gathered)
+        if unroll < config.n_layers:
+            x_BxLxD, _ = jax.lax.scan(run, x_BxLxD, stacked, unroll=unroll)
         else:
             # Under a vmap an unrolled scan, as jnp.unstack, puts the layers first in the gradients, which costs a transpose.
             (leaves, treedef), traced_once = jax.tree.flatten(stacked), jax.jit(run)
@@ -98,27 +85,26 @@ class Decoder(nnx.Module):
                 x_BxLxD, _ = traced_once(x_BxLxD, weights)
         return self.final_norm(x_BxLxD)
 
+    def head_kernel(self) -> Array:
+        """Returns the head's float32 weights as (D, V)."""
+        return self.embed.embedding[...].T if self.config.tied_head else self.head.kernel[...]
+
     def logits(self, x_BxLxD: Array) -> Array:
-        """Applies the head to `features`, with operands in the compute dtype and float32 accumulation."""
-        dtype, is_tied = self.config.dtype, self.config.tied_head
-        kernel = (self.embed.embedding if is_tied else self.head.kernel)[...].astype(dtype)
-        x_NxD = x_BxLxD.reshape(-1, self.config.width).astype(dtype)
-        if dtype == "float32":
-            y_NxV = decoder.product(x_NxD, kernel, transposed=is_tied)
-        else:
-            # Without the named algorithm the backward pass would multiply its float32 cotangent with a
-            # bfloat16 kernel, which falls off the fast path of tensor cores.
-            y_NxV = jax.lax.dot_general(
-                x_NxD,
-                kernel,
-                (((1,), (1 if is_tied else 0,)), ((), ())),
-                precision=jax.lax.DotAlgorithmPreset.BF16_BF16_F32,
-                preferred_element_type=jnp.float32,
-            )
-        return y_NxV.reshape(*x_BxLxD.shape[:-1], self.config.vocab_size)
+        """Applies the head to `features`."""
+        return head_product(x_BxLxD, self.head_kernel().astype(self.config.dtype))
 
     def __call__(self, tokens_BxL: Array) -> Array:
         return self.logits(self.features(tokens_BxL))
+
+
+def head_product(x_BxLxD: Array, kernel_DxV: Array) -> Array:
+    """Multiplies operands in the kernel's dtype, with float32 accumulation and results."""
+    # Without the named algorithm the backward pass would multiply its float32 cotangent with a bfloat16 kernel, which
+    # falls off the fast path of tensor cores.
+    algorithm = jax.lax.DotAlgorithmPreset.BF16_BF16_F32 if kernel_DxV.dtype == jnp.bfloat16 else None
+    x_NxD = x_BxLxD.reshape(-1, x_BxLxD.shape[-1]).astype(kernel_DxV.dtype)
+    y_NxV = jnp.dot(x_NxD, kernel_DxV, precision=algorithm, preferred_element_type=jnp.float32)
+    return y_NxV.reshape(*x_BxLxD.shape[:-1], -1)
 
 
 def _validate_tokens(config: Config, tokens_BxL: Array) -> int:
@@ -150,27 +136,3 @@ def document_positions(documents_BxL: Array) -> Array:
     positions_BxL = jnp.broadcast_to(jnp.arange(documents_BxL.shape[1]), documents_BxL.shape)
     begins_BxL = jnp.diff(documents_BxL, axis=1, prepend=documents_BxL[:, :1]) != 0
     return positions_BxL - jax.lax.cummax(jnp.where(begins_BxL, positions_BxL, 0), axis=1)
-
-
-def document_attention(config: Config, documents_BxL: Array, division: Partitioning | None = None) -> Attend:
-    """Returns a causal attention function that does not cross document boundaries."""
-    implementation, length = attention_implementation(config), documents_BxL.shape[1]
-    # cuDNN takes no mask of an odd length in training, and under a vmap only one for each head, which saves little memory.
-    is_vmapped = is_batched()
-    if config.attention is None and (length % 2 or is_vmapped):
-        implementation = "xla"
-    same_Bx1xLxL = (documents_BxL[:, :, None] == documents_BxL[:, None, :])[:, None]
-    if (window := config.window_in(length)) is not None:
-        # Part of the mask, since not every version of cuDNN takes a window beside one.
-        same_Bx1xLxL &= ~jnp.tri(length, k=-window, dtype=bool)[None, None]
-
-    def attend(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, same_Bx1xLxL: Array) -> Array:
-        masks = q_BxLxHxE.shape[2] if implementation == "cudnn" and is_vmapped else 1
-        mask = jnp.repeat(same_Bx1xLxL, masks, axis=1)
-        return jax.nn.dot_product_attention(
-            q_BxLxHxE, k_BxLxKxE, v_BxLxKxE, mask=mask, is_causal=True, implementation=implementation
-        )
-
-    if division is not None:
-        return division.on_own_heads(attend, same_Bx1xLxL)
-    return prefer_cpu_kernel(config, lambda q, k, v: attend(q, k, v, same_Bx1xLxL), documents_BxL)

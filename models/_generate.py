@@ -79,8 +79,7 @@ def extend(model: Decoder, cache: Cache, tokens_BxL: Array, start_B: Array) -> t
         return (x, cache), None
 
     layers = (stacked, jnp.arange(config.n_layers))
-    unroll = min(config.scan_unroll, config.n_layers)
-    (x_BxLxD, cache), _ = jax.lax.scan(run, (x_BxLxD, cache), layers, unroll=unroll)
+    (x_BxLxD, cache), _ = jax.lax.scan(run, (x_BxLxD, cache), layers, unroll=config.layers_unrolled)
     return model.final_norm(x_BxLxD), cache
 
 

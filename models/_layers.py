@@ -5,9 +5,8 @@ Sources: Ba et al. 2016 (LayerNorm); Zhang & Sennrich 2019 (RMSNorm); Su et al. 
 a head, N flattened batch and length, V vocabulary.
 """
 
+import itertools
 import math
-from collections.abc import Callable
-from typing import Literal
 
 import jax
 import jax.numpy as jnp
@@ -15,13 +14,16 @@ import numpy as np
 from flax import nnx
 from jax import Array
 
-from pallas_kernels import decoder
-from pallas_kernels._dispatch import capability
+from scape_gasloc.models._attention import Attend
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling
 
 Rotary = tuple[Array, Array]
-# (queries BxLxHxE, keys BxLxKxE, values BxLxKxE) -> BxLxHxE
-Attend = Callable[[Array, Array, Array], Array]
+
+
+def _normalize(x: Array, scale: Array, eps: float) -> Array:
+    """Scales float32 vectors along the last axis to a root mean square of 1, and then by `scale`."""
+    mean_square = jnp.mean(jnp.square(x), axis=-1, keepdims=True)
+    return x * jax.lax.rsqrt(mean_square + eps) * jnp.broadcast_to(scale, x.shape)
 
 
 class LayerNorm(nnx.Module):
@@ -32,8 +34,10 @@ class LayerNorm(nnx.Module):
         self.bias = nnx.Param(jnp.zeros(width, jnp.float32))
         self.eps = eps
 
-    def __call__(self, x_BxLxD: Array) -> Array:
-        return decoder.norm(x_BxLxD, self.scale[...], self.bias[...], eps=self.eps)
+    def __call__(self, x: Array) -> Array:
+        y = x.astype(jnp.float32)
+        y = _normalize(y - jnp.mean(y, axis=-1, keepdims=True), self.scale[...], self.eps)
+        return (y + jnp.broadcast_to(self.bias[...], y.shape)).astype(x.dtype)
 
 
 class RMSNorm(nnx.Module):
@@ -43,8 +47,8 @@ class RMSNorm(nnx.Module):
         self.scale = nnx.Param(jnp.ones(width, jnp.float32))
         self.eps = eps
 
-    def __call__(self, x_BxLxD: Array) -> Array:
-        return decoder.norm(x_BxLxD, self.scale[...], eps=self.eps)
+    def __call__(self, x: Array) -> Array:
+        return _normalize(x.astype(jnp.float32), self.scale[...], self.eps).astype(x.dtype)
 
 
 def make_norm(config: Config) -> LayerNorm | RMSNorm:
@@ -86,42 +90,10 @@ def rotary_at(config: LlamaConfig, positions_BxL: Array) -> Rotary:
     return jnp.cos(angle), jnp.sin(angle)
 
 
-def attention_implementation(config: Config) -> Literal["xla", "cudnn"]:
-    """Returns the configured attention backend. The default is cuDNN where it can run, and XLA elsewhere."""
-    if config.attention is not None:
-        return config.attention
-    on_gpu = jax.default_backend() == "gpu" and (capability() or 0) >= 8
-    return "cudnn" if on_gpu and fits_cudnn(config) else "xla"
-
-
-def fits_cudnn(config: Config) -> bool:
-    """Returns whether cuDNN's flash attention (Ampere or newer) supports the model: bfloat16, head size 8, 16, .. 128."""
-    return config.dtype == "bfloat16" and config.head_size % 8 == 0 and config.head_size <= 128
-
-
-def causal_attention(config: Config) -> Attend:
-    """Returns the causal attention function, with the config's sliding window if it has one."""
-    implementation = attention_implementation(config)
-
-    def attend(q: Array, k: Array, v: Array) -> Array:
-        window = config.window_in(q.shape[1])
-        around = None if window is None else (window - 1, 0)
-        return jax.nn.dot_product_attention(
-            q, k, v, is_causal=True, local_window_size=around, implementation=implementation
-        )
-
-    return prefer_cpu_kernel(config, attend)
-
-
-def prefer_cpu_kernel(config: Config, fallback: Attend, documents_BxL: Array | None = None) -> Attend:
-    """Wraps an attention function to use the CPU kernel, if that can run and the config names no backend."""
-
-    def attend(q: Array, k: Array, v: Array) -> Array:
-        if decoder.has_kernels_for(q, k, v):
-            return decoder.attention(q, k, v, documents_BxL, window=config.window_in(q.shape[1]))
-        return fallback(q, k, v)
-
-    return attend if config.attention is None else fallback
+def rotate(x_BxLxHxE: Array, cos: Array, sin: Array) -> Array:
+    """Applies rotary embeddings in float32, pairing entry i with i + E/2 as published Llama weights do."""
+    a, b = jnp.split(x_BxLxHxE.astype(jnp.float32), 2, axis=-1)
+    return jnp.concatenate([a * cos - b * sin, b * cos + a * sin], axis=-1).astype(x_BxLxHxE.dtype)
 
 
 class Linear(nnx.Module):
@@ -141,11 +113,19 @@ class Linear(nnx.Module):
         self.bias = nnx.Param(jnp.zeros(fan_out, jnp.float32)) if has_bias else None
 
     def __call__(self, x: Array) -> Array:
-        rows = x.reshape(-1, x.shape[-1]).astype(self.dtype)
-        y = decoder.product(rows, self.kernel[...].astype(self.dtype))
-        if self.bias is not None:
-            y = y + self.bias[...].astype(self.dtype)[None]
-        return y.reshape(*x.shape[:-1], -1)
+        return project(x, self)[0]
+
+
+def project(x: Array, *linears: Linear) -> list[Array]:
+    """Applies linear layers to one input."""
+    dtype = linears[0].dtype
+    rows = x.reshape(-1, x.shape[-1]).astype(dtype)
+    kernels = [linear.kernel[...].astype(dtype) for linear in linears]
+    ends = list(itertools.accumulate(kernel.shape[1] for kernel in kernels))
+    y = rows @ jnp.concatenate(kernels, axis=1)
+    if biases := [linear.bias[...] for linear in linears if linear.bias is not None]:
+        y += jnp.concatenate(biases).astype(dtype)[None]
+    return [part.reshape(*x.shape[:-1], -1) for part in jnp.split(y, ends[:-1], axis=1)]
 
 
 def _residual_std(config: Config) -> float:
@@ -167,18 +147,17 @@ class Attention(nnx.Module):
             self.query_norm = RMSNorm(config.head_size, config.norm_eps)
             self.key_norm = RMSNorm(config.head_size, config.norm_eps)
 
-    def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend | None = None) -> Array:
-        """Applies attention. `attend` replaces the default causal attention, for example to read a cache."""
+    def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend) -> Array:
         batch, length, _ = x_BxLxD.shape
-        heads = (batch, length, -1, self.config.head_size)
-        q_BxLxHxE = self.query(x_BxLxD).reshape(heads)
-        k_BxLxKxE = self.key(x_BxLxD).reshape(heads)
-        v_BxLxKxE = self.value(x_BxLxD).reshape(heads)
+        q_BxLxHxE, k_BxLxKxE, v_BxLxKxE = (
+            y.reshape(batch, length, -1, self.config.head_size)
+            for y in project(x_BxLxD, self.query, self.key, self.value)
+        )
         if self.config.has_qk_norm:
             q_BxLxHxE, k_BxLxKxE = self.query_norm(q_BxLxHxE), self.key_norm(k_BxLxKxE)
         if rotary is not None:
-            q_BxLxHxE, k_BxLxKxE = decoder.rotate(q_BxLxHxE, *rotary), decoder.rotate(k_BxLxKxE, *rotary)
-        y_BxLxHxE = (attend or causal_attention(self.config))(q_BxLxHxE, k_BxLxKxE, v_BxLxKxE)
+            q_BxLxHxE, k_BxLxKxE = rotate(q_BxLxHxE, *rotary), rotate(k_BxLxKxE, *rotary)
+        y_BxLxHxE = attend(q_BxLxHxE, k_BxLxKxE, v_BxLxKxE)
         return self.out(y_BxLxHxE.reshape(batch, length, -1))
 
 
@@ -190,7 +169,7 @@ class GeluMLP(nnx.Module):
         self.down = Linear(config.ff_width, config.width, config, _residual_std(config), rngs)
 
     def __call__(self, x_BxLxD: Array) -> Array:
-        return self.down(decoder.gelu(self.up(x_BxLxD)))
+        return self.down(jax.nn.gelu(self.up(x_BxLxD), approximate=True))
 
 
 class SwiGLU(nnx.Module):
@@ -202,7 +181,8 @@ class SwiGLU(nnx.Module):
         self.down = Linear(config.ff_width, config.width, config, _residual_std(config), rngs)
 
     def __call__(self, x_BxLxD: Array) -> Array:
-        return self.down(decoder.swiglu(self.gate(x_BxLxD), self.up(x_BxLxD)))
+        gate, up = project(x_BxLxD, self.gate, self.up)
+        return self.down(jax.nn.silu(gate) * up)
 
 
 class Layer(nnx.Module):
@@ -214,6 +194,6 @@ class Layer(nnx.Module):
         self.mlp_norm = make_norm(config)
         self.mlp = GeluMLP(config, rngs) if isinstance(config, GPTConfig) else SwiGLU(config, rngs)
 
-    def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend | None = None) -> Array:
+    def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend) -> Array:
         x_BxLxD = x_BxLxD + self.attention(self.attention_norm(x_BxLxD), rotary, attend)
         return x_BxLxD + self.mlp(self.mlp_norm(x_BxLxD))

@@ -1,12 +1,16 @@
-"""Computes the weighted next-token cross-entropy in float32, from chunked logits and without storing log-probabilities."""
+"""Computes the weighted next-token cross-entropy in float32, from chunks of logits that are used once and not stored."""
+
+import functools
 
 import jax
 import jax.numpy as jnp
 from jax import Array
 
-from pallas_kernels import decoder
-from scape_gasloc.models._decoder import Decoder
+from _scape_common.mesh.axis import equally_varying
+from scape_gasloc.models._decoder import Decoder, head_product
 from scape_gasloc.models._targets import IGNORED, in_vocab, invalid_targets, target_weights, widen_ids
+
+_ALIGNMENT = 64  # columns. Tensor cores run at full speed only on rows that begin at a multiple of 128 bytes.
 
 
 def token_losses(logits_BxLxV: Array, targets_BxL: Array) -> Array:
@@ -14,7 +18,10 @@ def token_losses(logits_BxLxV: Array, targets_BxL: Array) -> Array:
     logits_BxLxV, targets_BxL = logits_BxLxV.astype(jnp.float32), widen_ids(targets_BxL)
     ignored_BxL = targets_BxL == IGNORED
     known_BxL = ignored_BxL | in_vocab(targets_BxL, logits_BxLxV.shape[-1])
-    losses_BxL = decoder.cross_entropy(logits_BxLxV, targets_BxL)
+    # A masked sum instead of a gather: it fuses into the reduction, and its gradient is elementwise instead of a scatter.
+    ids_BxLxV = jax.lax.broadcasted_iota(targets_BxL.dtype, logits_BxLxV.shape, logits_BxLxV.ndim - 1)
+    picked_BxL = jnp.sum(jnp.where(ids_BxLxV == targets_BxL[..., None], logits_BxLxV, 0.0), axis=-1)
+    losses_BxL = jax.nn.logsumexp(logits_BxLxV, axis=-1) - picked_BxL
     # Multiplied, so that the gradient is NaN too, by which optimizers recognise a step to skip.
     return losses_BxL * jnp.where(ignored_BxL, 0.0, jnp.where(known_BxL, 1.0, jnp.nan))
 
@@ -37,19 +44,61 @@ def loss_sums(
     tokens_BxL1 = jnp.where(in_vocab(tokens_BxL1, vocab_size), tokens_BxL1, 0)
     targets_BxL = tokens_BxL1[:, 1:]
     x_BxLxD = model.features(tokens_BxL1[:, :-1], documents_BxL)
-
-    def chunk_loss(x: Array, targets: Array, weights: Array) -> Array:
-        return jnp.sum(token_losses(model.logits(x), targets) * weights)
-
-    chunk, length = model.config.loss_chunk, targets_BxL.shape[1]
-    if chunk is None or chunk >= length:
-        return chunk_loss(x_BxLxD, targets_BxL, weight_BxL), total
-
+    kernel_DxV, chunk = model.head_kernel(), model.config.loss_chunk
+    if chunk is None or chunk >= targets_BxL.shape[1]:
+        logits_BxLxV = head_product(x_BxLxD, _aligned(kernel_DxV, x_BxLxD.dtype))
+        return _summed_loss(vocab_size, logits_BxLxV, targets_BxL, weight_BxL), total
     # Chunks run along the length, so a batch axis that is sharded stays sharded. Padding carries weight 0.
-    # The checkpoint makes the backward pass recompute one chunk's logits instead of keeping all of them.
-    run = jax.checkpoint(lambda arrays: chunk_loss(*arrays), prevent_cse=False)
-    sums = jax.lax.map(run, tuple(split_chunks(a, chunk) for a in (x_BxLxD, targets_BxL, weight_BxL)))
-    return jnp.sum(sums), total
+    chunks = [split_chunks(a, chunk) for a in (x_BxLxD, targets_BxL, weight_BxL)]
+    return _chunked_loss(*equally_varying([kernel_DxV, *chunks])), total
+
+
+def _aligned(kernel_DxV: Array, dtype: jnp.dtype) -> Array:
+    """Casts the head's weights, and in bfloat16 pads the vocabulary with columns that `_summed_loss` ignores."""
+    padding = -kernel_DxV.shape[1] % _ALIGNMENT if dtype == jnp.bfloat16 else 0
+    return jnp.pad(kernel_DxV.astype(dtype), [(0, 0), (0, padding)])
+
+
+def _summed_loss(vocab_size: int, logits_BxLxV: Array, targets_BxL: Array, weight_BxL: Array) -> Array:
+    if logits_BxLxV.shape[-1] > vocab_size:
+        is_token_1x1xV = jnp.arange(logits_BxLxV.shape[-1])[None, None] < vocab_size
+        logits_BxLxV = jnp.where(is_token_1x1xV, logits_BxLxV, -jnp.inf)
+    return jnp.sum(token_losses(logits_BxLxV, targets_BxL) * weight_BxL)
+
+
+@jax.custom_jvp
+def _chunked_loss(kernel_DxV: Array, x: Array, targets: Array, weight: Array) -> Array:
+    """Sums the weighted losses over the leading axis of chunks, with the logits of one in memory."""
+    aligned = _aligned(kernel_DxV, x.dtype)
+
+    def chunk_loss(arrays: tuple[Array, Array, Array]) -> Array:
+        return _summed_loss(kernel_DxV.shape[1], head_product(arrays[0], aligned), *arrays[1:])
+
+    return jnp.sum(jax.lax.map(chunk_loss, (x, targets, weight)))
+
+
+@_chunked_loss.defjvp
+def _chunked_loss_jvp(primals: tuple[Array, ...], tangents: tuple[Array, ...]) -> tuple[Array, Array]:
+    """Computes each chunk's gradients while its logits exist, so that the backward pass only scales them.
+
+    That takes three products, where recomputing the logits would take a fourth.
+    """
+    kernel_DxV, x, targets, weight = primals
+    vocab_size, aligned = kernel_DxV.shape[1], _aligned(kernel_DxV, x.dtype)
+    loss_and_grads = jax.value_and_grad(functools.partial(_summed_loss, vocab_size), argnums=(0, 2))
+
+    def add_chunk(d_kernel: Array, arrays: tuple[Array, Array, Array]) -> tuple[Array, tuple[Array, ...]]:
+        x_BxLxD = arrays[0]
+        loss, (d_logits, d_weight) = loss_and_grads(head_product(x_BxLxD, aligned), *arrays[1:])
+        x_NxD, d_NxV = jax.lax.collapse(x_BxLxD, 0, 2), jax.lax.collapse(d_logits, 0, 2).astype(x.dtype)
+        d_kernel += jnp.dot(x_NxD.T, d_NxV, preferred_element_type=jnp.float32)
+        return d_kernel, (loss, (d_NxV @ aligned.T).reshape(x_BxLxD.shape), d_weight)
+
+    zeros = jnp.zeros_like(aligned, jnp.float32)
+    d_kernel, (losses, d_x, d_weight) = jax.lax.scan(add_chunk, zeros, (x, targets, weight))
+    pairs = (d_kernel[:, :vocab_size], tangents[0]), (d_x, tangents[1]), (d_weight, tangents[3])
+    terms = [jnp.sum(grad.astype(jnp.float32) * tangent.astype(jnp.float32)) for grad, tangent in pairs]
+    return jnp.sum(losses), terms[0] + terms[1] + terms[2]
 
 
 def split_chunks(a: Array, chunk: int) -> Array:

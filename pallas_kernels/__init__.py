@@ -1,4 +1,4 @@
-"""Implements the hot loops of the optimizers and the models as kernels, with one folder for each operation.
+"""Implements the hot loops of the optimizers as kernels, with one folder for each operation.
 
     folder        serves                      kernels for    does
     moment_pass   SCAPE                       GPU            before the exchange: the payload, and the next mask
@@ -12,7 +12,6 @@
     dense_pass    AdamW, AdamS                CPU            the update
     _gram         whitening                   CPU            a matrix times its transpose
     _whiten       whitening                   CPU            the whole step of a small matrix
-    decoder       the trainer's models        CPU            attention, norms, products and the loss
 
 `touched.py` and `few_bits.py` are plain JAX for messages of few bits: which rows have a gradient, and codes of 1 to 4 bits.
 

@@ -57,12 +57,8 @@ class Library:
                 self._register_ffi_targets(ctypes.CDLL(str(_cache_path(self.source, self.flags))))
 
     def is_available(self) -> bool:
-        """Returns whether JAX runs on CPUs and has these kernels."""
-        return jax.default_backend() == "cpu" and self.is_built()
-
-    def is_built(self) -> bool:
-        """Returns whether this machine has the kernels. The first call compiles them, or logs why it cannot."""
-        if os.environ.get("SCAPE_NATIVE") == "0":
+        """Returns whether JAX runs on CPUs and has these kernels. The first call compiles them, or logs why it cannot."""
+        if jax.default_backend() != "cpu" or os.environ.get("SCAPE_NATIVE") == "0":
             return False
         with self._lock:
             fits_cpu = sys.byteorder == "little" and (has_avx2() or not self.needs_avx2)

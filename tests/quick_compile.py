@@ -21,7 +21,7 @@ LEVELS = [
     ("optimized", r"gasloc_jax/test_(adapt|diloco|public_steps|topology|swarm_(codec|outliers|roster))"),
     (
         "optimized",
-        r"pallas_kernels/test_(compat|cpu_passes|decoder_kernels|gram|mosaic|one_bit|samples|verify)",
+        r"pallas_kernels/test_(compat|cpu_passes|gram|mosaic|one_bit|samples|verify)",
     ),
     ("optimized", r"scape_gasloc/models/test_(config|hf_families|rotary)"),
     ("quick", r"test_(examples|readme)|common/test_(low_latency|traffic)"),

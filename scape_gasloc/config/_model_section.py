@@ -100,14 +100,9 @@ class ModelConfig(Settings):
         if "rope_scaling" in replaced:
             replaced["rope_scaling"] = _parse_scaling(*replaced["rope_scaling"])
         model = models.config_from_dict(models.preset(self.preset).to_dict() | replaced)
-        if model.scan_unroll >= model.n_layers:
-            return model
-        # float32 is for CPUs, where a loop over layers copies every activation twice. Without it each takes time to compile,
-        # which the slow steps of a wide model repay sooner.
-        max_unrolled = 32 if model.width >= 512 else 12 if model.width >= 128 else 0
-        unrolls = model.dtype == "float32" and not model.remat and model.n_layers <= max_unrolled
         # Never unroll partially, as demo's setting would: with layers left over, XLA holds all activations twice.
-        return dataclasses.replace(model, scan_unroll=model.n_layers if unrolls else 1)
+        is_partial = 1 < model.layers_unrolled < model.n_layers
+        return dataclasses.replace(model, scan_unroll=None) if is_partial else model
 
     def shape(self) -> models.Config | None:
         """Returns the result of `build`, or None on an error, which `check` reports."""

@@ -12,7 +12,6 @@ from typing import Any
 import jax
 
 from _scape_common.mesh.replica import make_replica
-from pallas_kernels import decoder
 from pallas_kernels._dispatch import capability, old_gpu_reason, unavailable_reason
 from scape_gasloc import models
 from scape_gasloc._available_memory import available_bytes, device_bytes
@@ -99,7 +98,7 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
     outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
     # XLA keeps the zeros that a loop's sums begin with, one array of each shape, for the optimizer's skipped steps.
     accumulates, zeros = config.data.accumulate > 1, 0
-    if on_gpu and optimizer.name != "scape" and (accumulates or model.scan_unroll == 1):
+    if on_gpu and optimizer.name != "scape" and (accumulates or model.layers_unrolled == 1):
         zeros = _F32 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
     return MemoryEstimate(
         # With optimizer.sharded the masters in float32 are part of the state.
@@ -198,7 +197,7 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
         saved = itemsize * width + (0 if on_gpu else (fused + 4 * _F32 * scores) / model.n_layers)
     elif not on_gpu:
         saved = fused + 4 * _F32 * scores
-    elif model.scan_unroll >= model.n_layers:  # Without a loop it keeps less, and the scores at most twice.
+    elif model.layers_unrolled == model.n_layers:  # Without a loop it keeps less, and the scores at most twice.
         saved = itemsize * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
         saved += 2 * _F32 * scores
     else:
@@ -215,7 +214,7 @@ def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
     if model.attention is not None:
         return model.attention == "cudnn"
     if not on_gpu:
-        return model.dtype == "float32" and config.mesh.devices_of_worker == 1 and decoder.LIBRARY.is_built()
+        return False
     refused = config.data.mask_documents and (config.data.length % 2 or config.mesh.together)
     return models.fits_cudnn(model) and not refused and jax.default_backend() != "tpu"
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from _scape_common.hosts.consistency import format_ranks
 from _scape_common.hosts.texts import of_all
-from pallas_kernels import _gram, _whiten, decoder, dense_pass, masked, one_bit
+from pallas_kernels import _gram, _whiten, dense_pass, masked, one_bit
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability, old_gpu_reason, unavailable_reason
 from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here, quote_path
@@ -116,7 +116,7 @@ def missing_kernel(config: Config) -> str | None:
 def agree_on_kernels(config: Config) -> None:
     """Lets no process use CPU kernels unless all have the same, since one compiles the programs of all."""
     if jax.process_count() > 1:
-        libraries = [x.LIBRARY for x in (_gram, _whiten, decoder, dense_pass, masked, one_bit)]
+        libraries = [x.LIBRARY for x in (_gram, _whiten, dense_pass, masked, one_bit)]
         available = all_gather(np.array([x.is_available() for x in libraries], np.int32)[None])
         if (available != available[0]).any():
             os.environ["SCAPE_NATIVE"] = "0"

@@ -15,7 +15,7 @@ from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 from scape_gasloc import models
-from scape_gasloc.models._layers import attention_implementation
+from scape_gasloc.models._attention import attention_implementation
 from tests.helpers import TOLERANCES, assert_bit_equal, assert_close, make_mesh
 from tests.scape_gasloc.models.random_models import random_params, random_tokens
 

@@ -1,0 +1,70 @@
+"""Computes causal attention, also within packed documents, by cuDNN where it can run and by XLA elsewhere.
+
+Axes are named as in _layers.py.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Literal
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+
+from pallas_kernels._dispatch import capability
+from scape_gasloc.models._config import Config
+from scape_gasloc.models._partitioning import Partitioning
+
+# (queries BxLxHxE, keys BxLxKxE, values BxLxKxE) -> BxLxHxE
+Attend = Callable[[Array, Array, Array], Array]
+# Far beyond the scores of any model, and small enough that the rounding of a multiple cannot overflow an exponential.
+_PENALTY = 2.0**22
+
+
+def attention_implementation(config: Config) -> Literal["xla", "cudnn"]:
+    """Returns the configured attention backend. The default is cuDNN where it can run, and XLA elsewhere."""
+    if config.attention is not None:
+        return config.attention
+    on_gpu = jax.default_backend() == "gpu" and (capability() or 0) >= 8
+    return "cudnn" if on_gpu and fits_cudnn(config) else "xla"
+
+
+def fits_cudnn(config: Config) -> bool:
+    """Returns whether cuDNN's flash attention (Ampere or newer) supports the model: bfloat16, head size 8, 16, .. 128."""
+    return config.dtype == "bfloat16" and config.head_size % 8 == 0 and config.head_size <= 128
+
+
+def causal_attention(
+    config: Config, documents_BxL: Array | None = None, division: Partitioning | None = None
+) -> Attend:
+    """Returns the attention function, which keeps to the config's sliding window and to each token's document."""
+    attend, masks = functools.partial(_attend, config), () if documents_BxL is None else (documents_BxL,)
+    if division is not None:
+        return division.on_own_heads(attend, *masks)
+    return lambda q, k, v: attend(q, k, v, *masks)
+
+
+def _attend(config: Config, q: Array, k: Array, v: Array, documents_BxL: Array | None = None) -> Array:
+    window = config.window_in(q.shape[1])
+    attend = functools.partial(
+        jax.nn.dot_product_attention,
+        scale=config.head_size**-0.5,
+        is_causal=True,
+        local_window_size=None if window is None else (window - 1, 0),
+        implementation=attention_implementation(config),
+    )
+    if documents_BxL is None:
+        return attend(q, k, v)
+    return attend(*_separate_documents(q, k, v, documents_BxL))[..., : config.head_size]
+
+
+def _separate_documents(q: Array, k: Array, v: Array, documents_BxL: Array) -> tuple[Array, Array, Array]:
+    """Widens the heads by entries that lower the scores of earlier documents' keys, and add exactly 0 to the others."""
+    number_BxL = jnp.cumsum(jnp.diff(documents_BxL, axis=1, prepend=documents_BxL[:, :1]) != 0, axis=1)
+    count = -(-(q.shape[1] - 1).bit_length() // 8) * 8
+    bits_BxLx1xE = number_BxL[..., None, None] >> jnp.arange(count)[None, None, None] & 1
+
+    def widen(x: Array, entries: Array) -> Array:
+        return jnp.concatenate([x, jnp.broadcast_to(entries, (*x.shape[:3], count)).astype(x.dtype)], axis=-1)
+
+    return widen(q, bits_BxLx1xE), widen(k, _PENALTY * (bits_BxLx1xE - 1)), widen(v, jnp.zeros(()))
