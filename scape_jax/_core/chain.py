@@ -31,14 +31,15 @@ class Optimizer(optax.GradientTransformationExtraArgs):
 
     Inside your own `jax.shard_map` it takes each worker's local gradients, such as those of `loss_and_grads`, and
     `state_specs` shards its state. `apply` saves the 12 bytes of memory traffic per parameter with which `update` writes
-    and reads an update. With `onebit` or SCAPE's published rule, also pass `level=tx.final_level` after the density
-    warm-up. Otherwise the step chooses the density at run time, and copies buffers to do so.
+    and reads an update. With `onebit` or SCAPE, also pass `level=tx.final_level` after the density warm-up. Otherwise
+    the step chooses the density at run time, for which it copies buffers and the host waits for the GPU.
 
     Attributes:
       apply: (grads, state, params, **extra) -> (new params, new state), update and apply_updates in one; or None.
       wire: (params, num_workers, step) -> WireBytes, by keyword; the closed form for these settings.
       final_level: index of the density level that stays in force after `final_count` steps.
       final_count: steps of the density warm-up.
+      loops: whether the warm-up is a loop, so that a program for `final_level` gains nothing on CPUs.
       learning_rate: as it was given; None for a bare rule.
       sharded: functions that `make_train_step` needs if the step takes a working copy of the parameters; else None.
       in_front: whether it only preprocesses local gradients, which a later optimizer exchanges.
@@ -49,6 +50,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
     wire: Callable[..., Any]
     final_level: int = 0
     final_count: int = 0
+    loops: bool = False
     learning_rate: Any = None
     sharded: MasterWeightFns | None = None
     in_front: bool = False

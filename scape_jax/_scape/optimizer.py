@@ -57,7 +57,8 @@ def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: optax.Scalar
         opts.axis_name,
         learning_rate,
         wire=functools.partial(scape_bytes, opts),
-        final_level=0 if opts.compensates else opts.densities.last,
+        final_level=min(compensated.STEADY, opts.densities.last) if opts.compensates else opts.densities.last,
+        loops=opts.compensates,
         final_count=opts.densities.final_count,
     )
     optimizer.update.exchanges_over = opts.axis_name  # on the function, which every wrapper replaces

@@ -167,6 +167,7 @@ def _copy_metadata(
     calls = [call for call in calls if not call.tx.in_front]
     optimizer.final_level = max(call.tx.final_level for call in calls)
     optimizer.final_count = max(call.tx.final_count for call in calls)
+    optimizer.loops = all(call.tx.loops or not call.tx.final_level for call in calls)
     optimizer.learning_rate = calls[0].tx.learning_rate
     shapes = lambda grads: {(name, x.shape) for name, x in named_leaves(grads)}  # noqa: E731
     if all(hasattr(call.tx, "wire") and shapes(call.grads) <= shapes(given[0]) for call in calls):

@@ -17,6 +17,7 @@ class ProgramCache:
     Args:
       tx: the optimizer.
       make: builds the jitted step for a density level.
+      platform: of the devices.
 
     Attributes:
       made: the programs by their level.
@@ -24,8 +25,10 @@ class ProgramCache:
         or during the warm-up.
     """
 
-    def __init__(self, tx: Any, make: Callable[[Level], Any]):
+    def __init__(self, tx: Any, make: Callable[[Level], Any], platform: str):
         self._final, self._final_count = getattr(tx, "final_level", 0), getattr(tx, "final_count", 0)
+        if platform == "cpu" and getattr(tx, "loops", False):
+            self._final = 0
         self._make = make
         self.made: dict[Level, Any] = {}
         self.steps_taken = 0

@@ -101,7 +101,8 @@ class TrainStep:
 
     @functools.cached_property
     def _programs(self) -> ProgramCache:
-        return ProgramCache(self._require_layout("the step").tx, self._build_program)
+        platform = self.mesh.devices.flat[0].platform
+        return ProgramCache(self._require_layout("the step").tx, self._build_program, platform)
 
     def init(self, params: Params) -> Any:
         """Checks the parameters and makes the optimizer state, with each worker's buffers on its own devices.

@@ -13,14 +13,14 @@ export NCCL_DEBUG=${NCCL_DEBUG:-WARN}
 # NCCL_CROSS_NIC is not set: it chooses between adapters, and a node has one here.
 
 xla=(
-    # Starts a collective as early and waits for it as late as the program allows, with computation in between. For SCAPE this
-    # is the gather of masks during the backward pass. The trainer's steps ask for it themselves; a user's own may not.
+    # Starts a collective as early and waits for it as late as the program allows, with computation in between, such as the
+    # published rule's gather of masks during the backward pass. The trainer's steps ask for it themselves; a user's own may not.
     --xla_gpu_enable_latency_hiding_scheduler=true
     # Gives kernels of collectives priority over the computation at the same time, so that a busy GPU does not delay the
     # other nodes.
     --xla_gpu_enable_highest_priority_async_stream=true
-    # --xla_gpu_enable_pipelined_* are not set: they move collectives between the iterations of a loop, and the steps here
-    # have theirs outside of loops.
+    # --xla_gpu_enable_pipelined_* are not set: they move collectives between the iterations of a loop. Only SCAPE's density
+    # warm-up exchanges in one, and there each exchange needs the one before.
 )
 export XLA_FLAGS="${XLA_FLAGS:-} ${xla[*]}"
 

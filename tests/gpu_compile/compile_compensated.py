@@ -2,11 +2,13 @@
 
     python -m tests.gpu_compile.compile_compensated
 
-prints that step's peak memory over clipped AdamW's, and the bytes per parameter that the update moves after the warm-up.
+prints that step's peak memory over clipped AdamW's, with the warm-up's loop and without. Of the steady update it prints the
+bytes that it moves per parameter, and the loops and conditionals, for each of which the host would wait.
 """
 
 import json
 import math
+import re
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +19,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import scape_jax
 from tests.gpu_compile import deviceless
 from tests.gpu_compile.compile_scape import SHAPES, WORKERS, update_program
-from tests.gpu_compile.hlo import executed_operations
+from tests.gpu_compile.hlo import entry_operations
 
 
 def loss_fn(params, x):
@@ -26,13 +28,13 @@ def loss_fn(params, x):
     return jnp.mean(x**2)
 
 
-def peak_bytes(mesh, tx, grad_fn):
+def peak_bytes(mesh, tx, grad_fn, **extra):
     def like(shape, spec=PartitionSpec(), dtype=jnp.float32):
         return jax.ShapeDtypeStruct(shape, dtype, sharding=NamedSharding(mesh, spec))
 
     def step(params, state, x):
         loss, grads = grad_fn(params, x)
-        updates, state = tx.update(grads, state, params)
+        updates, state = tx.update(grads, state, params, **extra)
         return optax.apply_updates(params, updates), state, loss
 
     params = [{"up": like((2048, 8192)), "down": like((8192, 2048))}] * 3
@@ -52,13 +54,13 @@ def main():
     baseline = peak_bytes(mesh, adamw, jax.value_and_grad(loss_fn))
     for density in (0.1, 1 / 128):
         tx = scape_jax.scape(1e-3, density, weight_decay=0.1, axis_name="data")
-        peak = peak_bytes(mesh, optax.chain(tx), scape_jax.value_and_grad(loss_fn, axis_name="data"))
-        executed = executed_operations(update_program(mesh, tx).as_text(), true_share=1)
-        # Here the gradients are arguments, which XLA copies before it writes into them. In a step they are temporaries.
-        local = [(times, op) for times, op in executed if not op.name.startswith(("all-", "async-"))]
-        entries = sum(map(math.prod, SHAPES.values()))
-        moved = sum(times * op.bytes for times, op in local) - 8 * entries
-        print(json.dumps({"density": density, "peak": peak / baseline, "moved": moved / entries}), flush=True)
+        step = mesh, optax.chain(tx), scape_jax.value_and_grad(loss_fn, axis_name="data")
+        peaks = [peak_bytes(*step, level=level) / baseline for level in (None, tx.final_level)]
+        text = update_program(mesh, tx).as_text()
+        local = [op for op in entry_operations(text) if not op.name.startswith(("all-", "async-"))]
+        moved = sum(op.bytes for op in local) / sum(map(math.prod, SHAPES.values()))
+        waits = len(re.findall(r" (while|conditional)\(", text))
+        print(json.dumps({"density": density, "peaks": peaks, "moved": moved, "waits": waits}), flush=True)
 
 
 if __name__ == "__main__":

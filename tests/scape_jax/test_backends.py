@@ -278,8 +278,18 @@ def test_backend_equals_reference_or_refuses(name, backend, form, monkeypatch):
     assert_same(found, by_the_reference(row, BACKENDS[backend] | row.options, masks), tolerance(row))
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("backend", ["xla", "sharded xla"])
+@pytest.mark.parametrize("name", [name for name, row in ALL_ROWS.items() if compensates(row.options)])
+def test_the_steady_program_without_a_loop_equals_the_reference(name, backend):
+    row = ALL_ROWS[name]
+    found = run(row, backend, row.form if backend == "xla" else "apply", switches=True)
+    masks = [result["mask"] for result in found] if tolerance(row) == "bf16_payload" else None
+    assert_same(found, by_the_reference(row, BACKENDS[backend] | row.options, masks), tolerance(row))
+
+
 @_dispatch.interpret_mode()
-def run(row, backend, form):
+def run(row, backend, form, switches=False):
     """Returns the results of each step, after checking which kernels run and what is sent."""
     options, steps = BACKENDS[backend] | row.options, scenario(row)
     tx = scape_jax.scape(**BASE | options)
@@ -291,11 +301,13 @@ def run(row, backend, form):
         sent = scape_jax.collective_operand_bytes(step(tx.final_level), params, state, *steps[0])
         for kind in ("all_reduce", "reduce_scatter", "all_gather"):
             assert sent[kind] == getattr(wire(row, options), f"{kind}_operand"), kind
-    program, results = lowered.compile(), []
+    program, steady, results = lowered.compile(), jax.jit(step(tx.final_level)), []
     for batch, loss in steps:
+        program = steady if switches and state.count >= tx.final_count else program
         params, state = program(params, state, batch, loss)
         result = {"params": weights(tx, params, state), "mask": mask_in_use(on_host(state), params)}
         results.append(result | on_host(state.stats._asdict() | {"count": state.count}))
+    assert (program is steady) == switches
     return results
 
 

@@ -4,6 +4,7 @@ That is one quantized all-reduce. Whole blocks are dealt to their owners across 
 selected travel in its all-gather. The first exchange of a step also carries the dense leaves and the control scalars.
 """
 
+import functools
 import math
 from typing import Any, NamedTuple
 
@@ -46,7 +47,7 @@ def exchange(
     selected: list[jax.Array],
     rotation: jax.Array,
     uncompressed: Uncompressed,
-    is_first: jax.Array,
+    is_first: jax.Array | bool,
 ) -> tuple[jax.Array, list[jax.Array], Uncompressed]:
     """Returns the mean of `values`, each leaf's next offsets, and the mean of `uncompressed` if `is_first`, else zeros.
 
@@ -70,7 +71,8 @@ def exchange(
     def send_blocks_alone() -> tuple[Any, Uncompressed]:
         return send([], jnp.zeros(0))[0], uncompressed.zeros()
 
-    (means, words), averaged = lax.cond(is_first, lambda: send(*uncompressed), send_blocks_alone)
+    send_all = functools.partial(send, *uncompressed)
+    (means, words), averaged = send_all() if is_first is True else lax.cond(is_first, send_all, send_blocks_alone)
     words = jnp.roll(lax.bitcast_convert_type(words, jnp.uint32), rotation, axis=0)
     by_shard = jax.vmap(lambda x: unpack_offsets(x, sum(map(len, selected)), length))(words)
     by_leaf = split(by_shard, [len(x) for x in selected], axis=1)

@@ -13,7 +13,8 @@ Dense AdamS moves an entry in a straight line for about 1 / (1-b1) steps and dif
 the entry has missed.
 
 During the density warm-up a step repeats its exchange, for entries that it has not sent yet. So one loop serves all
-densities, and XLA updates the state in place. It would copy whatever passes through a conditional.
+densities, and XLA updates the state in place. It would copy whatever passes through a conditional. The host of a GPU waits
+for the device to learn whether a loop goes on, so a step that is known to come after the warm-up is compiled without one.
 
 `plain.compensated_step` is the same in a few lines.
 """
@@ -45,6 +46,7 @@ from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.state import init
 from scape_jax._scape.types import OutputSpec
 
+STEADY = 1  # the density level after the warm-up
 MAX_AGE = 254  # so that tau, which is one more, fits into a byte
 _SENT = 0  # the tau of an entry that this step has sent
 _NOWHERE = 2**31 - 1  # a position beyond every leaf, at which nothing is written
@@ -79,6 +81,7 @@ class _Step:
     clip_factor: jax.Array
     local: Uncompressed
     checksum: Checksum
+    is_steady: bool  # whether the warm-up is known to be over
 
     @functools.cached_property
     def num_workers(self) -> int:
@@ -96,27 +99,29 @@ class _Step:
 
     def run_exchanges(self, leaves: list[_Leaf], weights: list[masters.Weights] | None) -> _Progress:
         """Exchanges as often as the density warm-up asks for. A skipped step stops after once, and changes nothing."""
-        total = count_exchanges(self.opts.window, self.opts.density_warmup_steps, self.state.count)
         start = _Progress(jnp.zeros((), jnp.int32), jnp.ones((), bool), leaves, self.local.zeros(), weights)
+        if self.is_steady:
+            return self._advance(1, start)
+        total = count_exchanges(self.opts.window, self.opts.density_warmup_steps, self.state.count)
         return lax.while_loop(
             lambda x: x.ok & (x.done < total), functools.partial(self._advance, total), start
         )
 
-    def _advance(self, total: jax.Array, now: _Progress) -> _Progress:
+    def _advance(self, total: jax.Array | int, now: _Progress) -> _Progress:
         """Sends one entry of each window, updates it, and agrees on the next."""
         opts, pairs = self.opts, list(zip(self.windows, now.leaves, strict=True))
         rotation = (self.state.rotation + now.done + 1) % self.num_workers
         shard = (collectives.worker_index(opts.axis_name) + rotation) % self.num_workers
         shard, goes_on = materialize_on_cpu((shard, now.done + 1 < total))
         select = share_trace(self._select, share_fusions=True)
-        gather, write = share_trace(_gather), share_trace(_write)
+        gather, write = share_trace(_gather), share_trace(_replace if self.is_steady else _scatter)
         selected = [select(*pair, self.clip_factor, shard, goes_on) for pair in pairs]
         at, h, g, tau = map(jnp.concatenate, zip(*(gather(*pair) for pair in pairs), strict=True))
 
         m_prev = mark_replicated(jnp.where(tau == 1, h, 0.0), opts.axis_name)
         values = self.clip_factor * g + jnp.where(tau == 1, 0.0, h) / (1 - opts.b1)
         is_due = tau != _SENT  # not so for padding, and once a short window has run out of entries
-        is_first = now.done == 0
+        is_first = self.is_steady or now.done == 0
         ghat, offsets, averaged = exchange(
             opts, self.windows, jnp.where(is_due, values, 0.0), selected, rotation, self.local, is_first
         )
@@ -128,7 +133,7 @@ class _Step:
         m, u = _adams(opts, self.state.count, ghat, m_prev, step_length)
         results = materialize_on_cpu((jnp.where(ok & is_due, at, _NOWHERE), m, u))
         positions, ms, us = (split(x, [w.slots for w in self.windows]) for x in results)
-        leaves = [write(*x) for x in zip(now.leaves, positions, ms, us, offsets, strict=True)]
+        leaves = [write(*pair, *x) for pair, *x in zip(pairs, positions, ms, us, offsets, strict=True)]
         weights = now.weights and masters.update_weights(
             opts, self.layouts, now.weights, positions, us, self.state.scale
         )
@@ -184,9 +189,18 @@ def _gather(windows: Windows, leaf: _Leaf) -> tuple[jax.Array, ...]:
     return at, h, g, jnp.where(at < windows.size, tau, _SENT)
 
 
-def _write(leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array, offsets: jax.Array) -> _Leaf:
+def _scatter(_: Windows, leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array, offsets: jax.Array) -> _Leaf:
+    """Writes an exchange's results in place, and touches no other entries."""
     pairs = (leaf.h, m), (leaf.g, u), (leaf.tau, _SENT)
     h, g, tau = (x.at[at].set(new, mode="drop", wrap_negative_indices=False) for x, new in pairs)
+    return _Leaf(h, g, tau, offsets)
+
+
+def _replace(windows: Windows, leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array, offsets: jax.Array) -> _Leaf:
+    """Computes `_scatter` elementwise, which XLA fuses into the step's last pass if no loop lies between them."""
+    is_sent = windows.spread(at) == jnp.arange(windows.size)
+    pairs = (leaf.h, windows.spread(m)), (leaf.g, windows.spread(u)), (leaf.tau, _SENT)
+    h, g, tau = (jnp.where(is_sent, new, x) for x, new in pairs)
     return _Leaf(h, g, tau, offsets)
 
 
@@ -212,7 +226,8 @@ def take_step(
     )
 
     if any(layout.sparse for layout in layouts):
-        results = _step_sparse_leaves(opts, emit, gradients, layouts, state, checksum, scale)
+        is_steady = extra_args.get("level") == STEADY
+        results = _step_sparse_leaves(opts, emit, gradients, layouts, state, checksum, scale, is_steady)
     else:
         results = _average_densely(opts, gradients, state, checksum)
     directions, dense_means, state, ok, moments_agree, copies = results
@@ -261,6 +276,7 @@ def _step_sparse_leaves(
     state: OptState,
     checksum: Checksum,
     scale: Scalar,
+    is_steady: bool,
 ) -> _Results:
     """Runs a step's exchanges, and writes what they leave into the state."""
     treedef, grads = gradients.treedef, opts.zero_nonfinite(gradients.float32)
@@ -268,7 +284,7 @@ def _step_sparse_leaves(
     squares, clip_factor, control = opts.local_norm(dataclasses.replace(gradients, float32=grads))
     scalars = jnp.stack([squares, clip_factor, *checksum.add_to(control)])
     local = Uncompressed([clip_factor * grads[i] for i in dense], scalars)
-    step = _Step(opts, state, [layouts[i] for i in sparse], clip_factor, local, checksum)
+    step = _Step(opts, state, [layouts[i] for i in sparse], clip_factor, local, checksum, is_steady)
 
     h, ages, masks = map(treedef.flatten_up_to, (state.h, state.age, state.mask))
     start = share_trace(step.start, share_fusions=True)

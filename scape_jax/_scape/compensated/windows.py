@@ -80,6 +80,10 @@ class Windows:
         """Returns the index in the leaf for the offset in each slot. For padding it is beyond the leaf's end."""
         return jnp.arange(self.slots) * self.length + offsets
 
+    def spread(self, x: jax.Array) -> jax.Array:
+        """Repeats each slot's value for all entries of its window."""
+        return jnp.repeat(x, self.length)[: self.size]
+
     def take_shard(self, x: jax.Array, shard: jax.Array) -> jax.Array:
         """Returns one shard of a flat leaf as (windows, length), with zeros beyond the leaf's end."""
         entries = self.per_shard * self.length
