@@ -1,93 +1,137 @@
-"""The runs of scripts/gpu/hour.py, in the order in which they are worth a card's time."""
+"""The runs of scripts/gpu/hour.py, as changes of the trainer's configurations."""
 
 import dataclasses
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from scape_gasloc.config import preset
+
+Settings = dict[str, Any]
 WORKERS = 8
-_ROUNDS = {"optimizer.name": "adamw", "mesh.worker": WORKERS, "mesh.data": 1, "outer.local_steps": 10}
-_COMPRESS = {"optimizer.name": "adamw", "optimizer.bits": 2, "optimizer.whiten": False}
-# Changes of the configuration `demo`. SCAPE has the settings of scape-demo.
-METHODS: dict[str, dict[str, Any]] = {
+_ROUNDS = {"optimizer.name": "adamw", "outer.local_steps": 30}
+_SCAPE = {"optimizer.name": "scape", "optimizer.density": 0.1}
+_COMPRESS = {"optimizer.name": "adamw", "optimizer.bits": 2}
+METHODS: dict[str, Settings] = {
     "adamw": {"optimizer.name": "adamw"},
+    "adams": {"optimizer.name": "adams"},
+    "scape": _SCAPE,
+    "scape-0.01": _SCAPE | {"optimizer.density": 0.01},
     "compress": _COMPRESS,
-    "overlap": _COMPRESS | {"optimizer.overlap": True},
-    "onebit": {"optimizer.name": "onebit", "optimizer.density": 1.0},
-    "diloco": _ROUNDS | {"outer.name": "diloco"},
     "gasloc": _ROUNDS | {"outer.name": "gasloc"},
-    "scape": {"optimizer.name": "scape", "optimizer.density": 0.1, "optimizer.density_warmup_fraction": 0.1},
+    "diloco": _ROUNDS | {"outer.name": "diloco"},
+    "scape-paper": _SCAPE | {"optimizer.rule": "paper", "optimizer.density_warmup_fraction": 0.1},
+    "onebit": {"optimizer.name": "onebit", "optimizer.density": 1.0},
+    "overlap": _COMPRESS | {"optimizer.overlap": True},
 }
+DENSE = ("adamw", "adams")
+# Name -> configuration and changes. The largest comes last, when the others have left the card's memory.
+SPEED_RUNS: dict[str, tuple[str, Settings]] = {
+    "llama500m": ("llama500m", {}),
+    "gasloc134m": ("gasloc134m", {}),
+    "gpt345m": ("gpt345m", {}),
+    "llama500m-documents": ("llama500m", {"data.mask_documents": True}),
+    "llama1p8b": ("llama1p8b", {}),
+}
+_MOST_MICRO_BATCHES = 8  # of a timed step. The configurations have up to 32, in which an update counts less.
+_QUIET = {"checkpoint.every": 0, "log.tensorboard": False, "log.telemetry": False, "run.hang_secs": 0}
 
 
 @dataclasses.dataclass(frozen=True)
 class Size:
-    """A byte-level Llama and its batches; `rate` is the first learning rate to try."""
+    """Describes a Llama and its batches. `rate` is the first learning rate to try."""
 
     n_layers: int
     width: int
+    vocab_size: int
     global_batch: int
     length: int
     steps: int
     rate: float
 
+    def shape(self) -> Settings:
+        heads = max(1, self.width // 64)
+        return {
+            "model.n_layers": self.n_layers, "model.width": self.width, "model.ff_width": self.width // 24 * 64,
+            "model.n_heads": heads, "model.vocab_size": self.vocab_size, "model.max_length": self.length,
+            "data.length": self.length,
+        }  # fmt: skip
 
-# 32 M and 101 M parameters on a GPU; 0.12 M and 0.44 M on a CPU.
-SIZES = {
-    "gpu": (Size(10, 512, 64, 256, 1200, 6e-4), Size(14, 768, 64, 256, 1200, 4e-4)),
-    "cpu": (Size(2, 64, 16, 64, 400, 4e-3), Size(2, 128, 16, 64, 400, 2e-3)),
-}
-SMALL_GPU_SIZE = Size(8, 448, 64, 256, 1200, 6e-4)  # 20 M parameters, for a card of 8 GB
+
+# For the losses, with 17 M parameters on a GPU, and for the runs in two processes.
+SIZES = {"gpu": Size(6, 384, 8192, 32, 512, 3000, 2e-3), "cpu": Size(1, 48, 320, 16, 32, 60, 8e-3)}
+PAIR_SIZES = {"gpu": Size(2, 256, 320, 16, 256, 60, 1e-3), "cpu": SIZES["cpu"]}
 
 
 @dataclasses.dataclass(frozen=True)
 class Trial:
-    """One training run."""
+    """Describes one training run."""
 
     size: Size
     method: str
-    seed: int = 0
+    workers: int = WORKERS
 
     @property
     def name(self) -> str:
-        size = self.size
-        return f"{size.n_layers}x{size.width}-{size.steps}steps-{self.method}-lr{size.rate:g}-seed{self.seed}"
+        return f"loss-{self.method}-{self.size.rate:g}"
 
-    def settings(self) -> dict[str, Any]:
-        """Changes of the configuration `demo`."""
-        size, heads = self.size, self.size.width // 64
-        return {
-            "run.steps": size.steps, "run.seed": self.seed,
-            "model.n_layers": size.n_layers, "model.width": size.width, "model.ff_width": size.width * 11 // 4,
-            "model.n_heads": heads, "model.n_kv_heads": heads, "model.max_length": size.length,
-            "data.global_batch": size.global_batch, "data.length": size.length,
+    def settings(self) -> Settings:
+        """Returns the changes of a configuration, which name all that matters."""
+        size, method = self.size, METHODS[self.method]
+        return size.shape() | _QUIET | {
+            "model.preset": "gasloc134m", "model.n_kv_heads": size.shape()["model.n_heads"],
+            "run.steps": size.steps, "data.global_batch": size.global_batch, "data.accumulate": 1,
+            "optimizer.whiten": False, "optimizer.b1": 0.9, "optimizer.b2": 0.95, "optimizer.weight_decay": 0.1,
             "schedule.learning_rate": size.rate, "schedule.end_learning_rate": size.rate / 10,
-            "eval.every": size.steps // 10, "eval.batches": 16, "eval.final_batches": 16,
-            "checkpoint.every": 0, "checkpoint.keep": 1,
-            "log.every": size.steps // 10, "log.tensorboard": False, "log.telemetry": False,
-        } | METHODS[self.method]  # fmt: skip
+            "schedule.warmup_fraction": 0.05,
+            "eval.every": size.steps // 10 if size.steps >= 300 else 0, "eval.batch_size": size.global_batch,
+            "eval.batches": 4, "eval.final_batches": size.steps // 50, "log.every": size.steps // 10,
+            "mesh.data": 1, "mesh.worker" if "outer.name" in method else "mesh.data": self.workers,
+        } | method  # fmt: skip
 
 
-def trials(sizes: Sequence[Size], methods: Sequence[str], runs: Mapping[str, Any]) -> Iterator[Trial]:
-    """All trials. Later ones follow from the results of earlier ones, which the caller enters into `runs` by their names.
+def dense_twin(method: str) -> str:
+    """Returns the dense method whose learning rate a method takes, and with whose loss it is compared."""
+    return "adams" if METHODS[method]["optimizer.name"] in ("adams", "scape") else "adamw"
 
-    Short runs come first, so that a slow card gets a whole table too. Then each size gets three learning rates, a further
-    one while the best is at an end (up to twice), and two more seeds at each method's best.
+
+def best_run(method: str, runs: Mapping[str, Any]) -> Any:
+    """Returns the finished run of a method with the lowest loss, or None."""
+    own = [run for name, run in runs.items() if name.startswith("loss-") and run.get("method") == method]
+    return min(own, key=lambda run: run.get("loss") or math.inf, default=None)
+
+
+def trials(size: Size, methods: Collection[str], runs: Mapping[str, Any]) -> Iterator[Trial]:
+    """Yields the trials that follow from the finished `runs`, some of which may be among these already.
+
+    A dense method tries half and twice its best learning rate, until that stays the best. Then the others take it.
     """
 
-    def loss(trial: Trial) -> float:
-        return runs.get(trial.name, {}).get("loss") or math.inf
+    def at(method: str, factor: float) -> Trial:
+        best = best_run(dense_twin(method), runs)
+        rate = factor * (best["rate"] if best else size.rate)
+        # The workers of a dense method compute what one does.
+        return Trial(dataclasses.replace(size, rate=rate), method, 1 if method in DENSE else WORKERS)
 
-    def at(size: Size, method: str, doublings: int, seed: int = 0) -> Trial:
-        return Trial(dataclasses.replace(size, rate=size.rate * 2.0**doublings), method, seed)
+    searches = {method: [at(method, factor) for factor in (1, 0.5, 2)] for method in DENSE if method in methods}
+    for search in searches.values():
+        yield from search
+    for method in (x for x in methods if x not in DENSE):
+        if all(trial.name in runs for trial in searches.get(dense_twin(method), ())):
+            yield at(method, 1)
 
-    def best(size: Size, method: str) -> int:
-        return min((0, 1, -1, 2, -2, 3, -3), key=lambda doublings: loss(at(size, method, doublings)))
 
-    short = dataclasses.replace(sizes[0], steps=sizes[0].steps // 4)
-    yield from (Trial(short, method) for method in methods)
-    for size in sizes:
-        yield from (at(size, method, doublings) for doublings in (0, 1, -1) for method in methods)
-        for end, further in ((1, 2), (-1, -2), (2, 3), (-2, -3)):
-            yield from (at(size, method, further) for method in methods if best(size, method) == end)
-        yield from (at(size, method, best(size, method), seed) for seed in (1, 2) for method in methods)
+def speed_settings(name: str, small: Size | None) -> Settings:
+    """Returns the changes by which a configuration trains as one of its workers, perhaps with a `small` model."""
+    start, changes = SPEED_RUNS[name]
+    config = preset(start)
+    rows = config.data.global_batch // (config.mesh.workers * config.data.accumulate)
+    accumulate = min(config.data.accumulate, _MOST_MICRO_BATCHES)
+    settings = _QUIET | changes | {
+        "data.source": "stdlib", "data.global_batch": rows * accumulate, "data.accumulate": accumulate,
+        "mesh.data": 1, "mesh.worker": 1, "log.every": 1, "eval.every": 0,
+    }  # fmt: skip
+    settings |= {"optimizer.density_warmup_fraction": 0.0} if config.outer.name == "none" else {"outer.local_steps": 4}
+    if small:
+        settings |= small.shape() | ({} if start == "gpt345m" else {"model.n_kv_heads": 1})
+    return settings

@@ -1,87 +1,95 @@
-"""The table and the picture of scripts/gpu/hour.py."""
+"""The tables and the picture of scripts/gpu/hour.py, from the results of its jobs by their names."""
 
-import statistics
-from typing import Any
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from scape_gasloc.report.progress import amount, quantity
-from scripts.gpu._hour_plan import METHODS
+from scape_gasloc._units import amount
+from scripts.gpu._hour_plan import DENSE, METHODS, SPEED_RUNS, best_run, dense_twin
+from scripts.gpu._jobs import Result
 from scripts.gpu._report import table
 
-Run = dict[str, Any]
-_COLUMNS = (
-    "method",
-    "rate",
-    "rates tried",
-    "seeds",
-    "validation loss",
-    "to adamw",
-    "sent",
-    "simulated time",
-    "tokens/s",
-)
+Results = Mapping[str, Result]
+Row = dict[str, str]
 
 
-def _tables(result: dict[str, Any]) -> dict[str, dict[str, list[Run]]]:
-    """Title -> method -> its finished runs."""
-    tables: dict[str, dict[str, list[Run]]] = {}
-    for run in result["runs"].values():
-        if run.get("loss") is not None:
-            title = f"{run['parameters'] / 1e6:.3g} M parameters, {run['steps']} steps"
-            tables.setdefault(title, {}).setdefault(run["method"], []).append(run)
-    return tables
+def line(name: str, found: Result) -> str:
+    """Describes a job's result by its main figure."""
+    key = next(x for x in ("error", "checks", "tokens", "tokens_per_sec", "ms", "loss") if x in found)
+    return f"{name}: {key} {found[key]}"
 
 
-def _best(runs: list[Run]) -> dict[int, Run]:
-    """Seed -> run, at the learning rate that is best for the first seed."""
-    rate = min(runs, key=lambda run: (run["seed"], run["loss"]))["rate"]
-    return {run["seed"]: run for run in runs if run["rate"] == rate}
+def _figure(jobs: Results, name: str, key: str) -> float | None:
+    return jobs.get(name, {}).get(key)
 
 
-def _mean_and_range(values: list[float], form: str) -> str:
-    spread = f" ({min(values):{form}} .. {max(values):{form}})" if len(values) > 1 else ""
-    return f"{statistics.fmean(values):{form}}{spread}" if values else ""
+def speed_rows(jobs: Results) -> Iterator[Row]:
+    for name in SPEED_RUNS:
+        ours, rival = (_figure(jobs, f"{x}-{name}", "tokens_per_sec") for x in ("speed", "torch"))
+        if ours:
+            yield {
+                "configuration": name,
+                "tokens/s": f"{ours:,}",
+                "compiled PyTorch": f"{rival:,}" if rival else "",
+                "ratio": f"{ours / rival:.2f}" if rival else "",
+                "peak memory": amount(jobs[f"speed-{name}"]["memory_bytes"]),
+            }
 
 
-def text(result: dict[str, Any]) -> str:
-    """A table for each size and length of run, with each method at its best learning rate, and the runs that failed."""
-    parts = []
-    for title, methods in _tables(result).items():
-        base, lines = _best(methods["adamw"]) if "adamw" in methods else {}, []
-        for method, runs in methods.items():
-            best = _best(runs)
-            first = best[min(best)]
-            gaps = [best[seed]["loss"] - base[seed]["loss"] for seed in best if seed in base]
-            lines.append([
-                method, f"{first['rate']:g}", len({run["rate"] for run in runs}), len(best),
-                _mean_and_range([run["loss"] for run in best.values()], ".3f"),
-                "" if method == "adamw" else _mean_and_range(gaps, "+.3f"),
-                amount(first["bytes_sent"]), f"{first['simulated_secs']:,.1f} s", quantity(first["tokens_per_sec"]),
-            ])  # fmt: skip
-        parts.append(
-            table(f"{title}; nats per byte, links of {result['task']['bandwidth']}", _COLUMNS, lines)
-        )
-    failed = [f"{name}: {run['error']}" for name, run in result["runs"].items() if "error" in run]
-    return "\n".join([*parts, *failed])
+def update_rows(jobs: Results) -> Iterator[Row]:
+    base = _figure(jobs, "update-adamw", "ms")
+    for method in METHODS:
+        if ms := _figure(jobs, f"update-{method}", "ms"):
+            yield {"method": method, "ms": f"{ms:.2f}", "over clipped AdamW": f"{ms / base:.2f}" if base else ""}
 
 
-def picture(result: dict[str, Any]) -> Figure | None:
-    """Validation loss over steps and over simulated time, a row for each table; None before the first run has ended."""
-    tables, task = _tables(result), result["task"]
-    if not tables:
-        return None
-    figure = Figure(figsize=(11, 0.4 + 3.6 * len(tables)), layout="constrained")
-    figure.suptitle(f"8 workers on one {task['device']}")
-    rows = figure.subplots(len(tables), 2, squeeze=False, sharey="row")
-    for (by_step, by_time), (title, methods) in zip(rows, tables.items(), strict=True):
-        for method, runs in methods.items():
-            curve, color = next(iter(_best(runs).values()))["curve"], f"C{list(METHODS).index(method)}"
-            by_step.plot(curve["step"], curve["loss"], color=color, label=method)
-            by_time.plot(curve["simulated_secs"], curve["loss"], color=color)
-        by_step.set(title=title, xlabel="step", ylabel="validation loss, nats per byte")
-        by_time.set(title=f"over links of {task['bandwidth']}", xlabel="simulated seconds", xscale="log")
-        by_step.legend()
-        for axes in (by_step, by_time):
-            axes.grid(alpha=0.3)
-    return figure
+def pair_rows(jobs: Results) -> Iterator[Row]:
+    for method in METHODS:
+        pair, solo = (_figure(jobs, f"{x}-{method}", "loss") for x in ("pair", "solo"))
+        if pair and solo:
+            yield {"method": method, "two processes": f"{pair:.4f}", "one process": f"{solo:.4f}", "difference": f"{pair - solo:+.4f}"}
+
+
+def loss_rows(jobs: Results) -> Iterator[Row]:
+    for method in METHODS:
+        run, twin = best_run(method, jobs), best_run(dense_twin(method), jobs)
+        if run and run.get("loss"):
+            has_gap = method not in DENSE and twin and twin.get("loss")
+            yield {
+                "method": method,
+                "rate": f"{run['rate']:g}",
+                "validation loss": f"{run['loss']:.3f}",
+                "gap": f"{run['loss'] - twin['loss']:+.3f} to {twin['method']}" if has_gap else "",
+                "sent": "" if method in DENSE else amount(run["bytes_sent_total"]),
+            }
+
+
+TABLES = {
+    "Training as one worker": speed_rows,
+    "An update as one of eight workers, without the link": update_rows,
+    "Validation loss of two workers": pair_rows,
+    "Eight workers, at the dense method's best learning rate": loss_rows,
+}
+
+
+def text(jobs: Results) -> str:
+    """Returns the tables that have rows, the kernels' verdict, and what failed."""
+    tables = {title: list(rows(jobs)) for title, rows in TABLES.items()}
+    parts = [table(title, list(rows[0]), [list(x.values()) for x in rows]) for title, rows in tables.items() if rows]
+    others = [line(name, found) for name, found in jobs.items() if name == "kernels" or "error" in found]
+    return "\n".join([*parts, "", *others])
+
+
+def draw(jobs: Results, path: Path) -> None:
+    """Plots each method's validation loss over the steps, if any run has ended."""
+    curves = {x: run["curve"] for x in METHODS if (run := best_run(x, jobs)) and "curve" in run}
+    if curves:
+        figure = Figure(figsize=(8, 5), layout="constrained")
+        axes = figure.subplots()
+        for method, curve in curves.items():
+            axes.plot(list(map(int, curve)), list(curve.values()), marker=".", label=method)
+        axes.set(xlabel="step", ylabel="validation loss, nats per token")
+        axes.grid(alpha=0.3)
+        axes.legend()
+        figure.savefig(path, dpi=100)

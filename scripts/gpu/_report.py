@@ -5,9 +5,8 @@ from typing import Any
 
 from scripts.gpu._calls import OPS
 from scripts.gpu._run import Row
-from scripts.gpu._update import BASE
 
-PASS_GOAL, UPDATE_GOAL = 0.8, 1.0
+PASS_GOAL = 0.8
 # Smaller working sets may fit into a cache, so their bandwidth is not comparable with a copy's.
 CACHED_BYTES = 128e6
 
@@ -32,7 +31,7 @@ def unchecked_operations(result: Row) -> list[str]:
 
 def has_failed(result: Row) -> bool:
     """Whether something was wrong or failed, or an operation stayed unchecked."""
-    rows = [result["device"] or {}, *result["checks"], *result["update"], *result["bandwidth"]]
+    rows = [result["device"] or {}, *result["checks"], *result["bandwidth"]]
     broken = any(row.get("status") in ("wrong", "error") for row in rows)
     return bool(result["errors"] or unchecked_operations(result)) or broken or not anything_checked(result)
 
@@ -59,12 +58,6 @@ def goals(result: Row) -> list[Row]:
         goal = f"{op} by Triton reaches {PASS_GOAL:.0%} of the copy's bandwidth on every large shape"
         pallas, _ = lowest_share(result["bandwidth"], op, "pallas")
         rows.append({"goal": goal, "reached": reached, "met": met, "pallas": pallas})
-    for row in result["update"]:
-        if row["method"].startswith("scape") and "," not in row["method"]:
-            ratio = row.get("ratio_median")
-            met = None if ratio is None else ratio <= UPDATE_GOAL
-            goal = f"update by {row['method']} takes at most {UPDATE_GOAL:g} of {BASE}'s time"
-            rows.append({"goal": goal, "reached": ratio, "met": met})
     return rows
 
 
@@ -118,26 +111,6 @@ def bandwidth_text(rows: Sequence[Row]) -> str:
     return "\n".join([text, *failed])
 
 
-def update_text(rows: Sequence[Row]) -> str:
-    """Shows the time of each optimizer's update."""
-    timed = [
-        (
-            row["method"],
-            f"{row['median_ms']:.2f}",
-            "" if row["ratio_median"] is None else
-            f"{row['ratio_median']:.2f} ({row['ratio_min']:.2f} .. {row['ratio_max']:.2f})",
-            row["floor_bytes_per_param"],
-            f"{row['floor_gb_per_sec']:.0f}",
-        )
-        for row in rows
-        if row["status"] == "timed"
-    ]  # fmt: skip
-    size = max((row.get("params", 0) for row in rows), default=0)
-    columns = ("method", "ms", f"of {BASE}'s", "floor bytes/param", "GB/s at the floor")
-    text = table(f"Update of {size:,} parameters, one device", columns, timed)
-    return "\n".join([text, *(f"{r['method']}: {r['detail']}" for r in rows if r["status"] != "timed")])
-
-
 def goals_text(rows: Sequence[Row]) -> str:
     """Shows which goals are met."""
     words = {True: "met", False: "missed", None: "not measured"}
@@ -152,11 +125,7 @@ def summary_text(result: Row) -> str:
     """Shows all tables, and what failed."""
     card = (result["device"] or {}).get("device")
     parts = [f"{card}, driver {result['driver']}, JAX {result['versions']['jax']}, commit {result['commit']}"]
-    parts += [
-        checks_text(result["checks"]),
-        update_text(result["update"]),
-        bandwidth_text(result["bandwidth"]),
-    ]
+    parts += [checks_text(result["checks"]), bandwidth_text(result["bandwidth"])]
     parts += [f"{error['task']}: {error['detail']}" for error in result["errors"]]
     parts.append(goals_text(result["goals"]))
     if result["settings"]["quick"]:

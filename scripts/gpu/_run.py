@@ -27,13 +27,11 @@ class Limits:
 
     Attributes:
       quick: use small shapes on a CPU, with interpreted kernels.
-      parameters: size of the model whose update is timed.
       repeats: timed runs of each kernel.
       until: the time.time() when the task must end; it leaves out repeats and shapes.
     """
 
     quick: bool
-    parameters: int
     repeats: int
     until: float = math.inf
 

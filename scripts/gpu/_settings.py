@@ -8,8 +8,6 @@ from pathlib import Path
 
 from scripts.gpu._calls import OPS
 
-PARAMETERS = 513_600_000
-QUICK_PARAMETERS = 400_000
 QUICK_REPEATS = 2
 
 
@@ -25,18 +23,18 @@ class Settings:
     """Options of the check, described in `parse`."""
 
     seconds: float = 330.0
-    parameters: int = PARAMETERS
     repeats: int = 15
     quick: bool = False
+    untimed: bool = False
     out: Path = Path("gpu_check.json")
     ops: tuple[str, ...] = tuple(sorted(OPS, key=_priority))
 
 
 def whole(text: str) -> int:
-    """Reads a whole number, which may be written as 100e6."""
+    """Reads a whole number."""
     value = float(text)
     if not (math.isfinite(value) and value >= 1 and value == int(value)):
-        raise argparse.ArgumentTypeError(f"must be a whole number of at least 1, as 15 or 100e6; got {text}")
+        raise argparse.ArgumentTypeError(f"must be a whole number of at least 1, as 15; got {text}")
     return int(value)
 
 
@@ -71,11 +69,7 @@ def parse(arguments: Sequence[str] | None, description: str | None = None) -> Se
         default=default.seconds,
         help="time limit; repeats and shapes that exceed it are left out (%(default)g)",
     )
-    add(
-        "--parameters",
-        type=whole,
-        help=f"maximum number of parameters in the timed updates ({PARAMETERS}, or as many as fit)",
-    )
+    add("--untimed", action="store_true", help="only compare the results, as on a card that others use")
     add("--repeats", type=whole, help=f"timed runs of each ({default.repeats}; quick: {QUICK_REPEATS})")
     add("--quick", action="store_true", help="run on a CPU, with small shapes and interpreted kernels")
     add("--out", type=Path, default=default.out, help="JSON file for the results (%(default)s)")
@@ -89,8 +83,6 @@ def parse(arguments: Sequence[str] | None, description: str | None = None) -> Se
         parser.exit(
             2, f"{parser.prog}: error: --out {options.out} cannot be written ({reason}); name a file\n"
         )
-    if options.parameters is None:
-        options.parameters = QUICK_PARAMETERS if options.quick else PARAMETERS
     if options.repeats is None:
         options.repeats = QUICK_REPEATS if options.quick else default.repeats
     options.ops = tuple(options.ops)

@@ -1,4 +1,4 @@
-"""Tasks that scripts/gpu/check.py runs in a separate process: checks of kernels, and times of kernels and updates."""
+"""Tasks that scripts/gpu/check.py runs in a separate process: checks and times of kernels."""
 
 import functools
 import os
@@ -25,7 +25,6 @@ from scripts.gpu._run import (
     form,
     quick_shape,
 )
-from scripts.gpu._update import time_updates
 
 # Relative to an entry's size plus the mean size: a few rounding errors of float32, or two of bfloat16.
 TOLERANCES = {"float32": 1e-5, "bfloat16": 2.0**-7}
@@ -42,7 +41,6 @@ def describe_device() -> Row:
         "platform": device.platform,
         "device": device.device_kind,
         "compute_capability": str(getattr(device, "compute_capability", "")),
-        # JAX takes a part of the device's memory, by default three quarters.
         "jax_memory_limit_gib": round(stats.get("bytes_limit", 0) / 2**30, 1),
         "devices": jax.device_count(),
     }
@@ -124,15 +122,13 @@ def _check_shape(name: str, spec: str, programs: Mapping[tuple[str, str], Future
 
 
 def rows_of_task(task: str, limits: Limits) -> Iterator[Row]:
-    """Runs a task, which is "device", "check OP", "check OP rest", "bandwidth OP" or "update IMPLEMENTATION"."""
+    """Runs a task, which is "device", "check OP", "check OP rest" or "bandwidth OP"."""
     kind, _, name = task.partition(" ")
     name, _, rest = name.partition(" ")
     if kind == "device":
         yield describe_device()
     elif limits.over:
         yield not_run(task)
-    elif kind == "update":
-        yield from time_updates(name, limits)
     elif kind == "check":
         yield from check(name, limits, bool(rest))
     else:
@@ -141,9 +137,7 @@ def rows_of_task(task: str, limits: Limits) -> Iterator[Row]:
 
 def not_run(task: str) -> Row:
     """Returns the row of a task for which the time did not suffice."""
-    kind, name, *_ = task.split()
-    what = {"method": name} if kind == "update" else {"op": name, "spec": "all", "implementation": "all"}
-    return what | OUT_OF_TIME
+    return {"op": task.split()[1], "spec": "all", "implementation": "all"} | OUT_OF_TIME
 
 
 def work(tasks: list[tuple[str, Limits]], connection: Any) -> None:

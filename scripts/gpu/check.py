@@ -1,15 +1,13 @@
-"""Checks the kernels on a GPU: their results, their bandwidth, and the time of an optimizer update.
+"""Checks the kernels on a GPU: their results and their bandwidth.
 
     python scripts/gpu/check.py
-    python scripts/gpu/check.py --seconds 120 --parameters 100e6 --out runs/gpu_check.json
+    python scripts/gpu/check.py --seconds 120 --out runs/gpu_check.json
     python scripts/gpu/check.py --quick
 
 Needs a CUDA GPU of 8 GB or more, JAX with optax, Triton and jax-triton, and this folder, which need not be installed. Every
 kernel is compared with its plain-JAX reference on the same device, bit for bit if the operation is exact: first on one shape
 of every operation, starting with those of `compress`, and then on the other shapes as far as the time reaches. Its bandwidth
-is compared with that of a copy, and updates of 513.6 M parameters, or as many as fit, by SCAPE and onebit with one of
-optax.adamw, all jitted and with donated arguments. Goals: each pass by Triton reaches 80 % of the copy's bandwidth, and
-SCAPE's update takes no longer than adamw's.
+is compared with that of a copy, of which each pass by Triton should reach 80 %.
 
 `--quick` runs all of it on a CPU in a minute or two, with small shapes and interpreted kernels. Its times mean nothing.
 
@@ -17,7 +15,7 @@ The work runs in a separate process. If a kernel ends or blocks it, a new proces
 is written after each operation. Exit codes:
   0    every operation with a kernel for this card was checked, and everything that ran was right. Further shapes and timings
        may say "not run", if the time was over. Missed goals change nothing,
-  1    a kernel was wrong, a check, an update or a bandwidth failed, an operation stayed unchecked, or the JSON could not be
+  1    a kernel was wrong, a check or a bandwidth failed, an operation stayed unchecked, or the JSON could not be
        written at the end,
   2    there is no GPU, or an argument is wrong; nothing ran,
   130  after Ctrl-C; the results until then are printed and written.
@@ -53,7 +51,7 @@ PACKAGES = (
 )  # fmt: skip
 # Kind of task -> the share of the total time at which it must end. Time that one kind leaves is available to the next.
 # The first shape of every operation may take all of it.
-SHARES = {"device": 0.2, "check": 0.4, "update": 0.7, "bandwidth": 1.0}
+SHARES = {"device": 0.2, "check": 0.6, "bandwidth": 1.0}
 # A task without any message for this time hangs; compiling takes longest.
 SILENT_SECS, QUICK_SILENT_SECS = 180.0, 300.0
 # The last task may exceed its time by this much before its process is ended.
@@ -61,15 +59,15 @@ GRACE_SECS = 15.0
 
 
 def tasks_of(settings: Settings) -> list[tuple[str, Limits]]:
-    """All tasks by importance: one shape of every operation, the others, the whole update, single kernels."""
-    names = [] if settings.quick else [f"check {op} rest" for op in settings.ops]
-    names += ["update default"] + ([] if settings.quick else ["update xla"])
-    # The passes of a step come first, because they have a goal.
-    names += [f"bandwidth {op}" for op in sorted(settings.ops, key=lambda op: not OPS[op].is_pass)]
+    """All tasks by importance: one shape of every operation, the other shapes, the bandwidths."""
     shares = {"device": SHARES["device"]} | {f"check {op}": 1.0 for op in settings.ops}
-    shares |= {name: SHARES[name.split()[0]] for name in names}
+    if not settings.quick:
+        shares |= {f"check {op} rest": 1.0 if settings.untimed else SHARES["check"] for op in settings.ops}
+    if not settings.untimed:  # The passes of a step come first, because they have a goal.
+        ops = sorted(settings.ops, key=lambda op: not OPS[op].is_pass)
+        shares |= {f"bandwidth {op}": SHARES["bandwidth"] for op in ops}
     began = time.time()
-    limits = Limits(settings.quick, settings.parameters, settings.repeats)
+    limits = Limits(settings.quick, settings.repeats)
     return [
         (name, dataclasses.replace(limits, until=began + settings.seconds * share))
         for name, share in shares.items()
@@ -170,7 +168,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         **surroundings(),
         "settings": {**dataclasses.asdict(settings), "out": str(settings.out)},
         "device": None,
-        **{name: [] for name in ("checks", "update", "bandwidth", "goals", "errors")},
+        **{name: [] for name in ("checks", "bandwidth", "goals", "errors")},
         "interrupted": False,
     }
 
@@ -195,10 +193,7 @@ def main(settings: Settings, run: Callable[..., None] = in_another_process) -> t
         elif kind == "device":
             result["device"] = row
             return settings.quick or row.get("platform") == "gpu"
-        elif row["status"] == "compiled":
-            text = f"{row['method']} compiled in {row['secs']} s"
-            print(f"{time.time() - began:6.1f} s  {task}: {text}", flush=True)
-        elif row["status"] == "error" and not {"spec", "method"} & row.keys():  # the whole task failed
+        elif row["status"] == "error" and "spec" not in row:  # the whole task failed
             result["errors"].append({"task": task, **row})
         else:
             result["checks" if kind == "check" else kind].append(row)
