@@ -4,4 +4,4 @@ The trainer uses `compress` (`--optimizer.bits 2`) and SCAPE from `scape_jax`, a
 libraries also work in your own program. docs/architecture.md says what each folder holds.
 """
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"

@@ -2,10 +2,9 @@
 
 import sys
 
-from scripts.gpu import _bandwidth, _update, check
+from scripts.gpu import _bandwidth, check
 
 _bandwidth.LARGE, _bandwidth.PROGRAM_BYTES, check.SILENT_SECS = 0, 1.0, 900.0
-_update.llama500m = lambda *_, shapes=_update.llama500m: shapes(1, few=True)
 for op in check.OPS.values():
     for name in set(op.calls) - {"odd_tail", "narrow", "tiny"}:
         del op.calls[name]

@@ -1,7 +1,6 @@
-"""The scripts for a user's GPU run to their ends on a stub card of 8 GB, at smaller sizes."""
+"""The check for a user's GPU runs to its end on a stub card of 8 GB, at smaller sizes."""
 
 import json
-import math
 
 import pytest
 
@@ -19,19 +18,8 @@ def small_card(machine):
 
 
 def test_check_fills_all_its_tables(machine):
-    flags = "--ops project_strips apply_pass --parameters 1 --repeats 1 --seconds 10000"
+    flags = "--ops project_strips apply_pass --repeats 1 --seconds 10000"
     machine.run("-m", "tests.gpu_stub.check_process", *flags.split(), timeout=1500)
     result = json.loads((machine.folder / "gpu_check.json").read_text())
     assert [row["status"] for row in result["checks"]] == ["equal"] * 6
-    for table in ("update", "bandwidth"):
-        assert {row["status"] for row in result[table]} == {"timed"}
-
-
-@pytest.mark.weekly
-def test_hour_checks_and_trains(machine):
-    assert "All runs were tried." in machine.run(
-        "-m", "tests.gpu_stub.hour_process", "compress", "gasloc", timeout=1500
-    )
-    result = json.loads((machine.folder / "hour/gpu_hour.json").read_text())
-    assert "equal" in result["kernels"]["verdict"] and (machine.folder / "hour/gpu_hour.png").exists()
-    assert [run["loss"] < math.log(257) for run in result["runs"].values()] == [True, True]
+    assert {row["status"] for row in result["bandwidth"]} == {"timed"}

@@ -7,23 +7,18 @@ import dataclasses
 import functools
 import json
 import re
-import weakref
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import pytest
 
-from scape_gasloc import models
 from scripts.gpu import _bandwidth as _gpu_bandwidth
 from scripts.gpu import _settings as _gpu_settings
 from scripts.gpu import _tasks as _gpu_tasks
-from scripts.gpu import _update
 from scripts.gpu import check as gpu_check
 from scripts.gpu._calls import OPS
 from scripts.gpu._prng import make_key
 from scripts.gpu._run import Limits, form
-from scripts.gpu._update import llama500m
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import ROOT, python
 from tests.scripts import dying_process
@@ -42,7 +37,7 @@ def test_quick_run_writes_all_tables(tmp_path):
     out = tmp_path / "figures" / "check.json"
     ended = command("--quick", "--ops", "select_rows", "index_rows", "apply_pass", "--out", str(out))
     assert ended.returncode == 0, ended.stdout + ended.stderr
-    for words in ("Against the plain-JAX", "Update of 24,672 parameters", "Bandwidth", "None of these times"):
+    for words in ("Against the plain-JAX", "Bandwidth", "None of these times"):
         assert words in ended.stdout, words
     found = json.loads(out.read_text())
     assert found["device"]["platform"] == "cpu" and found["settings"]["quick"] is True
@@ -54,11 +49,8 @@ def test_quick_run_writes_all_tables(tmp_path):
     timed = {row["op"]: row for row in found["bandwidth"]}
     assert sorted(timed) == ["apply_pass", "index_rows", "select_rows"]
     assert all(r["gb_per_sec"] > 0 and r["copy_gb_per_sec"] > 0 and r["repeats"] == 2 for r in timed.values())
-    methods = {row["method"]: row for row in found["update"]}
-    assert list(methods) == ["optax.adamw", "optax.clip + adamw", "scape d=0.1", "scape d=0.01", "onebit"]
-    assert methods["optax.adamw"]["ratio_median"] == 1 and all(r["median_ms"] > 0 for r in methods.values())
-    # On a CPU there are no bandwidths of kernels, so only the update's goals are judged.
-    assert [goal["met"] is None for goal in found["goals"]] == [True] * 6 + [False] * 2
+    # On a CPU there are no bandwidths of kernels, so no goal is judged.
+    assert [goal["met"] for goal in found["goals"]] == [None] * 6
 
 
 @long
@@ -78,7 +70,7 @@ def test_needs_little_else_installed():
 
 def run(tmp_path, tasks, monkeypatch, process=gpu_check.in_this_process):
     """(exit code, result) of these tasks."""
-    limits = Limits(quick=True, parameters=1, repeats=2)
+    limits = Limits(quick=True, repeats=2)
     monkeypatch.setattr(gpu_check, "tasks_of", lambda _: [(task, limits) for task in ("device", *tasks)])
     ops = tuple(task.split()[1] for task in tasks)
     settings = _gpu_settings.Settings(quick=True, ops=ops, out=tmp_path / "out.json")
@@ -129,24 +121,6 @@ def test_a_kernel_that_fails_its_verification_or_its_compiler_is_not_skipped(err
     monkeypatch.setitem(OPS, "index_rows", planted(OPS["index_rows"], fail))
     code, result = run(tmp_path, ["check index_rows"], monkeypatch)
     assert code == 1 and [row["status"] for row in result["checks"]] == ["error", "equal"]
-
-
-def test_updates_shrink_to_the_card_and_keep_two_optimizers(monkeypatch):
-    alive, counts = weakref.WeakSet(), []
-
-    class Counted:
-        def __init__(self, *_):
-            alive.add(self)
-            counts.append(len(alive))
-
-        def take(self, times):
-            return 1.0
-
-    monkeypatch.setattr(_update, "Updater", Counted)
-    monkeypatch.setattr(_update, "normal", lambda *_: None)
-    monkeypatch.setattr(_update, "memory_limit", lambda: 6e9)
-    *_, last = _update.time_updates("default", Limits(False, _gpu_settings.PARAMETERS, 1))
-    assert counts == [1] + [2] * 6 and 50e6 < last["params"] < 100e6 and last["ratio_median"] == 1
 
 
 def test_a_task_cut_off_by_the_time_limit_is_no_error(monkeypatch):
@@ -216,20 +190,9 @@ def test_no_call_in_a_row_is_left_out():
 
 def test_out_of_time_nothing_is_started():
     """Each task says so, and no shape is compiled."""
-    late = Limits(quick=True, parameters=1, repeats=2, until=0.0)
-    for task in ("check index_rows", "bandwidth index_rows", "update default"):
+    late = Limits(quick=True, repeats=2, until=0.0)
+    for task in ("check index_rows", "bandwidth index_rows"):
         (row,) = _gpu_tasks.rows_of_task(task, late)
         assert row["status"] == "not run", task
     rows = list(_gpu_tasks.check("index_rows", late))
     assert {row["status"] for row in rows} == {"not run"}
-
-
-def test_shapes_match_the_model():
-    params = models.abstract_params(models.preset("llama500m"))
-    shapes = {
-        jax.tree_util.keystr(path, simple=True, separator="/"): x.shape
-        for path, x in jax.tree.leaves_with_path(params)
-    }
-    assert llama500m(_gpu_settings.PARAMETERS) == shapes
-    sizes = [sum(int(np.prod(s)) for s in llama500m(n).values()) for n in (int(5e8), int(5e7), 1)]
-    assert 3e8 < sizes[0] < 5e8 and 2e7 < sizes[1] < 5e7 and sizes[2] < 1e6

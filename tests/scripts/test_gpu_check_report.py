@@ -14,7 +14,6 @@ from scripts.gpu import check as gpu_check
         (["--ops", "pak"], "invalid choice: 'pak'"),
         (["--seconds", "0"], "--seconds: must be a finite number above 0, as 330; got 0"),
         (["--seconds", "nan"], "got nan"),
-        (["--parameters", "0"], "--parameters: must be a whole number of at least 1, as 15 or 100e6; got 0"),
         (["--repeats", "0"], "--repeats: must be a whole number of at least 1"),
         (["--out", "."], "--out . cannot be written (Is a directory)"),
         (["--out", f"{__file__}/x.json"], "cannot be written ("),
@@ -49,8 +48,8 @@ def telling(*told, then=lambda: None):
         ([EQUAL], 0),
         ([EQUAL, ("check b", EQUAL[1] | {"status": "not here", "detail": "no Triton"})], 0),
         ([EQUAL, ("check b", EQUAL[1] | {"status": "error", "detail": "told"})], 1),
-        ([EQUAL, ("update default", {"method": "m", "status": "error", "detail": "told"})], 1),
-        ([EQUAL, ("update default", {"status": "error", "detail": "told"})], 1),
+        ([EQUAL, ("bandwidth b", EQUAL[1] | {"status": "error", "detail": "told"})], 1),
+        ([EQUAL, ("bandwidth b", {"status": "error", "detail": "told"})], 1),
         ([("check a", EQUAL[1] | {"status": "not run", "detail": "out of time"})], 1),
         ([], 1),
     ],
@@ -84,6 +83,12 @@ def test_one_shape_of_every_operation_comes_first_and_may_take_all_the_time():
     first = dict(tasks[: len(gpu_check.OPS)])
     assert set(first) == {f"check {op}" for op in gpu_check.OPS} and tasks[0][0] == "check project_strips"
     assert {limits.until for limits in first.values()} == {max(limits.until for _, limits in tasks)}
+
+
+def test_an_untimed_check_spends_all_its_time_on_the_shapes():
+    _, *tasks = gpu_check.tasks_of(_gpu_settings.Settings(untimed=True))
+    assert {name.split()[0] for name, _ in tasks} == {"check"} and len(tasks) == 2 * len(gpu_check.OPS)
+    assert len({limits.until for _, limits in tasks}) == 1
 
 
 def test_interrupt_exits_with_130(tmp_path, capsys):

@@ -1,91 +1,98 @@
-"""scripts/gpu/hour.py: which runs it makes, its table, and that it goes on where it was."""
+"""scripts/gpu/hour.py: which runs it makes, who has the card when, and the whole command in small."""
 
 import json
 import math
+import sys
 import time
 
+import psutil
 import pytest
 
 from scape_gasloc import models
 from scape_gasloc.config import preset, update
-from scape_gasloc.simulate import gpu_compiler
-from scape_gasloc.simulate.compiled_memory import compiled_memory
 from scripts.gpu import _hour_report, hour
-from scripts.gpu._hour_plan import METHODS, SIZES, Size, Trial, trials
+from scripts.gpu._hour_plan import METHODS, SIZES, SPEED_RUNS, Trial, speed_settings, trials
+from scripts.gpu._jobs import Job, run_jobs
 from tests.helpers import long
+from tests.scape_gasloc.runs_for_tests import ROOT, python
 
 
-def test_all_trials_are_valid_and_a_gpu_trains_30_million_parameters_or_more():
-    for platform, sizes in SIZES.items():
-        for size in sizes:
-            configs = [update(preset("demo"), Trial(size, method).settings()) for method in METHODS]
-            assert {config.mesh.workers for config in configs} == {8}
-            assert (models.num_params(configs[0].model.build()) > 30e6) == (platform == "gpu")
+@pytest.mark.parametrize("method", METHODS)
+def test_a_gpu_trains_17_million_parameters_and_scape_keeps_its_warm_up(method):
+    config = update(preset("llama134m"), Trial(SIZES["gpu"], method).settings())
+    assert config.mesh.workers == 8 and round(models.num_params(config.model.build()) / 1e6) == 17
+    assert not config.optimizer._compensates or config._density_warmup_steps == 800
 
 
-@pytest.mark.parametrize(("card_gib", "widths"), [(7.8, [448]), (24, [512]), (40, [512, 768])])
-def test_only_sizes_that_fit_the_card_are_trained(card_gib, widths, tmp_path, monkeypatch):
-    sizes = []
-    monkeypatch.setattr(hour, "trials", lambda fitting, *_: sizes.extend(fitting) or [])
-    device = {"platform": "gpu", "compute_capability": "8.6", "jax_memory_limit_gib": 0.9 * card_gib}
-    hour.spend(hour.Settings(out=tmp_path, kernels=False), device, {"runs": {}}, math.inf)
-    assert [size.width for size in sizes] == widths
+@pytest.mark.parametrize("name", SPEED_RUNS)
+def test_a_timed_worker_has_the_model_and_micro_batch_of_its_configuration(name):
+    whole = preset(SPEED_RUNS[name][0])
+    one = update(whole, speed_settings(name, None))
+    rows = [x.data.global_batch // (x.mesh.workers * x.data.accumulate) for x in (whole, one)]
+    assert rows[0] == rows[1] and one.mesh.workers == 1 and one.data.accumulate <= whole.data.accumulate
+    assert (one.model, one.data.length, one.optimizer.name) == (whole.model, whole.data.length, whole.optimizer.name)
 
 
-def test_rates_follow_the_loss_and_seeds_the_best_rate():
-    runs, best = {}, {"adamw": 1.0, "onebit": 4.0}
-    for trial in trials([Size(1, 64, 8, 8, 400, 1.0)], list(best), runs):
-        assert trial.name not in runs
-        loss = 1 + abs(math.log2(trial.size.rate / best[trial.method])) + trial.seed / 10 * best[trial.method]
-        about = {
-            "method": trial.method,
-            "rate": trial.size.rate,
-            "seed": trial.seed,
-            "steps": trial.size.steps,
-        }
-        runs[trial.name] = about | dict(
-            loss=loss, parameters=1e6, bytes_sent=1, simulated_secs=1, tokens_per_sec=1
-        )
-    text = " ".join(_hour_report.text({"runs": runs, "task": {"bandwidth": "1mbit"}}).split())
-    assert "adamw 1 3 3 1.100 (1.000 .. 1.200)" in text
-    assert "onebit 4 5 3 1.400 (1.000 .. 1.800) +0.300 (+0.000 .. +0.600)" in text
+def test_each_method_gets_the_best_rate_of_its_dense_twin():
+    size, runs = SIZES["gpu"], {}
+    best = {"adamw": 4 * size.rate, "adams": size.rate}
+    while due := [x for x in trials(size, ["adamw", "adams", "scape", "compress"], runs) if x.name not in runs]:
+        for trial in due:
+            loss = 1 + abs(math.log2(trial.size.rate / best[trial.method])) if trial.method in best else 1.25
+            runs[trial.name] = {"method": trial.method, "rate": trial.size.rate, "loss": loss, "bytes_sent_total": 1}
+    assert len(runs) == 5 + 3 + 2
+    text = " ".join(_hour_report.text(runs).split())
+    assert "scape 0.002 1.250 +0.250 to adams" in text and "compress 0.008 1.250 +0.250 to adamw" in text
 
 
-@pytest.mark.parametrize("content", ['{"task": {"device": "A100"}}', "[]", "{"])
+def job(name, code):
+    start = "import os, time; from scripts.gpu._jobs import *; now = time.time; "
+    return Job(name, [sys.executable, "-c", start + code], {"PYTHONPATH": str(ROOT)})
+
+
+def test_jobs_prepare_side_by_side_and_are_timed_alone_in_their_order(tmp_path):
+    timed = "a = now(); time.sleep({}); wait_for_card(); b = now(); time.sleep(0.2); report(dict(t=[a, b, now()]))"
+    jobs = [
+        job("slow", timed.format(1)),
+        job("fast", timed.format(0)),
+        job("untimed", "time.sleep(1.5); report(dict(t=[now()]))"),
+        job("broken", "wait_for_card(); 1 / 0"),
+        job("late", timed.format(0)),
+    ]
+    found = {job.name: result for job, result in run_jobs(jobs, tmp_path, 4, math.inf)}
+    assert list(found) == ["untimed", "slow", "fast", "broken", "late"]
+    assert "ZeroDivisionError" in found.pop("broken")["error"]
+    (untimed,), slow, fast, late = (x["t"] for x in found.values())
+    assert max(slow[0], fast[0]) < untimed < slow[1] < slow[2] < fast[1] < fast[2] < late[0]
+
+
+def test_a_job_and_its_children_end_when_the_time_is_over(tmp_path):
+    code = "import subprocess; print(subprocess.Popen(['sleep', '60']).pid, flush=True); time.sleep(60)"
+    assert not list(run_jobs([job("long", code)], tmp_path, 1, time.monotonic() + 2))
+    pid = int((tmp_path / "long.log").read_text())
+    time.sleep(0.2)
+    assert not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+
+
+@pytest.mark.parametrize("content", ['{"task": {"device": "A100"}, "jobs": {}}', "[]", "{"])
 def test_other_results_are_not_overwritten(content, tmp_path):
     (tmp_path / "hour.json").write_text(content)
     with pytest.raises(ValueError, match="Use another --out"):
         hour.load_results(tmp_path / "hour.json", {"device": "H100"})
 
 
-def test_a_process_is_stopped_when_the_time_is_over(tmp_path):
-    assert hour.run_until(["-c", "raise SystemExit(3)"], tmp_path / "log", time.monotonic() + 60) == 3
-    assert hour.run_until(["-c", "import time; time.sleep(5)"], tmp_path / "log", time.monotonic()) is None
-
-
 @long
-def test_it_trains_and_continues_where_it_was(tmp_path, monkeypatch, capsys):
-    settings = hour.Settings(out=tmp_path, kernels=False)
-    planned = [Trial(Size(1, 64, 8, 16, 20, 4e-3), method) for method in ("adamw", "gasloc")]
-    for count in (1, 2):
-        monkeypatch.setattr(hour, "trials", lambda *_, count=count: planned[:count])
-        assert hour.main(settings) == 0
-        assert capsys.readouterr().out.count(" left: ") == 1
-    dense, gossip = json.loads((tmp_path / "gpu_hour.json").read_text())["runs"].values()
-    assert (
-        max(dense["loss"], gossip["loss"]) < math.log(257) - 1
-        and gossip["bytes_sent"] < dense["bytes_sent"] / 10
-    )
-    assert (tmp_path / "gpu_hour.png").exists() and not list(tmp_path.rglob("checkpoints"))
+def test_it_measures_every_kind_in_small_and_goes_on_where_it_was(tmp_path):
+    def measure(*names):
+        ended = python(ROOT / "scripts/gpu/hour.py", "--out", tmp_path, "--only", *names, timeout=900)
+        assert ended.returncode == 0, ended.stdout + ended.stderr
+        return ended.stdout
 
-
-@long
-@pytest.mark.skipif(bool(gpu_compiler.missing()), reason="the GPU compiler is not here: make gpu-compile")
-@pytest.mark.parametrize("method", [x for x in METHODS if x not in ("adamw", "compress", "diloco")])
-def test_the_first_size_compiles_for_a_card_and_fits_into_16_gb(method):
-    """Overlap holds all that adamw and compress do, and gasloc all that diloco does."""
-    changes = Trial(SIZES["gpu"][0], method).settings() | {
-        "model.dtype": "bfloat16",
-        "mesh.workers_per_device": 8,
-    }
-    assert compiled_memory(update(preset("demo"), changes)).total_bytes < 0.75 * 16e9
+    assert measure("speed-llama500m", "speed-gasloc134m", "update-adamw", "update-scape").count(" left: ") == 4
+    assert "left: speed" not in measure("speed-llama500m", "kernels", "*-scape", "loss-adams-*", "loss-scape-0.008")
+    jobs = json.loads((tmp_path / "gpu_hour.json").read_text())["jobs"]
+    assert jobs["kernels"]["checks"]["pallas equal"] == 2 and jobs["speed-gasloc134m"]["tokens_per_sec"] > 0
+    assert jobs["pair-scape"]["loss"] == pytest.approx(jobs["solo-scape"]["loss"], abs=0.02)
+    tables = [list(rows(jobs)) for rows in _hour_report.TABLES.values()]
+    assert [len(rows) for rows in tables] == [2, 2, 1, 2] and (tmp_path / "gpu_hour.png").exists()
+    assert float(tables[-1][-1]["validation loss"]) < math.log(320) - 1 and not list(tmp_path.rglob("checkpoints"))
