@@ -20,9 +20,11 @@ def config_folder() -> Path:
 
 
 def read_private(file: Path) -> bytes:
-    """Reads a file, and raises ValueError if every user may read it."""
-    if file.stat().st_mode & 0o004:
-        raise ValueError(f"every user may read the secret in {file}. Run: chmod 600 {shlex.quote(str(file))}")
+    """Reads a file, and raises ValueError if its group or all users may read it."""
+    if file.stat().st_mode & 0o044:
+        raise ValueError(
+            f"other users may read the secret in {file}. Run: chmod 600 {shlex.quote(str(file))}"
+        )
     return file.read_bytes()
 
 

@@ -49,9 +49,10 @@ def test_processes_that_start_together_make_one_private_secret(home):
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
         assert len({*pool.map(lambda _: credentials.run_secret(), range(8))}) == 1
     assert [(x.name, x.stat().st_mode & 0o777) for x in home.iterdir()] == [("secret", 0o600)]
-    (home / "secret").chmod(0o644)
-    with pytest.raises(ValueError, match=r"every user may read .* chmod 600"):
-        credentials.run_secret()
+    for mode in (0o604, 0o640):
+        (home / "secret").chmod(mode)
+        with pytest.raises(ValueError, match=r"other users may read .* chmod 600"):
+            credentials.run_secret()
 
 
 def test_the_variable_needs_no_home_and_must_be_long(monkeypatch):

@@ -80,7 +80,7 @@ def test_settings_are_refused_before_anything_is_opened(byte_corpus, changes, me
 def test_password_files_load_in_common_encodings(tmp_path, monkeypatch, encoding, end):
     (tmp_path / "password").write_bytes((PASSWORD + end).encode(encoding))
     (tmp_path / "password").chmod(0o644)
-    with pytest.raises(ValueError, match=r"every user may read .* chmod 600"):
+    with pytest.raises(ValueError, match=r"other users may read .* chmod 600"):
         read_password(tmp_path / "password")
     (tmp_path / "password").chmod(0o600)
     monkeypatch.setenv(PASSWORD_VARIABLE, "of the environment")
