@@ -2,6 +2,7 @@
 
 import functools
 import inspect
+import os
 import warnings
 from collections.abc import Iterator
 from types import FrameType
@@ -13,6 +14,7 @@ from _scape_common.imports import api_error, try_import, warn_api_changed
 
 OUR_LIBRARIES = ("scape_jax", "gasloc_jax", "pallas_kernels", "_scape_common")
 LIBRARIES = (*OUR_LIBRARIES, "optax", "jax", "flax", "equinox", "haiku", "jmp", "contextlib")
+_POD_NAME_SECS = 300  # until the name of the first host must resolve
 
 
 def iter_frames() -> Iterator[tuple[str, FrameType]]:
@@ -66,6 +68,30 @@ def coordination() -> tuple[Any, int, int] | None:
         return state.client, state.process_id, state.num_processes
     except AttributeError as error:
         raise RuntimeError(api_error("JAX", "a run can have only one process")) from error
+
+
+@functools.cache
+def tpu_pod() -> tuple[str, int, int] | None:
+    """Returns the coordinator, the number of hosts and this one's index in a TPU pod, or None for a single host.
+
+    JAX's public detection would also start its service, without TLS. It asks the cloud's metadata only on a host with TPUs.
+    """
+    clusters = try_import("jax._src.clusters", "GkeTpuCluster", "GceTpuCluster")
+    if clusters is None:
+        warn_api_changed("JAX", "the hosts of a TPU pod must be joined by hand")
+    if clusters is None or jax.config.jax_platforms == "cpu":
+        return None
+    pod = next((x for x in (clusters.GkeTpuCluster, clusters.GceTpuCluster) if x.is_env_present()), None)
+    if pod is None:
+        return None
+    # Hosted notebooks have one host, and no metadata in which JAX could look for further slices.
+    is_one_slice = "TPU_SKIP_MDS_QUERY" in os.environ and "MEGASCALE_NUM_SLICES" not in os.environ
+    if (is_one_slice and len(pod._get_worker_list_in_slice()) == 1) or (
+        count := pod.get_process_count()
+    ) == 1:
+        return None
+    address = pod.get_coordinator_address(_POD_NAME_SECS, os.environ.get("JAX_COORDINATOR_PORT"))
+    return address, count, pod.get_process_id()
 
 
 def set_gloo_address(address: str) -> None:

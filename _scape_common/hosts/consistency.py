@@ -7,6 +7,8 @@ import platform
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+import jax
+
 from _scape_common.imports import package_version
 
 CANNOT_START = "cannot start"  # the only fact of a process that calls the run off
@@ -70,6 +72,17 @@ def gpu_models() -> set[str]:
             continue
         models |= {line.split(":", 1)[1].strip() for line in lines if line.startswith("Model:")}
     return models
+
+
+def are_gpus_hidden() -> bool:
+    """Returns whether the environment or JAX's settings hide the GPUs from this process."""
+    return os.environ.get("CUDA_VISIBLE_DEVICES", "0") in ("", "-1") or jax.config.jax_platforms == "cpu"
+
+
+def has_accelerators() -> bool:
+    """Returns whether JAX will find GPUs or TPUs, without starting them."""
+    # On a host with TPUs, JAX sets its platforms when it is imported.
+    return "tpu" in (jax.config.jax_platforms or "") or (bool(gpu_models()) and not are_gpus_hidden())
 
 
 def describe_mismatches(facts: Mapping[int, Mapping[str, str]]) -> str | None:

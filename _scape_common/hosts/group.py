@@ -9,11 +9,12 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from _scape_common.hosts.launchers import Group, Launcher, detect_launcher, parse_int
+from _scape_common.hosts.launchers import Group, Launcher, detect_launcher, detect_tpu_pod, parse_int
 
 ADDRESS, COUNT, INDEX = _VARIABLES = "JAX_COORDINATOR_ADDRESS", "JAX_NUM_PROCESSES", "JAX_PROCESS_ID"
 _FLAGS = "--coordinator", "--processes", "--process"
 _HOST = re.compile(r"\[[0-9A-Fa-f:.]+(%\w+)?\]|[^][\s:/@]+")
+_NUMERIC = re.compile(r"\[|[0-9.]+:")
 _POD_INDEX = "JOB_COMPLETION_INDEX"
 
 
@@ -52,7 +53,7 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
     if count == 1 and not flags.process and "--coordinator" not in by_flags and ADDRESS not in variables:
         return Group()
     launcher = _try_detect_launcher(environment, is_needed=len(variables) < len(_VARIABLES))
-    if not by_flags and not variables and launcher is None:
+    if not by_flags and not variables and not (launcher := launcher or detect_tpu_pod()):
         if _POD_INDEX in environment:
             raise ValueError(
                 f"a pod of an indexed Job needs {ADDRESS} and {COUNT} to train with the others, got neither. Set both in "
@@ -66,7 +67,12 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
     _validate_process_group(address, count_of, index_of)
     sources = [name for name, given in (("flags", by_flags), ("JAX's variables", variables)) if given]
     group = Group(source=" and ".join(sources)) if launcher is None else launcher.group
-    return dataclasses.replace(group, count=count_of[1], index=index_of[1], coordinator=address[1])
+    # Under a scheduler a host's name only says where process 0 runs, while the user's IP address names a network.
+    is_scheduled = launcher is not None or _POD_INDEX in environment
+    is_by_hand = address[0] in (_FLAGS[0], ADDRESS) and (not is_scheduled or bool(_NUMERIC.match(address[1])))
+    return dataclasses.replace(
+        group, count=count_of[1], index=index_of[1], coordinator=address[1], is_by_hand=is_by_hand
+    )
 
 
 def _read_sources(

@@ -14,6 +14,7 @@ from _scape_common.hosts.consistency import GPU_MODELS, installation_facts
 from _scape_common.hosts.cpu_isa import use_common_instructions
 from _scape_common.hosts.gpu_cache import disable_unshared_cache
 from _scape_common.hosts.group import Flags, Group, describe
+from _scape_common.hosts.nccl import INTERFACE, bind_nccl
 from _scape_common.hosts.rendezvous import Meeting, Missing, rendezvous
 from _scape_common.hosts.texts import broadcast_text
 
@@ -29,9 +30,10 @@ def join_hosts(
 ) -> int:
     """Joins a script's processes as the trainer does, in place of `jax.distributed.initialize`, and returns their number.
 
-    Call it after your settings of JAX, and before JAX computes. Slurm, Open MPI, `scape-gasloc launch` or JAX's variables
-    supply the arguments that are left out. Without any of them it does nothing. A process that is alone on its node uses all
-    of its GPUs. Hosts that share no home folder need the same `SCAPE_SECRET`. Process 0 needs the package `cryptography`.
+    Call it after your settings of JAX, and before JAX computes. Slurm, Open MPI, a TPU pod, `scape-gasloc launch` or JAX's
+    variables supply the arguments that are left out. Without any of them it does nothing. A process that is alone on its
+    node uses all of its GPUs. If you give the coordinator, NCCL uses the interface that leads there. Hosts that share no
+    home folder need the same `SCAPE_SECRET`. Process 0 needs the package `cryptography`.
 
     Args:
       coordinator: HOST:PORT of process 0.
@@ -97,7 +99,7 @@ def initialize(group: Group, meeting: Meeting, timeout_secs: float, heartbeat_se
             f"JAX could not connect its {group.count} processes at {group.coordinator}: "
             f"{str(error).splitlines()[0][:300]}. Start them again."
         ) from error
-    _bind_collectives(meeting.local_addresses)
+    _bind_collectives(group, meeting.local_addresses)
     use_common_instructions()
 
 
@@ -109,17 +111,21 @@ def _exempt_from_proxy(host: str) -> None:
         jax.config.update("jax_check_proxy_envs", False)  # which warns of exactly this
 
 
-def _bind_collectives(addresses: Collection[str]) -> None:
-    """Binds gloo to the address that this host used for the rendezvous, and NCCL to loopback if all processes did.
+def _bind_collectives(group: Group, addresses: Collection[str]) -> None:
+    """Binds gloo to the address that this host used for the rendezvous, and NCCL too if that is loopback or the user's.
 
     By default gloo resolves the host name: 127.0.1.1 on Debian, nothing in many containers. The rendezvous address works.
+    A scheduler's host names may be on a cluster's slow network, so there NCCL chooses.
     """
     local = min(sorted(addresses), key=_is_loopback)
     # A process that met process 0 on loopback is on its host, where processes of other hosts must reach it too.
     rank_zero = broadcast_text("address", local)
-    set_gloo_address(rank_zero if _is_loopback(local) else local)
-    if _is_loopback(rank_zero):
-        os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
+    address = rank_zero if _is_loopback(local) else local
+    set_gloo_address(address)
+    if _is_loopback(address):
+        os.environ.setdefault(INTERFACE, "lo")
+    elif group.is_by_hand:
+        bind_nccl(address, announce=group.index == 0)
 
 
 def _is_loopback(address: str) -> bool:

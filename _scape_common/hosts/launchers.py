@@ -10,6 +10,8 @@ import re
 import zlib
 from collections.abc import Mapping, Sequence
 
+from _scape_common._compat import tpu_pod
+
 PORT = "JAX_COORDINATOR_PORT"
 _MPI = tuple(f"OMPI_COMM_WORLD_{name}" for name in ("SIZE", "RANK", "LOCAL_RANK", "LOCAL_SIZE"))
 # Number of tasks, index, and index on the node, by launchers that do not name the host of process 0.
@@ -41,6 +43,8 @@ class Group:
     """Devices of the node that this process uses. None uses all that it sees."""
     hosts: tuple[str, ...] = ()
     """Node of each process, if there is one process a node and the scheduler lists the nodes."""
+    is_by_hand: bool = False
+    """Whether the user has chosen the network by the coordinator's address."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,6 +65,23 @@ def detect_launcher(environment: Mapping[str, str]) -> Launcher | None:
     # mpirun of MPICH and Intel MPI also sets the index on the node.
     hydra = _detect_generic(environment) if "MPI_LOCALRANKID" in environment else None
     return hydra or _detect_slurm(environment) or _detect_generic(environment)
+
+
+def detect_tpu_pod() -> Launcher | None:
+    """Returns the group of a TPU pod's hosts as JAX detects it, or None elsewhere and on a single host."""
+    try:
+        pod = tpu_pod()
+    except (OSError, RuntimeError, ValueError) as error:
+        raise ValueError(
+            f"JAX cannot tell whether this TPU host is part of a pod: {error}. Give --coordinator HOST:PORT, "
+            "--processes and --process, or --processes 1 to train on this host alone."
+        ) from error
+    if pod is None:
+        return None
+    address, count, index = pod
+    return Launcher(
+        ("the pod's hosts", count), ("the pod's index", index), address, Group(source="the TPU pod")
+    )
 
 
 def _detect_slurm(environment: Mapping[str, str]) -> Launcher | None:
