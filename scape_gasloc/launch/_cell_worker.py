@@ -26,7 +26,7 @@ from jax.experimental import multihost_utils
 
 from _scape_common.hosts.gpu_cache import disable_unshared_cache
 from _scape_common.memory.heap import keep_heap
-from scape_gasloc.distributed import join, require_same_devices, take_flags
+from scape_gasloc.distributed import has_accelerators, join, require_same_devices, take_flags
 from scape_gasloc.launch.workers import answer, commands
 
 
@@ -110,7 +110,8 @@ def _finish_computations() -> None:
 def main() -> None:
     sys.stderr.flush()
     os.dup2(1, 2)  # one stream keeps all lines in order
-    keep_heap()
+    if not has_accelerators():  # beside those it gains nothing, and the host's memory would never shrink
+        keep_heap()
     try:
         join(flags=take_flags(sys.argv[1:])[0], timeout_secs=90.0)
         require_same_devices()

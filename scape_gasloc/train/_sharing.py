@@ -8,8 +8,8 @@ import jax
 from _scape_common.memory.heap import keep_heap, share_one_arena
 from _scape_common.mesh.shared_mesh import largest_divisor
 from scape_gasloc.config import Config
-from scape_gasloc.distributed import gpu_models
-from scape_gasloc.train.mesh import TooFewDevices, are_gpus_hidden, prepare_devices
+from scape_gasloc.distributed import has_accelerators
+from scape_gasloc.train.mesh import TooFewDevices, prepare_devices
 
 _FEW_ACTIVATIONS = 2**26  # roughly, values of all workers together: 256 MiB
 
@@ -45,25 +45,21 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
 
 def prepare_heap() -> None:
     """Lets `keep_heap_for` work after threads have run, such as those that fetch a model while the settings are read."""
-    if are_gpus_hidden() or not gpu_models():
+    if not has_accelerators():
         share_one_arena()
 
 
 def keep_heap_for(config: Config) -> None:
     """Calls `keep_heap` if the run is on CPUs and its settings allow it."""
     platform = config.mesh.platform
-    if (
-        config.run.keep_heap
-        and platform != "tpu"
-        and (platform == "cpu" or are_gpus_hidden() or not gpu_models())
-    ):
+    if config.run.keep_heap and (platform == "cpu" or (platform == "auto" and not has_accelerators())):
         keep_heap()
 
 
 def count_accelerators(config: Config, processes: int) -> int:
     """Starts the GPUs or TPUs of all processes and returns their number, or returns 0 if the run is on CPUs."""
     platform = config.mesh.platform
-    if platform in ("gpu", "tpu") or (platform == "auto" and gpu_models() and not are_gpus_hidden()):
+    if platform in ("gpu", "tpu") or (platform == "auto" and has_accelerators()):
         prepare_devices(processes, platform, processes=processes)
         return jax.device_count()
     return 0

@@ -1,7 +1,9 @@
 """`%%workers`: what a cell prints and leaves, values that come back; no exception, hang or death keeps anyone waiting."""
 
+import os
 import shutil
 import subprocess
+import sys
 import time
 
 import jax
@@ -9,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from scape_gasloc.launch import Cluster, _engines, _gpus, notebook
+from scape_gasloc.launch import Cluster, _cell_worker, _engines, _gpus, notebook
 from scape_gasloc.launch._cell_worker import decode, encode
 from scape_gasloc.launch.notebook import CellError, CellWorkers
 from tests.helpers import long
@@ -204,3 +206,15 @@ def test_the_magic_runs_in_the_workers_that_were_started(group, monkeypatch):
     assert group.fetch("z") == [1, 2]
     with pytest.raises(CellError, match=r"did not finish within 0\.5 s"):
         magic("0.5", "import time\ntime.sleep(600)")
+
+
+@pytest.mark.parametrize("has_accelerators", [False, True])
+def test_only_workers_on_cpus_keep_their_heap(has_accelerators, monkeypatch):
+    kept = []
+    monkeypatch.setattr(os, "dup2", lambda *unused: None)
+    monkeypatch.setattr(_cell_worker, "has_accelerators", lambda: has_accelerators)
+    monkeypatch.setattr(_cell_worker, "keep_heap", lambda: kept.append(True))
+    monkeypatch.setattr(sys, "argv", ["worker", "--start-timeout", "0"])  # which ends it before it joins
+    with pytest.raises(SystemExit, match="start-timeout"):
+        _cell_worker.main()
+    assert bool(kept) != has_accelerators
