@@ -1,4 +1,4 @@
-"""Finds how much host or device memory this process can still allocate, within its cgroup limits.
+"""Finds how much host memory this process can still allocate, within its cgroup limits.
 
 Containers, Slurm and systemd create nested cgroups, each of which may have a limit. A cgroup's usage includes the page
 cache, which the kernel reclaims when needed.
@@ -7,7 +7,6 @@ cache, which the kernel reclaims when needed.
 import dataclasses
 from pathlib import Path
 
-import jax
 import psutil
 
 _GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
@@ -16,11 +15,6 @@ _GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 def available_bytes() -> int:
     """Returns the available host memory, capped by this process's cgroup limits."""
     return min([psutil.virtual_memory().available, *room_in_groups()])
-
-
-def device_bytes() -> int | None:
-    """Returns the memory that JAX may allocate on one device, or None if the device does not report it."""
-    return (jax.local_devices()[0].memory_stats() or {}).get("bytes_limit")
 
 
 @dataclasses.dataclass(frozen=True)

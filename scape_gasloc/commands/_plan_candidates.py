@@ -20,7 +20,8 @@ from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.config._resolver import resolve
 from scape_gasloc.simulate._plan import Plan
 from scape_gasloc.simulate._time_to_loss import ROUND_LENGTHS, Candidate, steps_to_loss
-from scape_gasloc.train._hardware import DEVICES, Device, usable_share
+from scape_gasloc.train._gpu_memory import usable_bytes
+from scape_gasloc.train._hardware import DEVICES, Device
 from scape_gasloc.train._memory import _needed_bytes, what_fits
 from scape_gasloc.train._nodes import node_layout
 from scape_gasloc.train._overlap import EXTRA_STEPS
@@ -148,7 +149,7 @@ class Search:
         except ValueError as error:  # `train` refuses this method with the user's other settings
             self.left_out[label] = str(error).partition(". ")[0]
             return []
-        if self.gpu and _needed_bytes(config, self.gpu) > (room := usable_share() * self.gpu.memory_bytes):
+        if self.gpu and _needed_bytes(config, self.gpu) > (room := usable_bytes(self.gpu.memory_bytes)):
             split = what_fits(config, room, self.gpu)
             self.left_out[label] = _TOO_LARGE
             return self._try(label, arguments, changes | split) if split else []

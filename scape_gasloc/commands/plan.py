@@ -59,7 +59,8 @@ from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest
 from scape_gasloc.simulate.compiled_memory import compiled_memory
 from scape_gasloc.train import _disk_space
-from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, device_of, usable_share
+from scape_gasloc.train._gpu_memory import share_variable, usable_bytes
+from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, device_of
 from scape_gasloc.train._memory import estimate_memory
 
 
@@ -219,7 +220,7 @@ def _memory_text(
     if gpu is None:
         yield f"To see whether it fits, give the memory of {options.device}, as in --device 80gb."
         return
-    room = usable_share() * gpu.memory_bytes
+    room = usable_bytes(gpu.memory_bytes)
     where = f"on {options.device}, where JAX takes {amount(room)} of {amount(gpu.memory_bytes)}"
     if options.compile:
         compiled = compiled_memory(config)
@@ -228,7 +229,7 @@ def _memory_text(
     if estimate.total_bytes <= room:
         yield f"It fits {where}."
     else:
-        yield f"It does not fit {where} (XLA_CLIENT_MEM_FRACTION). {advice(config, gpu, room, run_with)}"
+        yield f"It does not fit {where} ({share_variable()}). {advice(config, gpu, room, run_with)}"
 
 
 def _gpu_spec(options: Settings) -> Device | None:

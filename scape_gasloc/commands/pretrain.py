@@ -77,6 +77,7 @@ from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, preflight, prepare_for, train
 from scape_gasloc.train._gloo_warmup import connect
 from scape_gasloc.train._nodes import node_rule
+from scape_gasloc.train._out_of_memory import OutOfMemory, explain_out_of_memory
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
 from scape_gasloc.train.continuation import continuation, describe_rates
@@ -118,8 +119,9 @@ def main(arguments: list[str] | None = None) -> int:
             return 2
         request, processes = _join(request, resumed, parsed, cluster, start_secs)
         config = _start_devices(request, resumed, parsed.checkpoint_step, processes)
-        setup = _build_or_suggest(config, rest, may_suggest=not resumed and processes == 1)
-        outcome = _train_in_folder(setup, resumed, parsed.checkpoint_step)
+        with explain_out_of_memory(config):
+            setup = _build_or_suggest(config, rest, may_suggest=not resumed and processes == 1)
+            outcome = _train_in_folder(setup, resumed, parsed.checkpoint_step)
     except (ValueError, OSError) as error:
         _report_error(error)
         if isinstance(error, UnlikeDevices) and request and not resumed:
@@ -204,7 +206,8 @@ def _train_in_folder(setup: Setup, resumed: Place | None, step: int | None) -> O
 def _report_error(error: Exception) -> None:
     """Prints an error in one line. Raises it if a traceback is wanted, or if `command` has to report a lost process."""
     exit_if_closed(error)
-    if os.environ.get("SCAPE_TRACEBACK") or (peers() is not None and lost_peer(error)):
+    is_lost = peers() is not None and not isinstance(error, OutOfMemory) and lost_peer(error)
+    if os.environ.get("SCAPE_TRACEBACK") or is_lost:
         raise error
     _print_error(f"error: {error}")
 

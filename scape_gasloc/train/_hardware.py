@@ -1,7 +1,6 @@
 """Lists GPU specifications, and estimates the FLOPs, memory traffic and time of a step."""
 
 import dataclasses
-import os
 import re
 import sys
 
@@ -61,11 +60,6 @@ _MEMORY_SHARE = 0.8  # share of the peak memory bandwidth that passes over all p
 _OUTER_BYTES = 24.0
 # The same for `optimizer.bits` with its kernels and without, by tests/gpu_compile/compile_compress.py.
 _COMPRESS_BYTES, _COMPRESS_XLA_BYTES = 51.0, 110.0
-
-
-def usable_share() -> float:
-    """Returns the fraction of a GPU's memory that JAX preallocates."""
-    return float(os.environ.get("XLA_CLIENT_MEM_FRACTION") or 0.75)
 
 
 def device_of(name: str) -> Device:

@@ -15,13 +15,14 @@ from _scape_common.mesh.replica import make_replica
 from pallas_kernels import decoder
 from pallas_kernels._dispatch import capability, old_gpu_reason, unavailable_reason
 from scape_gasloc import models
-from scape_gasloc._available_memory import available_bytes, device_bytes
+from scape_gasloc._available_memory import available_bytes
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._config import division_of
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.report.progress import amount
-from scape_gasloc.train._hardware import Device, usable_share
+from scape_gasloc.train._gpu_memory import device_bytes, usable_bytes, usable_share
+from scape_gasloc.train._hardware import Device
 from scape_gasloc.train._sharing import devices_for, devices_in_use, vmaps_workers
 from scape_jax._compress.layout import state_entries
 from scape_jax._whiten.cost import Cost, whitening_cost
@@ -316,7 +317,8 @@ def memory_problem(config: Config) -> str | None:
         lines.append(f"Here it fits with {as_flags(fitting)} (about {need}), or take a smaller --config.")
     if on_cpu:
         count = devices_for(config, config.mesh.devices)
-        gpu = estimate_memory(config, on_gpu=True).total_bytes / usable_share()
+        on_gpu = estimate_memory(config, on_gpu=True).total_bytes
+        gpu = on_gpu / usable_share(on_gpu)
         platform = " and --mesh.platform auto" if config.mesh.platform == "cpu" else ""
         lines.append(f"As it is set it needs a machine with {count} GPUs of {amount(gpu)} or more{platform}.")
     return "\n    ".join(lines)
@@ -329,7 +331,7 @@ def _on_cpu(gpu: Device | None) -> bool:
 
 def _memory_limit(gpu: Device | None) -> int | None:
     if gpu:
-        return int(usable_share() * gpu.memory_bytes)
+        return usable_bytes(gpu.memory_bytes)
     return available_bytes() if _on_cpu(gpu) else device_bytes()
 
 

@@ -32,6 +32,7 @@ from scape_gasloc.report.progress import announce_if_slow
 from scape_gasloc.train import _disk_space
 from scape_gasloc.train._host_folders import copy_tokenizer, set_up_folders
 from scape_gasloc.train._loop import Loop, try_write_report
+from scape_gasloc.train._out_of_memory import explain_out_of_memory
 from scape_gasloc.train._run_context import Outcome, Run, begin_run
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._state import SkipStreak, State, restore, start
@@ -58,7 +59,7 @@ def train(
     has the exit codes that `scape-gasloc train --help` lists.
     """
     folder = place(folder)
-    with contextlib.ExitStack() as stack:
+    with explain_out_of_memory(setup.config, folder), contextlib.ExitStack() as stack:
         if not is_first():
             out = stack.enter_context(open(os.devnull, "w"))
         try:

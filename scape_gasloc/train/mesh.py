@@ -13,8 +13,9 @@ from jax.sharding import AxisType, Mesh
 
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, TENSOR_AXIS, WORKER_AXIS
 from scape_gasloc.config._config import REPLICA_AXIS
-from scape_gasloc.distributed import gpu_models, has_cuda_plugin
+from scape_gasloc.distributed import are_gpus_hidden, gpu_models, has_cuda_plugin
 from scape_gasloc.distributed._watchdog import AFTER_ALL_SECS
+from scape_gasloc.train._gpu_memory import fixed_share
 
 _TIMEOUTS = ("xla_cpu_collective_call_terminate_timeout_seconds", "xla_cpu_collective_timeout_seconds")
 _MAX_VIRTUAL = 1024  # each device has threads of its own; with more the process hangs before it fails
@@ -59,7 +60,8 @@ def prepare_devices(
                 advice = "JAX had already started, so no more virtual CPU devices can be made. "
                 advice += "Call prepare_devices first, or set JAX_NUM_CPU_DEVICES before the process starts."
                 raise ValueError(_too_few_devices(workers, islands, devices_of_worker, advice)) from None
-    _require_platform(platform)
+    with fixed_share():
+        _require_platform(platform)  # which starts the devices
     if (available := len(jax.devices())) < devices:
         if islands > 1:
             fitting = f"fewer islands (--mesh.worker) for {available}"
@@ -110,11 +112,6 @@ def idle_gpus() -> str | None:
         f"This machine has GPUs ({', '.join(sorted(models))}), but JAX could not start them, as it said above. CUDA 13 "
         "needs an NVIDIA driver of version 580 or later (nvidia-smi shows it) and GPUs of compute capability 7.5 or higher."
     )
-
-
-def are_gpus_hidden() -> bool:
-    """Returns whether the environment or JAX's settings hide the GPUs from this process."""
-    return os.environ.get("CUDA_VISIBLE_DEVICES", "0") in ("", "-1") or jax.config.jax_platforms == "cpu"
 
 
 def _too_few_devices(workers: int, islands: int, devices_of_worker: int, advice: str) -> str:

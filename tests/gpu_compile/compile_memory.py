@@ -22,7 +22,8 @@ from scape_gasloc.commands import plan
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.simulate.compiled_memory import compiled_memory
 from scape_gasloc.simulate.gpu_compiler import ROOT
-from scape_gasloc.train._hardware import device_of, usable_share
+from scape_gasloc.train._gpu_memory import usable_bytes
+from scape_gasloc.train._hardware import device_of
 from scape_gasloc.train._memory import estimate_memory
 
 _KEYS = "model_type hidden_size intermediate_size num_hidden_layers num_attention_heads num_key_value_heads"
@@ -206,9 +207,8 @@ def largest(flags: str) -> dict[str, str]:
         device = f"{size}gb"
         while names:
             config = config_of(names[-1], f"{flags} --device {device}")
-            if (
-                estimate_memory(config, on_gpu=True).total_bytes
-                <= usable_share() * device_of(device).memory_bytes
+            if estimate_memory(config, on_gpu=True).total_bytes <= usable_bytes(
+                device_of(device).memory_bytes
             ):
                 break
             names.pop()

@@ -58,7 +58,7 @@ def test_sharded_workers_compile_with_flash_attention(compiler, mesh):
     "way", [pytest.param(x, marks=[pytest.mark.weekly] * (x in REPEATS)) for x in compile_shared.WAYS]
 )
 def test_eight_workers_fit_on_one_card_as_estimated(compiler, way):
-    """Into the three quarters of 80 GB that JAX takes."""
+    """Into three quarters of 80 GB."""
     report = compile_shared.report(way)
     planned = report["kept_bytes"] + report["temporary_bytes"]
     assert planned < 60e9 and planned <= report["estimated_bytes"] < 4 / 3 * planned

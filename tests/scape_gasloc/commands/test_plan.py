@@ -294,11 +294,13 @@ def test_a_run_that_does_not_fit_does_with_the_advice(arguments, advice, capsys)
 
 
 @pytest.mark.long
-def test_plan_respects_the_jax_memory_fraction(capsys, monkeypatch):
-    arguments = "--config llama500m --bandwidth 1gbit --device 48gb".split()
-    assert plan.main(arguments) == 0 and "not fit on 48gb, where JAX takes 36 GB" in capsys.readouterr().out
-    monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.9")
-    assert plan.main(arguments) == 0 and "It fits" in capsys.readouterr().out
+@pytest.mark.parametrize("variable", ["XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"])
+def test_plan_respects_the_jax_memory_fraction(variable, capsys, monkeypatch):
+    arguments = "--config llama500m --bandwidth 1gbit --device 80gb".split()
+    assert plan.main(arguments) == 0 and "It fits on 80gb, where JAX takes 72 GB" in capsys.readouterr().out
+    monkeypatch.setenv(variable, "0.2")
+    assert plan.main(arguments) == 0
+    assert f"not fit on 80gb, where JAX takes 16 GB of 80 GB ({variable})" in capsys.readouterr().out
 
 
 QUICK = ("llama500m", "SmolLM2-135M, T4, so float32", "Qwen3-0.6B, bits, masked documents, 40 GB")

@@ -11,7 +11,8 @@ from scape_gasloc.commands import plan, pretrain
 from scape_gasloc.config import preset, update
 from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest, steps_to_loss
-from scape_gasloc.train._hardware import compression_secs, device_of, usable_share
+from scape_gasloc.train._gpu_memory import usable_bytes
+from scape_gasloc.train._hardware import compression_secs, device_of
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train.optimizers import make_optimizer
 from tests.helpers import long
@@ -53,7 +54,7 @@ def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys
     assert config.tokens_per_step == made.config.tokens_per_step
     assert timed.step.workers == config.linked_workers
     assert timed.step.local_steps == (1 if config.outer.name == "none" else config.outer.local_steps)
-    assert estimate_memory(config, on_gpu=True).total_bytes <= usable_share() * device_of(card).memory_bytes
+    assert estimate_memory(config, on_gpu=True).total_bytes <= usable_bytes(device_of(card).memory_bytes)
 
 
 @long
