@@ -279,7 +279,7 @@ def test_device_is_found_by_name_or_memory():
     [
         ("--config llama500m --device 16gb --tokens-per-sec 9000", "--model.remat True"),
         ("--config llama500m-compressed --device 20gb", "--optimizer.name onebit"),
-        ("--config llama1p8b --device 38gb", "--optimizer.offload on"),
+        ("--config llama1p8b --device 32gb", "--optimizer.offload on"),
         ("--config llama1p8b --device 16gb", "--mesh.fsdp 4"),
         ("--config gasloc134m --device 16gb --mesh.workers_per_device 2", "--mesh.worker 2 --"),
         ("--config gasloc551m --device t4-24gb", "--model.dtype float32"),

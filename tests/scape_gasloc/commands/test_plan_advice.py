@@ -99,9 +99,7 @@ def test_one_bit_says_whose_steps_it_borrows(bits, steps):
 
 @long
 def test_both_tables_agree_if_the_advice_needs_rematerialization(capsys):
-    flags = (
-        "--config llama500m-compressed --workers 2 --device rtx3090 --data.global_batch 4 --bandwidth 100gbit"
-    )
+    flags = "--config llama500m-compressed --workers 2 --device rtx3090-20gb --data.global_batch 4 --bandwidth 100gbit"
     assert plan.main([*flags.split(), "--model.n_layers", "20"]) == 0
     text = capsys.readouterr().out
     first, last = re.findall(r"(?m)^adamw +([\d,]+)", text)
