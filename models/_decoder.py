@@ -61,11 +61,13 @@ class Decoder(nnx.Module):
             x_BxLxD += self.positions(positions_BxL, config.dtype)
 
         graphdef, stacked = nnx.split(self.layers)
+        # Columns that are sharded would have to be exchanged to stand side by side.
+        fused = self.division is None or not (self.division.mesh_axis("heads") or self.division.mesh_axis("ff"))
 
         def run(x: Array, one_layer: nnx.State) -> tuple[Array, None]:
             if self.division is not None:
                 x, one_layer = self.division.rows(x), self.division.gathered(one_layer)
-            return nnx.merge(graphdef, one_layer)(x, rotary, attend), None
+            return nnx.merge(graphdef, one_layer)(x, rotary, attend, fused), None
 
         # Only a loop keeps XLA from gathering the sharded weights of many layers at once.
         unroll = config.layers_unrolled if self.division is None else 1

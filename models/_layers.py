@@ -5,8 +5,8 @@ Sources: Ba et al. 2016 (LayerNorm); Zhang & Sennrich 2019 (RMSNorm); Su et al. 
 a head, N flattened batch and length, V vocabulary.
 """
 
-import itertools
 import math
+from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
@@ -113,19 +113,24 @@ class Linear(nnx.Module):
         self.bias = nnx.Param(jnp.zeros(fan_out, jnp.float32)) if has_bias else None
 
     def __call__(self, x: Array) -> Array:
-        return project(x, self)[0]
+        return _fused_product(x, [self])
 
 
-def project(x: Array, *linears: Linear) -> list[Array]:
-    """Applies linear layers to one input."""
+def _fused_product(x: Array, linears: Sequence[Linear]) -> Array:
+    """Returns the outputs of linear layers side by side. Their weights are concatenated while they are cast."""
     dtype = linears[0].dtype
-    rows = x.reshape(-1, x.shape[-1]).astype(dtype)
-    kernels = [linear.kernel[...].astype(dtype) for linear in linears]
-    ends = list(itertools.accumulate(kernel.shape[1] for kernel in kernels))
-    y = rows @ jnp.concatenate(kernels, axis=1)
+    kernel = jnp.concatenate([linear.kernel[...].astype(dtype) for linear in linears], axis=1)
+    y = x.reshape(-1, x.shape[-1]).astype(dtype) @ kernel
     if biases := [linear.bias[...] for linear in linears if linear.bias is not None]:
         y += jnp.concatenate(biases).astype(dtype)[None]
-    return [part.reshape(*x.shape[:-1], -1) for part in jnp.split(y, ends[:-1], axis=1)]
+    return y.reshape(*x.shape[:-1], -1)
+
+
+def _project(x: Array, linears: Sequence[Linear], fused: bool) -> Sequence[Array]:
+    """Applies linear layers to one input. If `fused`, that is one product in each pass, and no sum of their gradients."""
+    if not fused:
+        return [linear(x) for linear in linears]
+    return jax.lax.split(_fused_product(x, linears), [linear.kernel.shape[1] for linear in linears], x.ndim - 1)
 
 
 def _residual_std(config: Config) -> float:
@@ -147,11 +152,11 @@ class Attention(nnx.Module):
             self.query_norm = RMSNorm(config.head_size, config.norm_eps)
             self.key_norm = RMSNorm(config.head_size, config.norm_eps)
 
-    def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend) -> Array:
+    def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend, fused: bool) -> Array:
         batch, length, _ = x_BxLxD.shape
         q_BxLxHxE, k_BxLxKxE, v_BxLxKxE = (
             y.reshape(batch, length, -1, self.config.head_size)
-            for y in project(x_BxLxD, self.query, self.key, self.value)
+            for y in _project(x_BxLxD, (self.query, self.key, self.value), fused)
         )
         if self.config.has_qk_norm:
             q_BxLxHxE, k_BxLxKxE = self.query_norm(q_BxLxHxE), self.key_norm(k_BxLxKxE)
@@ -168,8 +173,9 @@ class GeluMLP(nnx.Module):
         self.up = Linear(config.width, config.ff_width, config, config.init_std, rngs)
         self.down = Linear(config.ff_width, config.width, config, _residual_std(config), rngs)
 
-    def __call__(self, x_BxLxD: Array) -> Array:
-        return self.down(jax.nn.gelu(self.up(x_BxLxD), approximate=True))
+    def __call__(self, x_BxLxD: Array, fused: bool) -> Array:
+        (up,) = _project(x_BxLxD, (self.up,), fused)
+        return self.down(jax.nn.gelu(up, approximate=True))
 
 
 class SwiGLU(nnx.Module):
@@ -180,8 +186,8 @@ class SwiGLU(nnx.Module):
         self.up = Linear(config.width, config.ff_width, config, config.init_std, rngs)
         self.down = Linear(config.ff_width, config.width, config, _residual_std(config), rngs)
 
-    def __call__(self, x_BxLxD: Array) -> Array:
-        gate, up = project(x_BxLxD, self.gate, self.up)
+    def __call__(self, x_BxLxD: Array, fused: bool) -> Array:
+        gate, up = _project(x_BxLxD, (self.gate, self.up), fused)
         return self.down(jax.nn.silu(gate) * up)
 
 
@@ -194,6 +200,6 @@ class Layer(nnx.Module):
         self.mlp_norm = make_norm(config)
         self.mlp = GeluMLP(config, rngs) if isinstance(config, GPTConfig) else SwiGLU(config, rngs)
 
-    def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend) -> Array:
-        x_BxLxD = x_BxLxD + self.attention(self.attention_norm(x_BxLxD), rotary, attend)
-        return x_BxLxD + self.mlp(self.mlp_norm(x_BxLxD))
+    def __call__(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend, fused: bool) -> Array:
+        x_BxLxD = x_BxLxD + self.attention(self.attention_norm(x_BxLxD), rotary, attend, fused)
+        return x_BxLxD + self.mlp(self.mlp_norm(x_BxLxD), fused)

@@ -27,7 +27,7 @@ _TABLE: dict[str, Config] = {
     # with inputs of at most 4096 tokens that window hides nothing, so the shorter max_length here makes
     # the two models equal.
     "llama1p8b": _large_llama(
-        max_length=4096, n_layers=24, width=2560, n_heads=32, n_kv_heads=8, ff_width=6912
+        max_length=4096, n_layers=24, width=2560, n_heads=32, n_kv_heads=8, ff_width=6912, remat=True
     ),
     # Llama-3 style, 134.1 M and 551.3 M parameters: shapes are our choice (see `preset`).
     "llama134m": _large_llama(

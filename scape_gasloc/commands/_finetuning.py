@@ -24,9 +24,10 @@ from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.report.progress import announce_if_slow
 from scape_gasloc.train import _autoconfig, preflight
 from scape_gasloc.train._hardware import Device
-from scape_gasloc.train._memory import _on_cpu
+from scape_gasloc.train._memory import _on_cpu, fits_with_checkpoint
 
 _MACHINE = "this model, text and machine"
+_KEEP_ACTIVATIONS = {"model.remat": False}
 
 
 def _print_on_rank_zero(text: str) -> None:
@@ -85,6 +86,9 @@ def fit_to_devices(now: Resolution, gpu: Device | None = None) -> Resolution:
     if now.preset != "finetune":
         if not preflight.missing_data(config) and preflight.has_chats(config):
             now = now.set({"data.mask_documents": True}, "derived", "chats, which never attend to each other")
+        if "model.remat" not in now.given and config.model.build().remat and not _on_cpu(gpu):
+            fits = from_first(lambda: json.dumps(fits_with_checkpoint(update(config, _KEEP_ACTIVATIONS), gpu)))
+            now = now.derive(_KEEP_ACTIVATIONS if json.loads(fits) else {}, "a card that has room for all activations")
         may_widen = source and config.model.dtype is None and config.model.build().dtype != "float32"
         widens = may_widen and _on_cpu(gpu) and trained.is_hf(source)
         return now.set({"model.dtype": "float32"} if widens else {}, "derived", "a CPU")
