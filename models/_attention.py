@@ -4,7 +4,6 @@ Axes are named as in _layers.py.
 """
 
 import functools
-from collections.abc import Callable
 from typing import Literal
 
 import jax
@@ -13,10 +12,9 @@ from jax import Array
 
 from pallas_kernels._dispatch import capability
 from scape_gasloc.models._config import Config
+from scape_gasloc.models._layers import Attend, float32_product
 from scape_gasloc.models._partitioning import Partitioning
 
-# (queries BxLxHxE, keys BxLxKxE, values BxLxKxE) -> BxLxHxE
-Attend = Callable[[Array, Array, Array], Array]
 # Far beyond the scores of any model, and small enough that the rounding of a multiple cannot overflow an exponential.
 _PENALTY = 2.0**22
 
@@ -45,17 +43,44 @@ def causal_attention(
 
 
 def _attend(config: Config, q: Array, k: Array, v: Array, documents_BxL: Array | None = None) -> Array:
-    window = config.window_in(q.shape[1])
-    attend = functools.partial(
-        jax.nn.dot_product_attention,
+    length, window = q.shape[1], config.window_in(q.shape[1])
+    if attention_implementation(config) == "xla":
+        return _attend_by_xla(q, k, v, _visible(length, window, documents_BxL))
+    if documents_BxL is not None:
+        q, k, v = _separate_documents(q, k, v, documents_BxL)
+    y_BxLxHxE = jax.nn.dot_product_attention(
+        q,
+        k,
+        v,
         scale=config.head_size**-0.5,
         is_causal=True,
         local_window_size=None if window is None else (window - 1, 0),
-        implementation=attention_implementation(config),
+        implementation="cudnn",
     )
+    return y_BxLxHxE[..., : config.head_size]
+
+
+def _visible(length: int, window: int | None, documents_BxL: Array | None) -> Array:
+    """Returns which keys each query attends to, as (B or 1, L, L)."""
+    visible_1xLxL = jnp.tri(length, dtype=bool)[None]
+    if window is not None:
+        visible_1xLxL &= ~jnp.tri(length, k=-window, dtype=bool)[None]
     if documents_BxL is None:
-        return attend(q, k, v)
-    return attend(*_separate_documents(q, k, v, documents_BxL))[..., : config.head_size]
+        return visible_1xLxL
+    return visible_1xLxL & (documents_BxL[:, :, None] == documents_BxL[:, None, :])
+
+
+def _attend_by_xla(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, visible_BxLxL: Array) -> Array:
+    """Computes attention with the queries of a group as the Q rows of one matrix.
+
+    `jax.nn.dot_product_attention` transposes the scores of grouped heads, which takes a third of a step on a CPU.
+    """
+    (batch, length, heads, size), kv_heads = q_BxLxHxE.shape, k_BxLxKxE.shape[2]
+    q_BxKxQxE = q_BxLxHxE.swapaxes(1, 2).reshape(batch, kv_heads, -1, size)
+    scores_BxKxQxL = float32_product(q_BxKxQxE, k_BxLxKxE.transpose(0, 2, 3, 1)) * size**-0.5
+    bias_Bx1xQxL = jnp.tile(jnp.where(visible_BxLxL, 0.0, -jnp.inf), (1, heads // kv_heads, 1))[:, None]
+    weights_BxKxQxL = jax.nn.softmax(scores_BxKxQxL + bias_Bx1xQxL).astype(v_BxLxKxE.dtype)
+    return (weights_BxKxQxL @ v_BxLxKxE.swapaxes(1, 2)).reshape(batch, heads, length, size).swapaxes(1, 2)
 
 
 def _separate_documents(q: Array, k: Array, v: Array, documents_BxL: Array) -> tuple[Array, Array, Array]:

@@ -11,7 +11,7 @@ from jax import Array
 
 from scape_gasloc.models._attention import causal_attention
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig
-from scape_gasloc.models._layers import Embedding, Layer, make_norm, rotary_at
+from scape_gasloc.models._layers import Embedding, Layer, float32_product, make_norm, rotary_at
 from scape_gasloc.models._partitioning import Partitioning, remat_gathered
 
 
@@ -100,13 +100,9 @@ class Decoder(nnx.Module):
 
 
 def head_product(x_BxLxD: Array, kernel_DxV: Array) -> Array:
-    """Multiplies operands in the kernel's dtype, with float32 accumulation and results."""
-    # Without the named algorithm the backward pass would multiply its float32 cotangent with a bfloat16 kernel, which
-    # falls off the fast path of tensor cores.
-    algorithm = jax.lax.DotAlgorithmPreset.BF16_BF16_F32 if kernel_DxV.dtype == jnp.bfloat16 else None
+    """Returns float32 logits, from operands in the kernel's dtype."""
     x_NxD = x_BxLxD.reshape(-1, x_BxLxD.shape[-1]).astype(kernel_DxV.dtype)
-    y_NxV = jnp.dot(x_NxD, kernel_DxV, precision=algorithm, preferred_element_type=jnp.float32)
-    return y_NxV.reshape(*x_BxLxD.shape[:-1], -1)
+    return float32_product(x_NxD, kernel_DxV).reshape(*x_BxLxD.shape[:-1], -1)
 
 
 def _validate_tokens(config: Config, tokens_BxL: Array) -> int:

@@ -6,7 +6,7 @@ a head, N flattened batch and length, V vocabulary.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import jax
 import jax.numpy as jnp
@@ -14,10 +14,19 @@ import numpy as np
 from flax import nnx
 from jax import Array
 
-from scape_gasloc.models._attention import Attend
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig, RopeScaling
 
 Rotary = tuple[Array, Array]
+# (queries BxLxHxE, keys BxLxKxE, values BxLxKxE) -> BxLxHxE
+Attend = Callable[[Array, Array, Array], Array]
+
+
+def float32_product(a: Array, b: Array) -> Array:
+    """Multiplies matrices of the compute dtype, and keeps the float32 sums."""
+    # Without the named algorithm the backward pass would multiply its float32 cotangent with a bfloat16 operand, which
+    # falls off the fast path of tensor cores.
+    algorithm = jax.lax.DotAlgorithmPreset.BF16_BF16_F32 if b.dtype == jnp.bfloat16 else None
+    return jnp.matmul(a, b, precision=algorithm, preferred_element_type=jnp.float32)
 
 
 def _normalize(x: Array, scale: Array, eps: float) -> Array:
