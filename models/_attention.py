@@ -10,11 +10,13 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
+from _scape_common.mesh.shared_map import is_batched
 from pallas_kernels._dispatch import capability
 from scape_gasloc.models._config import Config
 from scape_gasloc.models._layers import Attend, float32_product
 from scape_gasloc.models._partitioning import Partitioning
 
+_WIDEST_HEAD = 128  # that cuDNN trains on every card
 # Far beyond the scores of any model, and small enough that the rounding of a multiple cannot overflow an exponential.
 _PENALTY = 2.0**22
 
@@ -29,7 +31,7 @@ def attention_implementation(config: Config) -> Literal["xla", "cudnn"]:
 
 def fits_cudnn(config: Config) -> bool:
     """Returns whether cuDNN's flash attention (Ampere or newer) supports the model: bfloat16, head size 8, 16, .. 128."""
-    return config.dtype == "bfloat16" and config.head_size % 8 == 0 and config.head_size <= 128
+    return config.dtype == "bfloat16" and config.head_size % 8 == 0 and config.head_size <= _WIDEST_HEAD
 
 
 def causal_attention(
@@ -42,19 +44,30 @@ def causal_attention(
     return lambda q, k, v: attend(q, k, v, *masks)
 
 
+def needs_mask(config: Config, length: int) -> bool:
+    """Returns whether cuDNN needs a mask of L x L entries to separate documents, since the heads cannot be widened."""
+    return config.head_size + _document_entries(length) > _WIDEST_HEAD
+
+
 def _attend(config: Config, q: Array, k: Array, v: Array, documents_BxL: Array | None = None) -> Array:
-    length, window = q.shape[1], config.window_in(q.shape[1])
-    if attention_implementation(config) == "xla":
+    length, window, mask = q.shape[1], config.window_in(q.shape[1]), None
+    is_masked = documents_BxL is not None and needs_mask(config, length)
+    # cuDNN takes no mask of an odd length in training, and under a vmap only one for each head, which saves little memory.
+    avoids_cudnn = config.attention is None and is_masked and (length % 2 or is_batched())
+    if avoids_cudnn or attention_implementation(config) == "xla":
         return _attend_by_xla(q, k, v, _visible(length, window, documents_BxL))
-    if documents_BxL is not None:
-        q, k, v = _separate_documents(q, k, v, documents_BxL)
+    if is_masked:  # The mask has the window too, since not every version of cuDNN takes both.
+        mask = jnp.repeat(_visible(length, window, documents_BxL)[:, None], q.shape[2] if is_batched() else 1, axis=1)
+    elif documents_BxL is not None:
+        q, k, v = separate_documents(q, k, v, documents_BxL)
     y_BxLxHxE = jax.nn.dot_product_attention(
         q,
         k,
         v,
+        mask=mask,
         scale=config.head_size**-0.5,
         is_causal=True,
-        local_window_size=None if window is None else (window - 1, 0),
+        local_window_size=None if window is None or is_masked else (window - 1, 0),
         implementation="cudnn",
     )
     return y_BxLxHxE[..., : config.head_size]
@@ -83,10 +96,19 @@ def _attend_by_xla(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, visible
     return (weights_BxKxQxL @ v_BxLxKxE.swapaxes(1, 2)).reshape(batch, heads, length, size).swapaxes(1, 2)
 
 
-def _separate_documents(q: Array, k: Array, v: Array, documents_BxL: Array) -> tuple[Array, Array, Array]:
-    """Widens the heads by entries that lower the scores of earlier documents' keys, and add exactly 0 to the others."""
+def _document_entries(length: int) -> int:
+    """Returns the bits that number the documents of a row, rounded up to cuDNN's multiple of 8."""
+    return -(-length.bit_length() // 8) * 8
+
+
+def separate_documents(q: Array, k: Array, v: Array, documents_BxL: Array) -> tuple[Array, Array, Array]:
+    """Widens the heads by entries with which plain causal attention stays within documents.
+
+    An earlier document has a smaller number, so it lacks a bit that the query's has. Each bit gets an entry, which is 1 in
+    a query that has it, and a large negative number in a key that lacks it. Within a document all these products are 0.
+    """
     number_BxL = jnp.cumsum(jnp.diff(documents_BxL, axis=1, prepend=documents_BxL[:, :1]) != 0, axis=1)
-    count = -(-(q.shape[1] - 1).bit_length() // 8) * 8
+    count = _document_entries(q.shape[1])
     bits_BxLx1xE = number_BxL[..., None, None] >> jnp.arange(count)[None, None, None] & 1
 
     def widen(x: Array, entries: Array) -> Array:

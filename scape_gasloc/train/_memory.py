@@ -19,6 +19,7 @@ from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._config import division_of
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._resolution import as_flags
+from scape_gasloc.models._attention import needs_mask
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._gpu_memory import device_bytes, usable_bytes, usable_share
 from scape_gasloc.train._hardware import Device
@@ -214,10 +215,9 @@ def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
     model = config.model.build()
     if model.attention is not None:
         return model.attention == "cudnn"
-    if not on_gpu:
-        return False
-    refused = config.data.mask_documents and (config.data.length % 2 or config.mesh.together)
-    return models.fits_cudnn(model) and not refused and jax.default_backend() != "tpu"
+    is_masked = config.data.mask_documents and needs_mask(model, config.data.length)
+    refused = is_masked and (config.data.length % 2 or config.mesh.together)
+    return on_gpu and models.fits_cudnn(model) and not refused and jax.default_backend() != "tpu"
 
 
 def _has_fused_update(config: Config) -> bool:

@@ -77,7 +77,7 @@ def text(jobs: Results) -> str:
     """Returns the tables that have rows, the kernels' verdict, and what failed."""
     tables = {title: list(rows(jobs)) for title, rows in TABLES.items()}
     parts = [table(title, list(rows[0]), [list(x.values()) for x in rows]) for title, rows in tables.items() if rows]
-    others = [line(name, found) for name, found in jobs.items() if name == "kernels" or "error" in found]
+    others = [line(name, found) for name, found in jobs.items() if "checks" in found or "error" in found]
     return "\n".join([*parts, "", *others])
 
 

@@ -36,12 +36,10 @@ UNUSABLE = 3
 def describe_device() -> Row:
     """Describes the device, which may be a CPU."""
     device = jax.devices()[0]
-    stats = device.memory_stats() or {}
     return {
         "platform": device.platform,
         "device": device.device_kind,
         "compute_capability": str(getattr(device, "compute_capability", "")),
-        "jax_memory_limit_gib": round(stats.get("bytes_limit", 0) / 2**30, 1),
         "devices": jax.device_count(),
     }
 

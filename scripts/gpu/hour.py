@@ -6,6 +6,7 @@
 The jobs have these names, and run in this order:
 
     kernels          compares every GPU kernel with plain JAX.
+    model            compares the gradients of packed documents in bfloat16 with those of plain float32.
     speed-CONFIG     tokens per second of the trainer, as one worker of that configuration.
     torch-CONFIG     the same for compiled PyTorch, if --torch-python has it.
     update-METHOD    the time of an update of llama500m, as one of eight workers.
@@ -102,10 +103,11 @@ def _train_job(name: str, kind: str, config: str, changes: plan.Settings, platfo
 
 
 def timed_jobs(settings: Settings, platform: str) -> Iterator[Job]:
-    """Yields the jobs that need the card alone, and the two that run while these compile."""
+    """Yields the jobs that need the card alone, and those that run while these compile."""
     small = plan.SIZES["cpu"] if platform == "cpu" else None
     flags = ["--quick", "--ops", "select_rows", "apply_pass"] if small else ["--seconds", _KERNELS_SECS]
     yield _job("kernels", "_untimed_job", "kernels", *flags)
+    yield _job("model", "_untimed_job", "model")
     yield _job("text", "_untimed_job", "text", settings.text.absolute(), plan.SIZES[platform].vocab_size, _TEXT_MB[platform])
     find_torch = "import importlib.util as u, sys; sys.exit(not u.find_spec('torch'))"
     has_torch = subprocess.run([settings.torch_python, "-c", find_torch]).returncode == 0

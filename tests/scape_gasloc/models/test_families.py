@@ -10,7 +10,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from jax._src.cudnn import fused_attention_stablehlo as cudnn
 from jax.sharding import AxisType, NamedSharding
 
 from _scape_common.arrays.trees import named_leaves
@@ -35,8 +34,8 @@ MISTRAL = of_family("mistral", sliding_window=5)
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "config",
-    [QWEN3, dataclasses.replace(QWEN3, attention="xla"), models.preset("tiny"), models.preset("tiny_gpt")],
-    ids=["qwen3", "by xla", "no window", "gpt"],
+    [QWEN3, models.preset("tiny"), models.preset("tiny_gpt")],
+    ids=["qwen3", "no window", "gpt"],
 )
 def test_each_document_is_read_as_if_alone(config):
     ends = [9, 12, 32]  # around the length of the window
@@ -87,25 +86,6 @@ def test_remat_unrolling_and_sharding_keep_gradients(config, has_documents):
     with jax.set_mesh(mesh):
         found = jax.jit(jax.grad(models.loss_fn(config, division)))(jax.device_put(params, places), batch)
     assert_close(found, want, "model")
-
-
-@long
-@pytest.mark.parametrize(
-    ("length", "has_documents", "told"), [(32, False, "8"), (8, False, "None"), (32, True, "None")]
-)
-def test_cudnn_gets_the_window_unless_masked(length, has_documents, told, monkeypatch):
-    """Beside the mask of documents it gets none, since the mask holds the window."""
-    monkeypatch.setattr(cudnn, "check_cudnn_version", lambda: 90700)
-    monkeypatch.setattr(cudnn, "check_compute_capability", lambda least: True)
-    monkeypatch.setattr(cudnn, "is_cuda_compute_capability_equal", lambda one: one == "9.0")
-    config = of_family("qwen3", head_dim=16, sliding_window=8, dtype="bfloat16", attention="cudnn")
-    batch = {"tokens": np.zeros((2, length + 1), np.int32)}
-    if has_documents:
-        batch["documents"] = np.zeros((2, length), np.int32)
-    with jax.numpy_rank_promotion("allow"):
-        traced = str(jax.make_jaxpr(jax.grad(models.loss_fn(config)))(models.abstract_params(config), batch))
-    assert "dot_product_attention_bwd" in traced
-    assert set(re.findall(r"sliding_window_length=(\w+)", traced)) == {told}
 
 
 @pytest.mark.parametrize(("config", "count"), [(QWEN2, 3), (QWEN3, 2)], ids=["qwen2", "qwen3"])

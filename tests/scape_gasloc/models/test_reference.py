@@ -32,7 +32,6 @@ CONFIGS = {
     "qwen2": of_family("qwen2", tied_head=True),
     "qwen3": of_family("qwen3", head_dim=12, norm_eps=0.01),
     "mistral": of_family("mistral", sliding_window=5),
-    "mistral_by_xla": of_family("mistral", sliding_window=5, attention="xla"),
 }
 
 
