@@ -50,27 +50,36 @@ def needs_mask(config: Config, length: int) -> bool:
 
 
 def _attend(config: Config, q: Array, k: Array, v: Array, documents_BxL: Array | None = None) -> Array:
-    length, window, mask = q.shape[1], config.window_in(q.shape[1]), None
-    is_masked = documents_BxL is not None and needs_mask(config, length)
-    # cuDNN takes no mask of an odd length in training, and under a vmap only one for each head, which saves little memory.
-    avoids_cudnn = config.attention is None and is_masked and (length % 2 or is_batched())
-    if avoids_cudnn or attention_implementation(config) == "xla":
+    length, window = q.shape[1], config.window_in(q.shape[1])
+    # Under a vmap cuDNN takes a mask only for each head, which saves little memory.
+    avoids_cudnn = documents_BxL is not None and needs_mask(config, length) and is_batched()
+    if attention_implementation(config) == "xla" or (avoids_cudnn and config.attention is None):
         return _attend_by_xla(q, k, v, _visible(length, window, documents_BxL))
-    if is_masked:  # The mask has the window too, since not every version of cuDNN takes both.
-        mask = jnp.repeat(_visible(length, window, documents_BxL)[:, None], q.shape[2] if is_batched() else 1, axis=1)
+    # JAX trains cuDNN only at even lengths. No token sees a further one at the end.
+    even = jax.tree.map(lambda x: jnp.concatenate([x, x[:, : length % 2]], axis=1), (q, k, v, documents_BxL))
+    return _attend_by_cudnn(config, window, *even)[:, :length, :, : config.head_size]
+
+
+def _attend_by_cudnn(
+    config: Config, window: int | None, q: Array, k: Array, v: Array, documents_BxL: Array | None
+) -> Array:
+    mask = None
+    if documents_BxL is not None and needs_mask(config, q.shape[1]):
+        # The mask takes over the window, since not every version of cuDNN takes both.
+        mask, window = _visible(q.shape[1], window, documents_BxL)[:, None], None
+        mask = jnp.repeat(mask, q.shape[2] if is_batched() else 1, axis=1)
     elif documents_BxL is not None:
         q, k, v = separate_documents(q, k, v, documents_BxL)
-    y_BxLxHxE = jax.nn.dot_product_attention(
+    return jax.nn.dot_product_attention(
         q,
         k,
         v,
         mask=mask,
         scale=config.head_size**-0.5,
         is_causal=True,
-        local_window_size=None if window is None or is_masked else (window - 1, 0),
+        local_window_size=None if window is None else (window - 1, 0),
         implementation="cudnn",
     )
-    return y_BxLxHxE[..., : config.head_size]
 
 
 def _visible(length: int, window: int | None, documents_BxL: Array | None) -> Array:
@@ -98,7 +107,7 @@ def _attend_by_xla(q_BxLxHxE: Array, k_BxLxKxE: Array, v_BxLxKxE: Array, visible
 
 def _document_entries(length: int) -> int:
     """Returns the bits that number the documents of a row, rounded up to cuDNN's multiple of 8."""
-    return -(-length.bit_length() // 8) * 8
+    return -(-(length - 1).bit_length() // 8) * 8
 
 
 def separate_documents(q: Array, k: Array, v: Array, documents_BxL: Array) -> tuple[Array, Array, Array]:

@@ -52,7 +52,9 @@ class Decoder(nnx.Module):
         config, length = self.config, _validate_tokens(self.config, tokens_BxL)
         x_BxLxD = self.embed(tokens_BxL, config.dtype)
         rotary, attend = None, causal_attention(config, documents_BxL, self.division)
-        positions_BxL = jnp.arange(length)[None] if documents_BxL is None else document_positions(documents_BxL)
+        positions_BxL = (
+            jnp.arange(length)[None] if documents_BxL is None else document_positions(documents_BxL)
+        )
         if isinstance(config, LlamaConfig):
             rotary = rotary_at(config, positions_BxL)
         elif documents_BxL is None:
@@ -62,7 +64,9 @@ class Decoder(nnx.Module):
 
         graphdef, stacked = nnx.split(self.layers)
         # Columns that are sharded would have to be exchanged to stand side by side.
-        fused = self.division is None or not (self.division.mesh_axis("heads") or self.division.mesh_axis("ff"))
+        fused = self.division is None or not (
+            self.division.mesh_axis("heads") or self.division.mesh_axis("ff")
+        )
 
         def run(x: Array, one_layer: nnx.State) -> tuple[Array, None]:
             if self.division is not None:

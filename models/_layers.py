@@ -139,7 +139,9 @@ def _project(x: Array, linears: Sequence[Linear], fused: bool) -> Sequence[Array
     """Applies linear layers to one input. If `fused`, that is one product in each pass, and no sum of their gradients."""
     if not fused:
         return [linear(x) for linear in linears]
-    return jax.lax.split(_fused_product(x, linears), [linear.kernel.shape[1] for linear in linears], x.ndim - 1)
+    return jax.lax.split(
+        _fused_product(x, linears), [linear.kernel.shape[1] for linear in linears], x.ndim - 1
+    )
 
 
 def _residual_std(config: Config) -> float:

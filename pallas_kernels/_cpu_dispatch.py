@@ -22,7 +22,11 @@ def run_on_own_device(kernel: Callable[..., Any], plain: Callable[..., Any], *ar
     Both return an array, or a tuple of them. Only the one that is taken is traced in full. XLA cannot divide a kernel over
     devices, so plain JAX runs where it would have to. Workers that share devices get the kernel, each on its own.
     """
-    forms = {"kernel": _with_flat_outputs(kernel), "plain": _with_flat_outputs(plain), "is_placed": is_shared()}
+    forms = {
+        "kernel": _with_flat_outputs(kernel),
+        "plain": _with_flat_outputs(plain),
+        "is_placed": is_shared(),
+    }
     results = on_own_device(lambda *x: _kernel_p.bind(*equally_varying(x), **forms))(*args)
     return results[0] if len(results) == 1 else tuple(results)
 

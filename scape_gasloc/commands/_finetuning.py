@@ -87,8 +87,12 @@ def fit_to_devices(now: Resolution, gpu: Device | None = None) -> Resolution:
         if not preflight.missing_data(config) and preflight.has_chats(config):
             now = now.set({"data.mask_documents": True}, "derived", "chats, which never attend to each other")
         if "model.remat" not in now.given and config.model.build().remat and not _on_cpu(gpu):
-            fits = from_first(lambda: json.dumps(fits_with_checkpoint(update(config, _KEEP_ACTIVATIONS), gpu)))
-            now = now.derive(_KEEP_ACTIVATIONS if json.loads(fits) else {}, "a card that has room for all activations")
+            fits = from_first(
+                lambda: json.dumps(fits_with_checkpoint(update(config, _KEEP_ACTIVATIONS), gpu))
+            )
+            now = now.derive(
+                _KEEP_ACTIVATIONS if json.loads(fits) else {}, "a card that has room for all activations"
+            )
         may_widen = source and config.model.dtype is None and config.model.build().dtype != "float32"
         widens = may_widen and _on_cpu(gpu) and trained.is_hf(source)
         return now.set({"model.dtype": "float32"} if widens else {}, "derived", "a CPU")

@@ -199,7 +199,9 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
         saved = itemsize * width + (0 if on_gpu else (fused + 4 * _F32 * scores) / model.n_layers)
     elif not on_gpu:
         saved = fused + 4 * _F32 * scores
-    elif model.layers_unrolled == model.n_layers:  # Without a loop it keeps less, and the scores at most twice.
+    elif (
+        model.layers_unrolled == model.n_layers
+    ):  # Without a loop it keeps less, and the scores at most twice.
         saved = itemsize * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
         saved += 2 * _F32 * scores
     else:
@@ -216,7 +218,7 @@ def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
     if model.attention is not None:
         return model.attention == "cudnn"
     is_masked = config.data.mask_documents and needs_mask(model, config.data.length)
-    refused = is_masked and (config.data.length % 2 or config.mesh.together)
+    refused = is_masked and config.mesh.together
     return on_gpu and models.fits_cudnn(model) and not refused and jax.default_backend() != "tpu"
 
 

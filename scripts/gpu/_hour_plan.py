@@ -113,7 +113,9 @@ def trials(size: Size, methods: Collection[str], runs: Mapping[str, Any]) -> Ite
         # The workers of a dense method compute what one does.
         return Trial(dataclasses.replace(size, rate=rate), method, 1 if method in DENSE else WORKERS)
 
-    searches = {method: [at(method, factor) for factor in (1, 0.5, 2)] for method in DENSE if method in methods}
+    searches = {
+        method: [at(method, factor) for factor in (1, 0.5, 2)] for method in DENSE if method in methods
+    }
     for search in searches.values():
         yield from search
     for method in (x for x in methods if x not in DENSE):
@@ -131,7 +133,11 @@ def speed_settings(name: str, small: Size | None) -> Settings:
         "data.source": "stdlib", "data.global_batch": rows * accumulate, "data.accumulate": accumulate,
         "mesh.data": 1, "mesh.worker": 1, "log.every": 1, "eval.every": 0,
     }  # fmt: skip
-    settings |= {"optimizer.density_warmup_fraction": 0.0} if config.outer.name == "none" else {"outer.local_steps": 4}
+    settings |= (
+        {"optimizer.density_warmup_fraction": 0.0}
+        if config.outer.name == "none"
+        else {"outer.local_steps": 4}
+    )
     if small:
         settings |= small.shape() | ({} if start == "gpt345m" else {"model.n_kv_heads": 1})
     return settings

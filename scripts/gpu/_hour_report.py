@@ -41,14 +41,23 @@ def update_rows(jobs: Results) -> Iterator[Row]:
     base = _figure(jobs, "update-adamw", "ms")
     for method in METHODS:
         if ms := _figure(jobs, f"update-{method}", "ms"):
-            yield {"method": method, "ms": f"{ms:.2f}", "over clipped AdamW": f"{ms / base:.2f}" if base else ""}
+            yield {
+                "method": method,
+                "ms": f"{ms:.2f}",
+                "over clipped AdamW": f"{ms / base:.2f}" if base else "",
+            }
 
 
 def pair_rows(jobs: Results) -> Iterator[Row]:
     for method in METHODS:
         pair, solo = (_figure(jobs, f"{x}-{method}", "loss") for x in ("pair", "solo"))
         if pair and solo:
-            yield {"method": method, "two processes": f"{pair:.4f}", "one process": f"{solo:.4f}", "difference": f"{pair - solo:+.4f}"}
+            yield {
+                "method": method,
+                "two processes": f"{pair:.4f}",
+                "one process": f"{solo:.4f}",
+                "difference": f"{pair - solo:+.4f}",
+            }
 
 
 def loss_rows(jobs: Results) -> Iterator[Row]:
@@ -76,7 +85,11 @@ TABLES = {
 def text(jobs: Results) -> str:
     """Returns the tables that have rows, the kernels' verdict, and what failed."""
     tables = {title: list(rows(jobs)) for title, rows in TABLES.items()}
-    parts = [table(title, list(rows[0]), [list(x.values()) for x in rows]) for title, rows in tables.items() if rows]
+    parts = [
+        table(title, list(rows[0]), [list(x.values()) for x in rows])
+        for title, rows in tables.items()
+        if rows
+    ]
     others = [line(name, found) for name, found in jobs.items() if "checks" in found or "error" in found]
     return "\n".join([*parts, "", *others])
 

@@ -48,13 +48,19 @@ class Block(nn.Module):
             a, b = x.float().chunk(2, -1)
             return x if self.is_gpt else torch.cat([a * cos - b * sin, b * cos + a * sin], -1).type_as(x)
 
-        q, k, v = self.qkv(self.attention_norm(x.float())).unflatten(2, (-1, self.head_dim)).split(self.heads, 2)
+        q, k, v = (
+            self.qkv(self.attention_norm(x.float())).unflatten(2, (-1, self.head_dim)).split(self.heads, 2)
+        )
         q, k, v = (y.transpose(1, 2) for y in (rotate(q), rotate(k), v))
-        y = functional.scaled_dot_product_attention(q, k, v, is_causal=True, enable_gqa=len(set(self.heads)) > 1)
+        y = functional.scaled_dot_product_attention(
+            q, k, v, is_causal=True, enable_gqa=len(set(self.heads)) > 1
+        )
         x = x + self.out(y.transpose(1, 2).flatten(2))
         y = self.up(self.mlp_norm(x.float()))
         gate, up = y.chunk(2, -1)
-        return x + self.down(functional.gelu(y, approximate="tanh") if self.is_gpt else functional.silu(gate) * up)
+        return x + self.down(
+            functional.gelu(y, approximate="tanh") if self.is_gpt else functional.silu(gate) * up
+        )
 
 
 class Decoder(nn.Module):
@@ -67,7 +73,9 @@ class Decoder(nn.Module):
         self.embedding, self.norm, self.blocks = table(vocab_size), make_norm(model), nn.ModuleList()
         self.head = self.embedding if model.family == "gpt" or model.tied_head else table(vocab_size)
         self.positions = table(length) if model.family == "gpt" else None
-        frequencies = getattr(model, "rope_theta", 1.0) ** (-torch.arange(0, model.head_dim, 2) / model.head_dim)
+        frequencies = getattr(model, "rope_theta", 1.0) ** (
+            -torch.arange(0, model.head_dim, 2) / model.head_dim
+        )
         angles = torch.arange(length)[:, None, None] * frequencies
         self.rotary = angles.cos(), angles.sin()
         self.add_block()
@@ -97,7 +105,10 @@ class Decoder(nn.Module):
 def main(model: SimpleNamespace, rows: int, length: int, micro_batches: int) -> None:
     began, device = time.monotonic(), torch.device("cuda" if torch.cuda.is_available() else "cpu")
     with device:
-        decoder, batch = Decoder(model, length), torch.randint(model.vocab_size, (micro_batches, rows, length + 1))
+        decoder, batch = (
+            Decoder(model, length),
+            torch.randint(model.vocab_size, (micro_batches, rows, length + 1)),
+        )
     decoder(batch[0]).backward()
     torch.cuda.empty_cache()
     start_secs = time.monotonic() - began

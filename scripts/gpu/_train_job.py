@@ -1,6 +1,6 @@
 """Runs the trainer as a job of scripts/gpu/hour.py, and reports its loss or its speed.
 
-    python -m scripts.gpu._train_job {speed,loss,pair} FOLDER ARGUMENTS OF TRAIN...
+python -m scripts.gpu._train_job {speed,loss,pair} FOLDER ARGUMENTS OF TRAIN...
 """
 
 import os
@@ -35,7 +35,9 @@ def measure_speed(folder: Path, arguments: list[str]) -> None:
             for thread in threading.enumerate():
                 if thread.name == "compile-ahead":
                     thread.join()
-            watcher = threading.Thread(target=_report_speed, args=(folder, time.monotonic() - began), daemon=True)
+            watcher = threading.Thread(
+                target=_report_speed, args=(folder, time.monotonic() - began), daemon=True
+            )
             wait_for_card()
             watcher.start()
 
@@ -68,7 +70,9 @@ def train_in_pair(arguments: list[str]) -> int:
 
 def summarize(folder: Path) -> Result:
     run = read_run(folder)
-    curve = {line["step"]: round(line["validation_loss"], 4) for line in run.records if "validation_loss" in line}
+    curve = {
+        line["step"]: round(line["validation_loss"], 4) for line in run.records if "validation_loss" in line
+    }
     kept = {name: run.summary[name] for name in ("parameters", "skipped", "bytes_sent_total", "secs")}
     return {"loss": round(run.summary["validation_loss"], 4), **kept, "curve": curve}
 

@@ -1,8 +1,8 @@
 """Checks the kernels or the model, or prepares the text, as a job of scripts/gpu/hour.py.
 
-    python -m scripts.gpu._untimed_job kernels FLAGS OF check.py...
-    python -m scripts.gpu._untimed_job model
-    python -m scripts.gpu._untimed_job text FOLDER VOCAB_SIZE MEGABYTES
+python -m scripts.gpu._untimed_job kernels FLAGS OF check.py...
+python -m scripts.gpu._untimed_job model
+python -m scripts.gpu._untimed_job text FOLDER VOCAB_SIZE MEGABYTES
 """
 
 import collections
@@ -36,7 +36,7 @@ def check_kernels(*flags: str) -> Result:
 
 def check_model() -> Result:
     """Compares the gradients of packed documents on the tuned path with those of plain float32, for three head sizes."""
-    rng, errors, length = np.random.default_rng(0), {}, 64 if jax.default_backend() == "cpu" else 1024
+    rng, errors, length = np.random.default_rng(0), {}, 63 if jax.default_backend() == "cpu" else 1023
     documents = np.cumsum(rng.random((2, length)) < [[0.5], [0.01]], axis=1, dtype=np.int32)
     batch = {"tokens": rng.integers(257, size=(2, length + 1), dtype=np.int32), "documents": documents}
     for size in (64, 96, 128):
@@ -46,7 +46,9 @@ def check_model() -> Result:
         with jax.default_matmul_precision("highest"):
             wanted = jax.jit(jax.grad(models.loss_fn(plain)))(params, batch)
         found = jax.jit(jax.grad(models.loss_fn(tuned)))(params, batch)
-        errors[size] = round(float(optax.tree.norm(optax.tree.sub(found, wanted)) / optax.tree.norm(wanted)), 4)
+        errors[size] = round(
+            float(optax.tree.norm(optax.tree.sub(found, wanted)) / optax.tree.norm(wanted)), 4
+        )
     is_right = all(error < _MOST_ERROR for error in errors.values())
     return {"checks": errors} | ({} if is_right else {"error": f"the gradients are off by {errors}"})
 
@@ -54,12 +56,27 @@ def check_model() -> Result:
 def prepare_text(folder: str, vocab_size: str, megabytes: str) -> Result:
     """Trains a tokenizer on the Python sources in a folder, and writes their tokens to ./text."""
     flags = ["--source", folder, "--files", "*.py", "--tokenizer", f"train:{vocab_size}", "--out", "text"]
-    flags += ["--max-text-mb", megabytes, "--train-text-mb", "20", "--max-document-mb", "0.25", "--encoding", "utf-8"]
-    subprocess.run([sys.executable, "-m", "scape_gasloc", "prepare", *flags, "--validation-fraction", "0.05"], check=True)
+    flags += [
+        "--max-text-mb",
+        megabytes,
+        "--train-text-mb",
+        "20",
+        "--max-document-mb",
+        "0.25",
+        "--encoding",
+        "utf-8",
+    ]
+    subprocess.run(
+        [sys.executable, "-m", "scape_gasloc", "prepare", *flags, "--validation-fraction", "0.05"], check=True
+    )
     parts = json.loads(Path("text/manifest.json").read_text())["parts"]
     return {"tokens": parts["train"]["tokens"], "parts": parts}
 
 
 if __name__ == "__main__":
-    jobs: dict[str, Callable[..., Result]] = {"kernels": check_kernels, "model": check_model, "text": prepare_text}
+    jobs: dict[str, Callable[..., Result]] = {
+        "kernels": check_kernels,
+        "model": check_model,
+        "text": prepare_text,
+    }
     report(jobs[sys.argv[1]](*sys.argv[2:]))

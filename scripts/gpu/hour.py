@@ -89,7 +89,9 @@ def find_device() -> dict[str, Any]:
         no_cuda = 'This machine has a GPU, but JAX lacks CUDA: pip install -c constraints.txt ".[cuda]".'
         raise ValueError(f"{idle_gpus() or no_cuda} JAX_PLATFORMS=cpu runs in small on the CPU.")
     if device["platform"] != "cpu" and float(device["compute_capability"] or 0) < MIN_CAPABILITY:
-        raise ValueError(f"the GPU must have compute capability {MIN_CAPABILITY} for bfloat16, got {device['device']}.")
+        raise ValueError(
+            f"the GPU must have compute capability {MIN_CAPABILITY} for bfloat16, got {device['device']}."
+        )
     return device
 
 
@@ -98,7 +100,10 @@ def _job(name: str, module: str, *arguments: Any, python: str = sys.executable) 
 
 
 def _train_job(name: str, kind: str, config: str, changes: plan.Settings, platform: str) -> Job:
-    changes = changes | {"mesh.platform": platform, "model.dtype": "float32" if platform == "cpu" else "bfloat16"}
+    changes = changes | {
+        "mesh.platform": platform,
+        "model.dtype": "float32" if platform == "cpu" else "bfloat16",
+    }
     return _job(name, "_train_job", kind, name, "--config", config, *as_flags(changes).split())
 
 
@@ -108,7 +113,14 @@ def timed_jobs(settings: Settings, platform: str) -> Iterator[Job]:
     flags = ["--quick", "--ops", "select_rows", "apply_pass"] if small else ["--seconds", _KERNELS_SECS]
     yield _job("kernels", "_untimed_job", "kernels", *flags)
     yield _job("model", "_untimed_job", "model")
-    yield _job("text", "_untimed_job", "text", settings.text.absolute(), plan.SIZES[platform].vocab_size, _TEXT_MB[platform])
+    yield _job(
+        "text",
+        "_untimed_job",
+        "text",
+        settings.text.absolute(),
+        plan.SIZES[platform].vocab_size,
+        _TEXT_MB[platform],
+    )
     find_torch = "import importlib.util as u, sys; sys.exit(not u.find_spec('torch'))"
     has_torch = subprocess.run([settings.torch_python, "-c", find_torch]).returncode == 0
     for name, (start, special) in plan.SPEED_RUNS.items():
@@ -142,7 +154,11 @@ def spend(settings: Settings, platform: str, result: dict[str, Any], until: floa
         done.pop("text", None)
 
     def run(jobs: Iterator[Job], about: dict[str, Any]) -> bool:
-        due = [x for x in jobs if x.name not in done and (methods if x.name == "text" else x.name in about or is_chosen(x.name))]
+        due = [
+            x
+            for x in jobs
+            if x.name not in done and (methods if x.name == "text" else x.name in about or is_chosen(x.name))
+        ]
         for job, found in run_jobs(due, work, (os.process_cpu_count() or 1) + 2, until):
             done[job.name] = about.get(job.name, {}) | found
             save(settings.out / "gpu_hour.json", result, indent=1)

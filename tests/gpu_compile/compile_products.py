@@ -49,17 +49,29 @@ def main(*names):
     mesh = jax.sharding.Mesh(np.array(deviceless.devices(1)), ("data",))
     for name in names:
         config = settings.preset(name)
-        rows, length = config.data.global_batch // (config.mesh.workers * config.data.accumulate), config.data.length
-        model = dataclasses.replace(config.model.build(), attention="cudnn", remat=False)  # as on a card of 80 GB
+        rows, length = (
+            config.data.global_batch // (config.mesh.workers * config.data.accumulate),
+            config.data.length,
+        )
+        model = dataclasses.replace(
+            config.model.build(), attention="cudnn", remat=False
+        )  # as on a card of 80 GB
         params = models.abstract_params(model)
-        leaves, treedef = jax.tree.flatten((params, {"tokens": jax.ShapeDtypeStruct((rows, length + 1), np.int32)}))
+        leaves, treedef = jax.tree.flatten(
+            (params, {"tokens": jax.ShapeDtypeStruct((rows, length + 1), np.int32)})
+        )
         step = jax.jit(jax.value_and_grad(models.loss_fn(model)))
-        compiled = deviceless.compile_on(mesh, step, *treedef.unflatten(deviceless.replicated(mesh, leaves)), spills=True)
+        compiled = deviceless.compile_on(
+            mesh, step, *treedef.unflatten(deviceless.replicated(mesh, leaves)), spills=True
+        )
         executed, products, attentions = multiplications(compiled.as_text())
         weights = sum(x.size for path, x in named_leaves(params["layers"]) if path.endswith("kernel"))
         needed = 3 * rows * length * (weights + model.vocab_size * model.width)
         counts = {"products": products, "attentions": attentions, "layers": model.n_layers}
-        print(json.dumps({"model": name, "executed over needed": round(executed / needed, 4), **counts}), flush=True)
+        print(
+            json.dumps({"model": name, "executed over needed": round(executed / needed, 4), **counts}),
+            flush=True,
+        )
 
 
 if __name__ == "__main__":

@@ -30,16 +30,27 @@ def test_a_timed_worker_has_the_model_and_micro_batch_of_its_configuration(name)
     one = update(whole, speed_settings(name, None))
     rows = [x.data.global_batch // (x.mesh.workers * x.data.accumulate) for x in (whole, one)]
     assert rows[0] == rows[1] and one.mesh.workers == 1 and one.data.accumulate <= whole.data.accumulate
-    assert (one.model, one.data.length, one.optimizer.name) == (whole.model, whole.data.length, whole.optimizer.name)
+    assert (one.model, one.data.length, one.optimizer.name) == (
+        whole.model,
+        whole.data.length,
+        whole.optimizer.name,
+    )
 
 
 def test_each_method_gets_the_best_rate_of_its_dense_twin():
     size, runs = SIZES["gpu"], {}
     best = {"adamw": 4 * size.rate, "adams": size.rate}
-    while due := [x for x in trials(size, ["adamw", "adams", "scape", "compress"], runs) if x.name not in runs]:
+    while due := [
+        x for x in trials(size, ["adamw", "adams", "scape", "compress"], runs) if x.name not in runs
+    ]:
         for trial in due:
             loss = 1 + abs(math.log2(trial.size.rate / best[trial.method])) if trial.method in best else 1.25
-            runs[trial.name] = {"method": trial.method, "rate": trial.size.rate, "loss": loss, "bytes_sent_total": 1}
+            runs[trial.name] = {
+                "method": trial.method,
+                "rate": trial.size.rate,
+                "loss": loss,
+                "bytes_sent_total": 1,
+            }
     assert len(runs) == 5 + 3 + 2
     text = " ".join(_hour_report.text(runs).split())
     assert "scape 0.002 1.250 +0.250 to adams" in text and "compress 0.008 1.250 +0.250 to adamw" in text
@@ -88,11 +99,17 @@ def test_it_measures_every_kind_in_small_and_goes_on_where_it_was(tmp_path):
         assert ended.returncode == 0, ended.stdout + ended.stderr
         return ended.stdout
 
-    assert measure("speed-llama500m", "speed-gasloc134m", "update-adamw", "update-scape").count(" left: ") == 4
-    assert "left: speed" not in measure("speed-llama500m", "kernels", "*-scape", "loss-adams-*", "loss-scape-0.008")
+    assert (
+        measure("speed-llama500m", "speed-gasloc134m", "update-adamw", "update-scape").count(" left: ") == 4
+    )
+    assert "left: speed" not in measure(
+        "speed-llama500m", "kernels", "*-scape", "loss-adams-*", "loss-scape-0.008"
+    )
     jobs = json.loads((tmp_path / "gpu_hour.json").read_text())["jobs"]
     assert jobs["kernels"]["checks"]["pallas equal"] == 2 and jobs["speed-gasloc134m"]["tokens_per_sec"] > 0
     assert jobs["pair-scape"]["loss"] == pytest.approx(jobs["solo-scape"]["loss"], abs=0.02)
     tables = [list(rows(jobs)) for rows in _hour_report.TABLES.values()]
     assert [len(rows) for rows in tables] == [2, 2, 1, 2] and (tmp_path / "gpu_hour.png").exists()
-    assert float(tables[-1][-1]["validation loss"]) < math.log(320) - 1 and not list(tmp_path.rglob("checkpoints"))
+    assert float(tables[-1][-1]["validation loss"]) < math.log(320) - 1 and not list(
+        tmp_path.rglob("checkpoints")
+    )

@@ -72,7 +72,9 @@ def exchange(
         return send([], jnp.zeros(0))[0], uncompressed.zeros()
 
     send_all = functools.partial(send, *uncompressed)
-    (means, words), averaged = send_all() if is_first is True else lax.cond(is_first, send_all, send_blocks_alone)
+    (means, words), averaged = (
+        send_all() if is_first is True else lax.cond(is_first, send_all, send_blocks_alone)
+    )
     words = jnp.roll(lax.bitcast_convert_type(words, jnp.uint32), rotation, axis=0)
     by_shard = jax.vmap(lambda x: unpack_offsets(x, sum(map(len, selected)), length))(words)
     by_leaf = split(by_shard, [len(x) for x in selected], axis=1)

@@ -196,7 +196,9 @@ def _scatter(_: Windows, leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array,
     return _Leaf(h, g, tau, offsets)
 
 
-def _replace(windows: Windows, leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array, offsets: jax.Array) -> _Leaf:
+def _replace(
+    windows: Windows, leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array, offsets: jax.Array
+) -> _Leaf:
     """Computes `_scatter` elementwise, which XLA fuses into the step's last pass if no loop lies between them."""
     is_sent = windows.spread(at) == jnp.arange(windows.size)
     pairs = (leaf.h, windows.spread(m)), (leaf.g, windows.spread(u)), (leaf.tau, _SENT)

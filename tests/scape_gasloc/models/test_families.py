@@ -4,7 +4,6 @@ Catches a bias or a norm that one path leaves out, a window that is off by one, 
 """
 
 import dataclasses
-import re
 
 import jax
 import jax.numpy as jnp
