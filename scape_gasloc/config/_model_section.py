@@ -52,7 +52,8 @@ class ModelConfig(Settings):
     attention: Literal["xla", "cudnn"] | None = None
     """Implementation of attention. None chooses by device."""
     remat: bool | None = None
-    """Recompute activations in the backward pass instead of keeping them."""
+    """Recompute activations in the backward pass instead of keeping them. A preset that does so by default stops where
+    the card has room."""
     loss_chunk: int | None = None
     """Compute the loss in chunks of this many positions, which bounds the memory of the logits."""
     family: Literal["llama", "mistral", "qwen2", "qwen3"] | None = None
