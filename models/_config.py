@@ -78,7 +78,7 @@ class DecoderConfig:
         or raises), or None: cuDNN on a GPU where dtype and head size allow it, and XLA elsewhere.
       remat: recompute each layer's inner activations in the backward pass instead of keeping them.
       scan_unroll: layers per iteration of the scan; n_layers removes the loop, for faster steps and a slower
-        compile. None removes it where that pays. Layers whose parameters are sharded always run one by one.
+        compile. None removes it where that pays. With FSDP the layers always run one by one.
       loss_chunk: number of positions whose logits are in memory at a time in the loss; None: all.
     """
 

@@ -74,12 +74,13 @@ class Decoder(nnx.Module):
             return nnx.merge(graphdef, one_layer)(x, rotary, attend, fused), None
 
         # Only a loop keeps XLA from gathering the sharded weights of many layers at once.
-        unroll = config.layers_unrolled if self.division is None else 1
+        gathers = self.division is not None and self.division.mesh_axis("batch") is not None
+        unroll = 1 if gathers else config.layers_unrolled
         if config.remat:
             # Inside a loop XLA cannot undo the recomputation by common-subexpression elimination; in
             # unrolled code it can.
             run = jax.checkpoint(run, prevent_cse=unroll > 1)
-        elif self.division is not None:
+        elif gathers:
             run = jax.checkpoint(run, prevent_cse=False, policy=remat_gathered)
         if unroll < config.n_layers:
             x_BxLxD, _ = jax.lax.scan(run, x_BxLxD, stacked, unroll=unroll)

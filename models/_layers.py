@@ -32,7 +32,7 @@ def float32_product(a: Array, b: Array) -> Array:
 def _normalize(x: Array, scale: Array, eps: float) -> Array:
     """Scales float32 vectors along the last axis to a root mean square of 1, and then by `scale`."""
     mean_square = jnp.mean(jnp.square(x), axis=-1, keepdims=True)
-    return x * jax.lax.rsqrt(mean_square + eps) * jnp.broadcast_to(scale, x.shape)
+    return x * jax.lax.rsqrt(mean_square + eps) * scale[(None,) * (x.ndim - 1)]
 
 
 class LayerNorm(nnx.Module):
@@ -46,7 +46,7 @@ class LayerNorm(nnx.Module):
     def __call__(self, x: Array) -> Array:
         y = x.astype(jnp.float32)
         y = _normalize(y - jnp.mean(y, axis=-1, keepdims=True), self.scale[...], self.eps)
-        return (y + jnp.broadcast_to(self.bias[...], y.shape)).astype(x.dtype)
+        return (y + self.bias[...][(None,) * (x.ndim - 1)]).astype(x.dtype)
 
 
 class RMSNorm(nnx.Module):

@@ -100,7 +100,7 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
     outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
     # XLA keeps the zeros that a loop's sums begin with, one array of each shape, for the optimizer's skipped steps.
     accumulates, zeros = config.data.accumulate > 1, 0
-    if on_gpu and optimizer.name != "scape" and (accumulates or model.layers_unrolled == 1):
+    if on_gpu and optimizer.name != "scape" and not _is_unrolled(config):
         zeros = _F32 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
     return MemoryEstimate(
         # With optimizer.sharded the masters in float32 are part of the state.
@@ -112,6 +112,11 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
         activations_bytes=_activations_bytes(config, on_gpu),
         outer_bytes=parameters * outer,
     )
+
+
+def _is_unrolled(config: Config) -> bool:
+    model = config.model.build()
+    return model.layers_unrolled == model.n_layers and config.mesh.fsdp == 1
 
 
 def _local_size(config: Config) -> int:
@@ -161,20 +166,21 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
     logits = tokens * chunk / length * model.vocab_size / mesh.tensor
 
     backward = tokens * backward_per_token + itemsize * one_layer
-    if (
-        chunk < length or not on_gpu
-    ):  # logits, their gradient and the vocabulary's ids; a chunk's gradient of the head
-        loss = 3 * _F32 * logits + ((_F32 + _BF16) * table if on_gpu else 0)
-    else:  # logits in float32, and their gradient, which several devices hold in both dtypes
-        loss = logits * (_F32 + itemsize)
-        if itemsize == _BF16:
-            loss += (_F32 * logits if mesh.devices > 1 else 0) + _BF16 * table
-        backward += itemsize * logits
+    if not on_gpu:  # logits, their gradient and the vocabulary's ids
+        loss = 3 * _F32 * logits
+    else:  # logits in float32, their gradient, and the head's weights as they are multiplied
+        loss = logits * (_F32 + itemsize) + itemsize * table
+        backward += itemsize * logits if chunk == length else 0
     saved = tokens * model.n_layers * saved_per_token
     if mesh.fsdp > 1:  # one layer at a time is gathered, and embedding and head, each with its gradient
         saved += (one_layer + table * (1 if model.tied_head else 2)) * (itemsize + _F32)
-    elif model.dtype == "bfloat16" and not model.remat and not config.optimizer.sharded:
-        saved += _BF16 * weights  # as the forward pass rounded them
+    elif model.dtype == "bfloat16" and not model.remat:
+        saved += _BF16 * weights  # as the forward pass cast and concatenated them
+    if on_gpu and _is_unrolled(config):
+        # The layers' gradients take the place of their activations. XLA reuses about half as much in a round, and beside
+        # master weights.
+        reused = weights * (_BF16 if config.outer.name != "none" or config.optimizer.sharded else _F32)
+        return int(max(saved + max(loss, backward) - reused, backward))
     if on_gpu and mesh.fsdp == 1 and (not model.remat or (config.data.accumulate > 1 and chunk == length)):
         loss -= _F32 * weights  # Here XLA makes room for the layers' gradients only after the loss.
     return int(saved + max(loss, backward if on_gpu else 0))
@@ -191,7 +197,7 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
     queries, keys = heads * model.head_size, model.kv_heads * model.head_size / tensor
     normed, is_grouped = queries + keys if model.has_qk_norm else 0, keys < queries
     scores = 0 if _has_attention_kernel(config, on_gpu) else heads * config.data.length
-    # `fused` is the bytes of a layer that is recomputed, or that the CPU's kernels compute.
+    # `fused` is the bytes of a layer that is recomputed, or that a CPU computes.
     # `10 * width` below assumes that the heads together are as wide as the model. This adds what wider heads need.
     beyond_width = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
     fused = itemsize * (10 * width + (6 if model.family == "gpt" else 4) * ff + beyond_width + normed)
@@ -199,10 +205,8 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
         saved = itemsize * width + (0 if on_gpu else (fused + 4 * _F32 * scores) / model.n_layers)
     elif not on_gpu:
         saved = fused + 4 * _F32 * scores
-    elif (
-        model.layers_unrolled == model.n_layers
-    ):  # Without a loop it keeps less, and the scores at most twice.
-        saved = itemsize * (3 * ff + 4 * width + 3 * queries + 2 * keys + normed)
+    elif _is_unrolled(config):  # Without a loop it keeps less, and the scores at most twice.
+        saved = itemsize * (3 * ff + 5 * width + 3 * queries + 2 * keys + normed)
         saved += 2 * _F32 * scores
     else:
         # A loop stacks all that JAX's derivatives ask for: six values around the activation, three in float32 of each norm,
