@@ -10,6 +10,7 @@ from _scape_common.mesh.axis import equally_varying
 from scape_gasloc.models._decoder import Decoder, head_product
 from scape_gasloc.models._targets import IGNORED, in_vocab, invalid_targets, target_weights, widen_ids
 
+_Triple = tuple[Array, Array, Array]
 _ALIGNMENT = 64  # columns. Tensor cores run at full speed only on rows that begin at a multiple of 128 bytes.
 
 
@@ -71,7 +72,7 @@ def _chunked_loss(kernel_DxV: Array, x: Array, targets: Array, weight: Array) ->
     """Sums the weighted losses over the leading axis of chunks, with the logits of one in memory."""
     aligned = _aligned(kernel_DxV, x.dtype)
 
-    def chunk_loss(arrays: tuple[Array, Array, Array]) -> Array:
+    def chunk_loss(arrays: _Triple) -> Array:
         return _summed_loss(kernel_DxV.shape[1], head_product(arrays[0], aligned), *arrays[1:])
 
     return jnp.sum(jax.lax.map(chunk_loss, (x, targets, weight)))
@@ -87,7 +88,7 @@ def _chunked_loss_jvp(primals: tuple[Array, ...], tangents: tuple[Array, ...]) -
     vocab_size, aligned = kernel_DxV.shape[1], _aligned(kernel_DxV, x.dtype)
     loss_and_grads = jax.value_and_grad(functools.partial(_summed_loss, vocab_size), argnums=(0, 2))
 
-    def add_chunk(d_kernel: Array, arrays: tuple[Array, Array, Array]) -> tuple[Array, tuple[Array, ...]]:
+    def add_chunk(d_kernel: Array, arrays: _Triple) -> tuple[Array, _Triple]:
         x_BxLxD = arrays[0]
         loss, (d_logits, d_weight) = loss_and_grads(head_product(x_BxLxD, aligned), *arrays[1:])
         x_NxD, d_NxV = jax.lax.collapse(x_BxLxD, 0, 2), jax.lax.collapse(d_logits, 0, 2).astype(x.dtype)

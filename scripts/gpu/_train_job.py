@@ -28,9 +28,9 @@ def measure_speed(folder: Path, arguments: list[str]) -> None:
     """Trains until enough steps are logged, and takes the card between the compilation and the first step."""
     began, watcher = time.monotonic(), None
 
-    def after_event(event: str, _: float, fun_name: str = "", **__: Any) -> None:
+    def after_event(event: str, duration_secs: float, **about: str | int) -> None:
         nonlocal watcher
-        is_step = event.endswith("backend_compile_duration") and fun_name in _PROGRAMS
+        is_step = event.endswith("backend_compile_duration") and about["fun_name"] in _PROGRAMS
         if is_step and watcher is None and threading.current_thread() is threading.main_thread():
             for thread in threading.enumerate():
                 if thread.name == "compile-ahead":

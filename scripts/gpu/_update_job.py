@@ -12,7 +12,6 @@ import json
 import statistics
 import sys
 import time
-from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
@@ -34,7 +33,7 @@ _IN_A_ROW = 16  # `compress` refreshes its bases in each of the first 16 steps, 
 _hide = (
     lax.optimization_barrier
 )  # or XLA would fuse across a collective, and drop what is not sent to this worker
-_WITH_ITSELF: dict[str, Callable[..., Any]] = {
+_WITH_ITSELF: dict[str, Any] = {
     "axis_size": lambda _: WORKERS,
     "check_local": lambda *_: None,
     "worker_index": lambda _: _hide(jnp.zeros((), jnp.int32)),
