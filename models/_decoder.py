@@ -92,13 +92,13 @@ class Decoder(nnx.Module):
                 x_BxLxD, _ = traced_once(x_BxLxD, weights)
         return self.final_norm(x_BxLxD)
 
-    def head_kernel(self) -> Array:
+    def _head_kernel(self) -> Array:
         """Returns the head's float32 weights as (D, V)."""
         return self.embed.embedding[...].T if self.config.tied_head else self.head.kernel[...]
 
     def logits(self, x_BxLxD: Array) -> Array:
         """Applies the head to `features`."""
-        return head_product(x_BxLxD, self.head_kernel().astype(self.config.dtype))
+        return head_product(x_BxLxD, self._head_kernel().astype(self.config.dtype))
 
     def __call__(self, tokens_BxL: Array) -> Array:
         return self.logits(self.features(tokens_BxL))

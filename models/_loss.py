@@ -45,7 +45,7 @@ def loss_sums(
     tokens_BxL1 = jnp.where(in_vocab(tokens_BxL1, vocab_size), tokens_BxL1, 0)
     targets_BxL = tokens_BxL1[:, 1:]
     x_BxLxD = model.features(tokens_BxL1[:, :-1], documents_BxL)
-    kernel_DxV, chunk = model.head_kernel(), model.config.loss_chunk
+    kernel_DxV, chunk = model._head_kernel(), model.config.loss_chunk
     if chunk is None or chunk >= targets_BxL.shape[1]:
         logits_BxLxV = head_product(x_BxLxD, _aligned(kernel_DxV, x_BxLxD.dtype))
         return _summed_loss(vocab_size, logits_BxLxV, targets_BxL, weight_BxL), total

@@ -130,7 +130,7 @@ def timed_jobs(settings: Settings, platform: str) -> Iterator[Job]:
             config = update(preset(start), changes)
             data, model = config.data, json.dumps(config.model.build().to_dict())
             batch = data.global_batch // data.accumulate, data.length, data.accumulate
-            yield _job(f"torch-{name}", "_torch_job", model, *batch, python=settings.torch_python)
+            yield _job(f"torch-{name}", "torch_job", model, *batch, python=settings.torch_python)
     shape = json.dumps(small.shape() | {"model.n_kv_heads": 1} if small else {})
     for method, changes in plan.METHODS.items():
         if not {"outer.name", "optimizer.overlap"} & changes.keys():  # which have the update of another
@@ -153,12 +153,12 @@ def spend(settings: Settings, platform: str, result: dict[str, Any], until: floa
     if not (work / "text").exists():
         done.pop("text", None)
 
+    def is_wanted(name: str) -> bool:
+        # `methods` has chosen the losses at every rate, and these need the text.
+        return bool(methods) if name == "text" or name.startswith("loss-") else is_chosen(name)
+
     def run(jobs: Iterator[Job], about: dict[str, Any]) -> bool:
-        due = [
-            x
-            for x in jobs
-            if x.name not in done and (methods if x.name == "text" else x.name in about or is_chosen(x.name))
-        ]
+        due = [x for x in jobs if x.name not in done and is_wanted(x.name)]
         for job, found in run_jobs(due, work, (os.process_cpu_count() or 1) + 2, until):
             done[job.name] = about.get(job.name, {}) | found
             save(settings.out / "gpu_hour.json", result, indent=1)

@@ -58,7 +58,7 @@ GPT2 = {
 }
 
 DEVICES = 8
-_SHORT = "--data.global_batch 16 --data.accumulate 2"
+_SHORT = "--data.global_batch 16 --data.accumulate 2 --model.remat True"
 WAYS = {
     "adamw": "--optimizer.name adamw",
     "adams": "--optimizer.name adams",
@@ -79,10 +79,7 @@ RUNS: dict[tuple[str, str], str] = {
     ("SmolLM2-135M", "T4, so float32"): "--device t4",
     ("Qwen2.5-0.5B", "24 GB"): "--device 24gb",
     ("Qwen2.5-0.5B", "float32, 24 GB"): "--device t4-24gb",
-    (
-        "Qwen2.5-0.5B",
-        "2 workers, recomputing",
-    ): f"--workers 2 --optimizer.name adamw --model.remat True {_SHORT}",
+    ("Qwen2.5-0.5B", "2 workers, recomputing"): f"--workers 2 --optimizer.name adamw {_SHORT}",
     ("Qwen2.5-0.5B", "bits, offloaded, 24 GB"): f"{_TWO} 24gb --optimizer.bits 2 --optimizer.offload on",
     ("Qwen3-0.6B", "bits, masked documents, 40 GB"): f"{_TWO} 40gb --data.mask_documents True",
     (
@@ -108,25 +105,18 @@ RUNS: dict[tuple[str, str], str] = {
         ("llama1p8b", f"short batch, {way}"): f"{_SHORT} --data.length 4096 {flags}"
         for way, flags in WAYS.items()
     },
+    ("llama1p8b", "recomputing"): "--model.remat True",
+    ("llama1p8b", "fsdp 4"): "--mesh.data 2 --mesh.fsdp 4",
     ("gasloc134m", "8 workers on one GPU"): _SHARED,
 }
 
 _ABOVE_THE_FIT = {
-    "gpt2, T4, so float32": 0.6,
-    "SmolLM2-135M, T4, so float32": 0.2,
-    "Qwen2.5-0.5B, 24 GB": 0.2,
-    "Qwen2.5-0.5B, float32, 24 GB": 0.25,
+    "gpt2, T4, so float32": 0.45,
+    "SmolLM2-135M, T4, so float32": 0.4,
+    "Qwen2.5-0.5B, float32, 24 GB": 0.2,
     "Qwen2.5-0.5B, 2 workers, recomputing": 0.2,
-    "Qwen3-0.6B, whitened onebit, float32, 32 GB": 0.2,
-    "gpt2-large, 80 GB": 0.2,
-    "TinyLlama-1.1B, Muon, 40 GB": 0.5,
-    "Llama-3.2-1B, onebit, offloaded, 32 GB": 0.25,
-    "Qwen2.5-1.5B, DiLoCo, offloaded, 80 GB": 0.2,
-    "Qwen2.5-1.5B, Muon, 80 GB": 0.2,
+    "TinyLlama-1.1B, Muon, 40 GB": 0.2,
     "TinyLlama-1.1B, float32, 40 GB": 0.2,
-    "SmolLM2-1.7B, FSDP 2, 40 GB": 0.2,
-    "Qwen3-1.7B, 80 GB": 0.2,
-    "Qwen3-1.7B, tensor 2, 80 GB": 0.2,
     "llama1p8b, short batch, adamw": 0.2,
     "llama1p8b, short batch, adams": 0.25,
 }

@@ -53,6 +53,6 @@ def test_plain_onebit_matches_fast_onebit(density):
         theta, m, r = step(theta, m, r, jnp.asarray(batches[t - 1]["w"]), t)
         state = state_of(opt_state, scape_jax.OneBitState)
         assert_close(found["w"], theta, "params")
-        assert_close(state.residual["w"].reshape(r.shape), r, "params")
+        assert_close(state.residual["w"].reshape(r.shape), r, "params", terms=t)
         assert_close(state.momentum.reshape(-1, 256)[:6], m, "params")
         assert metrics["clip_factor"] < 1

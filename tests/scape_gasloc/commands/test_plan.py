@@ -261,8 +261,10 @@ def test_train_takes_the_planned_run_with_the_flags_that_are_named(arguments, ad
     options, config, flags = plan._parse(arguments.split())
     assert plan.as_flags(flags) == added
     of_train = re.sub(r"--(workers|device) \S+", "", f"--config llama1p8b {arguments} {added}")
-    kernels = {"optimizer.implementation": "xla"} if options.device == "t4" else {}
-    assert config == settings.update(pretrain.parse(of_train.split())[0], kernels)
+    # What train picks when it sees the card.
+    picks = {"optimizer.implementation": "xla"} if options.device == "t4" else {}
+    picks |= {} if "--config" in arguments else {"model.remat": False}
+    assert config == settings.update(pretrain.parse(of_train.split())[0], picks)
 
 
 def test_device_is_found_by_name_or_memory():

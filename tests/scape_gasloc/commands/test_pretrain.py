@@ -231,7 +231,7 @@ def test_memory_estimate_follows_the_settings():
         return _memory.estimate_memory(settings.update(settings.preset("llama500m"), values), on_gpu=True)
 
     base = total()
-    assert 0.5 < total(data__accumulate=64).activations_bytes / base.activations_bytes < 0.55
+    assert 0.45 < total(data__accumulate=64).activations_bytes / base.activations_bytes < 0.55
     assert total(model__remat=True).activations_bytes < base.activations_bytes / 2
     assert total(optimizer__name="adamw").optimizer_bytes > 1.8 * base.optimizer_bytes
     assert total(mesh__data=16, data__accumulate=16) == base

@@ -269,13 +269,11 @@ def test_wrong_types_and_unknown_names_are_reported_together():
         (12, 128, {}, True),
         (30, 576, {}, True),
         (30, 256, {}, False),
-        (40, 576, {}, False),
+        (50, 576, {}, False),
         (30, 576, {"remat": True}, False),
-        (30, 576, {"dtype": "bfloat16"}, False),
+        (30, 576, {"scan_unroll": 1}, False),
     ],
 )
-def test_layers_are_unrolled_where_that_pays_on_a_cpu(layers, width, changes, is_unrolled):
+def test_layers_are_unrolled_where_that_pays(layers, width, changes, is_unrolled):
     model = settings.ModelConfig("tiny", n_layers=layers, width=width, **changes).build()
-    assert model.scan_unroll == (layers if is_unrolled else 1)
-    # A model from the Hub takes the preset demo, whose four layers an iteration doubled its activations.
-    assert settings.ModelConfig("demo", n_layers=30, dtype="bfloat16").build().scan_unroll == 1
+    assert model.layers_unrolled == (layers if is_unrolled else 1)

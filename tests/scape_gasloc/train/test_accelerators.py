@@ -14,7 +14,7 @@ from _scape_common.adapters.partition import partition_model
 from _scape_common.mesh.shared_map import loop_over_workers, shared_map
 from _scape_common.mesh.shared_mesh import shared_mesh
 from scape_gasloc import models
-from scape_gasloc.models import _layers
+from scape_gasloc.models import _attention
 from scape_gasloc.train._setup import batch_axes, make_step, mesh_of
 from scape_gasloc.train.rounds import sharding_of_batches
 from scape_gasloc.train.schedules import make_schedule
@@ -87,7 +87,7 @@ def test_a_tpu_gets_plain_xla(changes, monkeypatch):
 def test_document_masks_lower_for_a_shared_gpu(shape, together, attention, by_cudnn, monkeypatch):
     """Under a vmap cuDNN's attention raises for a mask that all heads share. Workers in turns must not lose it."""
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-    monkeypatch.setattr(_layers, "capability", lambda: 9.0)
+    monkeypatch.setattr(_attention, "capability", lambda: 9.0)
     monkeypatch.setattr(cudnn, "check_cudnn_version", lambda: 90700)
     monkeypatch.setattr(cudnn, "check_compute_capability", lambda least: True)
     monkeypatch.setattr(cudnn, "is_cuda_compute_capability_equal", lambda one: one == "9.0")

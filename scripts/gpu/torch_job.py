@@ -1,6 +1,6 @@
 """Times compiled PyTorch on one of our models, as a job of scripts/gpu/hour.py. It needs torch and nothing else.
 
-    python -m scripts.gpu._torch_job MODEL_AS_JSON ROWS LENGTH MICRO_BATCHES
+    python -m scripts.gpu.torch_job MODEL_AS_JSON ROWS LENGTH MICRO_BATCHES
 
 It gets what our models have: bfloat16 activations beside float32 weights, fused projections, cuDNN's attention where that
 runs, a padded vocabulary and no recomputation. Each block is compiled, as in torchtitan, and AdamW is fused.
