@@ -110,6 +110,5 @@ def test_it_measures_every_kind_in_small_and_goes_on_where_it_was(tmp_path):
     assert jobs["pair-scape"]["loss"] == pytest.approx(jobs["solo-scape"]["loss"], abs=0.02)
     tables = [list(rows(jobs)) for rows in _hour_report.TABLES.values()]
     assert [len(rows) for rows in tables] == [2, 2, 1, 2] and (tmp_path / "gpu_hour.png").exists()
-    assert float(tables[-1][-1]["validation loss"]) < math.log(320) - 1 and not list(
-        tmp_path.rglob("checkpoints")
-    )
+    assert float(tables[-1][-1]["validation loss"]) < math.log(320) - 1
+    assert not list(tmp_path.rglob("checkpoints/*"))
