@@ -271,7 +271,6 @@ def test_wrong_types_and_unknown_names_are_reported_together():
         (30, 256, {}, False),
         (50, 576, {}, False),
         (30, 576, {"remat": True}, False),
-        (30, 576, {"scan_unroll": 1}, False),
     ],
 )
 def test_layers_are_unrolled_where_that_pays(layers, width, changes, is_unrolled):

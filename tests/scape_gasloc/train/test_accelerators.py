@@ -91,7 +91,13 @@ def test_document_masks_lower_for_a_shared_gpu(shape, together, attention, by_cu
     monkeypatch.setattr(cudnn, "check_cudnn_version", lambda: 90700)
     monkeypatch.setattr(cudnn, "check_compute_capability", lambda least: True)
     monkeypatch.setattr(cudnn, "is_cuda_compute_capability_equal", lambda one: one == "9.0")
-    config = dataclasses.replace(models.preset("demo"), dtype="bfloat16", attention=attention, n_layers=1)
+    changes = {
+        "dtype": "bfloat16",
+        "attention": attention,
+        "n_layers": 1,
+        "head_dim": 128,
+    }  # which needs a mask
+    config = dataclasses.replace(models.preset("demo"), **changes)
     workers, own = shared_mesh(shape, jax.devices()[:1], together=together), PartitionSpec(tuple(shape))
     of_worker = loop_over_workers(
         lambda params, batch: jax.grad(models.loss_fn(config))(params, batch)["embed"]["embedding"][...]
