@@ -69,6 +69,7 @@ LATER = {
     "0f28764": ("compress-overlap", "signs-diloco", "delayed-gossip"),
     "07b54008": ("aged-scape", "decayed-sharded", "four-bit-gossip"),
     "57085153": ("compensated", "compensated-sharded", "replay", "slow-masks"),
+    "07ad5462": ("windows", "windows-sharded", "groups", "stacked-compress", "gpt"),
 }
 STORED = [(commit, name) for commit in LATER for name in LATER[commit]]
 OF_REMOVED_LAYOUTS = (
