@@ -24,7 +24,7 @@ PYTHON ?= python$(shell cat .python-version)
 NEWEST_PYTHON ?= $(firstword $(shell env -u PYENV_VERSION sh -c 'cd / && python3.15 -c "import sys; print(sys.executable)"' 2>/dev/null) $(PYTHON))
 
 .NOTPARALLEL:
-.PHONY: help demo dev test test-all test-weekly test-faults test-gpu-stub test-newest test-oldest test-libraries test-torch test-notebooks lint format docs sphinx ecosystem gpu-compile triton s3-server tunix \
+.PHONY: help demo dev test test-all test-weekly test-faults fuzz test-gpu-stub test-newest test-oldest test-libraries test-torch test-notebooks lint format docs sphinx ecosystem gpu-compile triton s3-server tunix \
 	example-tunix example-maxtext clean
 
 help:
@@ -33,6 +33,7 @@ help:
 	@echo "make test-all     run the long tests and the other environments too (JOBS='main oldest' for some)"
 	@echo "make test-weekly  run the soaks, and what depends on the outside world: the newest packages, hub models, Tunix"
 	@echo "make test-faults  plant each fault of tests/faults.toml in a copy, and say which test catches it (FAULTS='sharded-*')"
+	@echo "make fuzz         compare random converted losses with jax.value_and_grad (FUZZ='--count 20000')"
 	@echo "make test-gpu-stub  run compress and SCAPE on JAX's CUDA backend with a stub driver (no GPU needed)"
 	@echo "make test-newest  install without constraints.txt into a new environment, and train in one process and in two"
 	@echo "make test-oldest  train with JAX and the oldest optax alone, and run the contract tests with that optax"
@@ -101,6 +102,10 @@ test-weekly:
 	@$(MAKE) --keep-going job-weekly test-newest test-libraries
 job-weekly: dev ecosystem gpu-compile s3-server tunix
 	$(MAKE) test CHOICE='-m weekly' $(REPORT)
+
+# Random losses against jax.value_and_grad, at about a second each.
+fuzz: $(VENV)/.installed-test
+	$(PY) -m tests.fuzz.run $(FUZZ)
 
 test-faults: gpu-compile s3-server
 	set -f; $(PY) -m tests.faults $(FAULTS)

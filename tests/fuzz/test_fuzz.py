@@ -1,0 +1,13 @@
+"""A seeded minute of the fuzzer. `make fuzz` runs it for longer."""
+
+import pytest
+
+from tests.fuzz.programs import compose
+from tests.fuzz.run import try_seed
+
+
+@pytest.mark.parametrize("seed", range(36))
+def test_a_random_program_is_right_or_mixes_rows_and_is_refused(seed):
+    outcome = try_seed(seed)
+    allowed = ("right",) if outcome.is_independent else ("right", "refused")
+    assert outcome.verdict in allowed, f"{outcome.route}: {outcome.detail}\n{compose(seed).source}"
