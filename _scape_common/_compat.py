@@ -32,6 +32,15 @@ def warn(message: str) -> None:
     warnings.warn(message, stacklevel=depth + 1)
 
 
+def lower_primitives(closed: Any) -> Any:
+    """Returns a closed jaxpr in which the primitives of hijax are replaced by what they compute. JAX has no public way."""
+    if not closed.is_high:
+        return closed
+    from jax._src.interpreters.partial_eval import lower_jaxpr2
+
+    return lower_jaxpr2(closed)
+
+
 def discharge_references(closed: Any) -> tuple[Any, list[Any]]:
     """Returns a closed jaxpr without references, and those that it closes over and writes, whose new values it returns last.
 

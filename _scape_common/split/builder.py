@@ -16,7 +16,7 @@ from jax.extend import source_info_util
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
 from _scape_common.jaxpr_interpreter import all_equations, named_axes
-from _scape_common.split import row_rules
+from _scape_common.split import row_indices, row_rules
 from _scape_common.split.graph import (
     ORIGINAL,
     Apply,
@@ -24,27 +24,33 @@ from _scape_common.split.graph import (
     Bind,
     Form,
     Graph,
-    Kind,
     Layout,
     Op,
     Reduction,
     SplitError,
     Value,
+    is_float,
+    is_integer,
 )
+from _scape_common.split.primitives import RULES, Kind, Rule
 
 _CALLS = (
     "jit",
     "closed_call",
     "core_call",
+    "eval_jaxpr",
+    "composite",
+    "xla_metadata_call",
     "remat2",
     "custom_jvp_call",
     "custom_vjp_call",
     "custom_vmap_call",
 )
 # Only differentiation needs these, and the evaluator says itself what varies over the workers.
-_TYPE_CASTS = ("pvary", "preduced", "reduced_vary_cast_p", "vary_unreduced_cast_p")
+_TYPE_CASTS = ("pvary", "preduced", "reduced_vary_cast", "vary_unreduced_cast")
 # The parameters that hold sizes, which are extrapolated to a part, and those for scalars, which may not compare equal.
 _SIZES = ("shape", "new_sizes", "sizes", "slice_sizes", "start_indices", "limit_indices", "padding_config")
+_SIZES += ("feature_group_count", "batch_group_count")
 _SCALARS = ("update_jaxpr", "select_jaxpr", "scatter_jaxpr", "computation", "fill_value")
 OTHER_OPERATIONS = "runs other operations for another batch size, as a Python loop over the rows does"
 
@@ -104,6 +110,11 @@ class Builder:
         for eqn, other in zip(jaxpr.eqns, twin.eqns, strict=True):
             outputs = self._add_equation(eqn, other, read(eqn.invars, other.invars))
             values.update(zip(eqn.outvars, outputs, strict=True))
+            for x, y in zip(eqn.outvars, other.outvars, strict=False):
+                if 0 in getattr(x.aval, "shape", ()) and is_float(
+                    values[x]
+                ):  # as `jnp.pad` cuts from the first row
+                    values[x] = self._constant(x, y, np.zeros(x.aval.shape), np.zeros(y.aval.shape))
         return read(jaxpr.outvars, twin.outvars)
 
     def new_value(self, var: Any, twin: Any, **fields: Any) -> Value:
@@ -115,7 +126,7 @@ class Builder:
         axes = [i for i in range(len(shape)) if shape[i] != twin_shape[i]]
         if axes:
             value.axis, length = axes[0], shape[axes[0]]
-            if len(axes) > 1 or self.is_per_device:
+            if len(axes) > 1:
                 value.refusal = row_rules.PAIRS
             elif length * sizes.twin != twin_shape[axes[0]] * sizes.base or length * sizes.part % sizes.base:
                 value.refusal = (
@@ -167,10 +178,8 @@ class Builder:
             return value
         x, other = value.constant = np.asarray(x, var.aval.dtype), np.asarray(other, var.aval.dtype)
         if value.axis is not None:
-            is_arange = row_rules.is_integer(value) and np.array_equal(
-                x.ravel(), np.arange(x.shape[value.axis])
-            )
-            value.layout = row_rules.arange_layout(value) if is_arange else Layout(Fraction(1), ORIGINAL)
+            is_arange = is_integer(value) and np.array_equal(x.ravel(), np.arange(value.length))
+            value.layout = row_indices.arange_layout(value) if is_arange else Layout(Fraction(1), ORIGINAL)
         elif x.size == 1 and x != other and np.isfinite(x * other) and x * other:
             sizes = self.graph.sizes
             value.degree = round(math.log(abs(other.item() / x.item()), sizes.twin / sizes.base))
@@ -186,6 +195,10 @@ class Builder:
             return inputs
         if name in _CALLS:
             return self._inline(eqn, twin, inputs)
+        if name == "custom_linear_solve":  # Once it is differentiated, it only calls its solver.
+            counts, solvers = eqn.params["const_lengths"], [x.params["jaxprs"].solve for x in (eqn, twin)]
+            consts = inputs[counts.matvec + counts.vecmat :][: counts.solve]
+            return self.add_jaxpr(solvers[0], solvers[1], consts + inputs[sum(counts) :])
         if name in self._nested:
             return self._nested[name](self, eqn, twin, inputs)
         if name not in _TYPE_CASTS and named_axes(eqn):
@@ -214,24 +227,29 @@ class Builder:
             for x, y in zip(eqn.outvars, twin.outvars, strict=True)
         ]
         has_rows = takes_rows or any(x.has_rows for x in outputs)
+        rule = RULES.get(name, Rule())
         has_part_sizes = has_rows or (name == "pallas_call" and self.worker_sizes is None)
+        is_whole = has_rows and not takes_rows and not rule.fills
         is_kernel = has_part_sizes and bool(outputs) and not _has_same_params(eqn, twin)
         params = functools.partial(self._kernel_params if is_kernel else self._extrapolated_params, eqn, twin)
-        self.append(
-            Bind, eqn, outputs + self._effects(eqn, inputs), params, self._draws(name, inputs, outputs)
-        )
-        if any(map(row_rules.is_grouped, inputs)) and self.is_forward(eqn):
-            for out in (x for x in outputs if not row_rules.treats_groups_alike(name, eqn.params, inputs, x)):
-                out.refusal = row_rules.GROUPS
+        if is_whole:
+            params = functools.partial(self.graph.sizes.of_whole, eqn.params, twin.params)
+        draws = self._draws(inputs[0], outputs[0]) if rule.draws else None
+        self.append(Bind, eqn, outputs + self._effects(eqn, inputs), params, draws, is_whole)
         if not has_rows:
             return outputs
-        if self.is_per_device or any(x.is_per_device for x in inputs):
+        # A loop over the rows may compute on all of them, as long as no iteration differs in that.
+        is_invariant = self.worker_sizes is None and all(x.axis is not None for x in outputs)
+        if any(x.is_per_device for x in inputs) or (self.is_per_device and not is_invariant):
             return self._follow_per_device(eqn, inputs, outputs)
         for out in outputs:
             out.forms = row_rules.input_forms(name, eqn.params, inputs, is_kernel)
-        row_rules.follow_rows(name, eqn.params, inputs, outputs, self.graph.sizes, self.is_forward(eqn))
+            if name not in RULES:
+                out.refusal = f"gives rows to {name}, of which it is not known whether it keeps them apart"
+        if name in RULES:
+            row_rules.follow_rows(name, eqn.params, inputs, outputs, self.graph.sizes, self.is_forward(eqn))
         return [
-            x if x.has_rows else self.reduce(eqn, x, row_rules.REDUCTIONS.get(name), start) for x in outputs
+            x if x.has_rows or not takes_rows else self.reduce(eqn, x, rule.reduces, start) for x in outputs
         ]
 
     def _effects(self, eqn: JaxprEqn, inputs: list[Value]) -> list[Value]:
@@ -243,11 +261,11 @@ class Builder:
         self.graph.effects.append(self.derive(effect))
         return [effect]
 
-    def _draws(self, name: str, inputs: list[Value], outputs: list[Value]) -> str | None:
+    def _draws(self, key: Value, out: Value) -> str | None:
         """Says for what a primitive must draw anew from one key: each "part", each "micro-batch", or None."""
-        if name not in ("random_bits", "random_split") or inputs[0].axis is not None:
+        if key.axis is not None:
             return None
-        if outputs[0].axis is not None:
+        if out.axis is not None:
             return "part"
         # The body of a shard_map has said itself what differs between its devices.
         is_repeated = (
@@ -260,12 +278,13 @@ class Builder:
         name, first = eqn.primitive.name, inputs[0] if inputs else outputs[0]
         for out in outputs:
             out.is_per_device = True
-            if self.is_per_device and any(x.axis is not None for x in inputs):
-                out.refusal = "reads all rows inside a loop over the rows"
+            if self.is_per_device and any(x.axis is not None for x in (*inputs, out)):
+                out.is_cut = True
+                out.forms = dict.fromkeys(row_indices.local_positions(name, eqn.params, inputs), Form.LOCAL)
         if self.is_per_device:
             return outputs
-        if name in row_rules.REDUCTIONS and first.axis in eqn.params.get("axes", ()):
-            return [self.reduce(eqn, outputs[0], row_rules.REDUCTIONS[name])]
+        if first.axis in eqn.params.get("axes", ()) and (kind := RULES.get(name, Rule()).reduces):
+            return [self.reduce(eqn, outputs[0], kind)]
         for out in outputs:
             out.axis, out.layout = first.axis, first.layout
             if len(inputs) > 1 or out.aval.shape != first.aval.shape:

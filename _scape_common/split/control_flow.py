@@ -15,24 +15,23 @@ from _scape_common.split.graph import (
     Cond,
     Form,
     Graph,
-    Kind,
     Layout,
     Scan,
     SplitError,
     Value,
     While,
 )
+from _scape_common.split.primitives import Kind
+from _scape_common.split.row_indices import COPIES
 from _scape_common.split.shard_maps import add_collective, add_shard_map
 
-_SCANS_ROWS = "carries a state from row to row, as a recurrent network does if time is taken for the rows"
-_ACCUMULATING: dict[str, Kind] = {
+ACCUMULATING: dict[str, Kind] = {
     "add": "sum",
     "add_any": "sum",
     "scatter-add": "sum",
     "max": "max",
     "min": "min",
 }
-_COPIES = ("copy", "convert_element_type", "reshard", "sharding_constraint")
 
 
 def fill_graph(graph: Graph, base: Any, twin: Any, part_traces: Callable[[], Any]) -> Graph:
@@ -81,51 +80,29 @@ def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) 
     slices = [body.derive(x, **_slice_fields(x, over_rows)) for x in xs]
     results = body.add_jaxpr(eqn.params["jaxpr"], twin.params["jaxpr"], [*consts, *carries, *slices])
     in_body = graph.values[first_inner:]
-    kinds = [_carry_kind(x, y, in_body, results) for x, y in zip(carries, results, strict=False) if over_rows]
-    if any(map(row_rules.is_grouped, xs)) and builder.is_forward(eqn):
-        _check_chunks(in_body, carries, slices, results)
+    kinds = [_carry_kind(x, y, in_body, results) for x, y in zip(carries, results, strict=False)]
     outputs = []
     for carry, result in zip(carries, results, strict=False):
         carry.inputs.append(result)
         outputs.append(builder.derive(carry, layout=result.layout, degree=result.degree))
     for y, var in list(zip(results, eqn.outvars, strict=True))[num_carry:]:
-        outputs.append(builder.derive(y, aval=var.aval, **_stacked_fields(y, xs, lengths[0], over_rows)))
+        outputs.append(builder.derive(y, aval=var.aval, **_stacked_fields(y, xs, over_rows)))
     length = graph.sizes.of_part(*lengths)
-    builder.append(Scan, eqn, list(outputs), [body.ops], graph.values[first_inner:], carries, slices, length)
+    builder.append(
+        Scan, eqn, list(outputs), [body.ops], graph.values[first_inner:], carries, kinds, slices, length
+    )
     # A scan over the rows is a map, whose carries may only stay as they are or accumulate.
-    for i, kind in enumerate(kinds):
-        if kind == "sum":
+    for i, kind in enumerate(kinds if over_rows else ()):
+        if kind == "constant":
+            outputs[i] = starts[i]
+        elif kind is None:  # It may count chunks, or be their gradient.
+            carries[i].is_cut, outputs[i].is_per_device = True, starts[i].axis is None
+        elif kind == "sum":
             carries[i].inputs[0] = zeros[i]
             outputs[i] = builder.reduce(eqn, outputs[i], "sum", starts[i])
-        elif kind in ("max", "min"):
-            outputs[i] = builder.reduce(eqn, outputs[i], _ACCUMULATING[kind])
-        elif kind == "constant":
-            outputs[i] = starts[i]
         else:
-            carries[i].refusal = _SCANS_ROWS
+            outputs[i] = builder.reduce(eqn, outputs[i], ACCUMULATING[kind])
     return outputs
-
-
-def _check_chunks(
-    in_body: list[Value], carries: list[Value], slices: list[Value], results: list[Value]
-) -> None:
-    """Refuses what tells the chunks of `x.reshape(chunks, -1)` apart. A worker has others, so only totals are right."""
-    for x in [*slices, *carries]:
-        is_total = (
-            x in carries and x.axis is None and _carry_kind(x, results[carries.index(x)], in_body, results)
-        )
-        if not is_total and (x in carries or x.axis is None):
-            x.refusal = row_rules.GROUPS
-    of_chunk: set[Value] = set()
-    for x in in_body:
-        operands = [y in of_chunk for y in x.inputs]
-        is_scaled = (
-            x.name in ("mul", "div") and operands.count(True) == 1 and (x.name == "mul" or operands[0])
-        )
-        if any(operands) and (x.has_rows or not (is_scaled or x.name in (*_COPIES, *_ACCUMULATING))):
-            x.refusal = row_rules.GROUPS
-        if any(operands) or x.name == "reduction":
-            of_chunk.add(x)
 
 
 def _slice_fields(x: Value, over_rows: bool) -> dict[str, Any]:
@@ -134,14 +111,10 @@ def _slice_fields(x: Value, over_rows: bool) -> dict[str, Any]:
         "aval": x.aval.update(shape=x.aval.shape[1:], sharding=None),
         "axis": None if not x.axis else x.axis - 1,
     }
-    if over_rows:
-        return fields | {"is_per_device": True, "layout": Layout()}
-    if row_rules.is_grouped(x):
-        return fields | {"layout": x.layout._replace(cycles=x.layout.cycles * x.aval.shape[0])}
-    return fields
+    return fields | ({"is_per_device": True, "layout": Layout()} if over_rows else {})
 
 
-def _stacked_fields(y: Value, xs: list[Value], length: int, over_rows: bool) -> dict[str, Any]:
+def _stacked_fields(y: Value, xs: list[Value], over_rows: bool) -> dict[str, Any]:
     """Returns how a scan's stacked output differs from one iteration's."""
     if over_rows:
         return {
@@ -149,25 +122,22 @@ def _stacked_fields(y: Value, xs: list[Value], length: int, over_rows: bool) -> 
             "is_per_device": False,
             "layout": row_rules.join_layouts(xs),
         }
-    fields = {"axis": None if y.axis is None else y.axis + 1}
-    if any(map(row_rules.is_grouped, xs)):
-        return fields | {"layout": y.layout._replace(cycles=(y.layout.cycles or Fraction(1)) / length)}
-    return fields
+    return {"axis": None if y.axis is None else y.axis + 1}
 
 
 def _carry_kind(carry: Value, result: Value, in_body: list[Value], results: list[Value]) -> str | None:
     """Returns "constant" if a body returns a carry unchanged, or "sum", "max" or "min" if it only accumulates in it."""
     x = result
-    while x is not carry and x.name in _COPIES and len(x.inputs) == 1:
+    while x is not carry and x.name in COPIES and len(x.inputs) == 1:
         x = x.inputs[0]
     if x is carry:
         return "constant"
     x, kinds = carry, set[str | None]()
     while len(readers := [y for y in in_body for z in y.inputs if z is x]) == 1 and x not in results:
         x = readers[0]
-        kinds |= set() if x.name in _COPIES else {_ACCUMULATING.get(x.name)}
+        kinds |= set() if x.name in COPIES else {ACCUMULATING.get(x.name)}
     is_only_returned = x is result and not readers and results.count(x) == 1
-    return kinds.pop() if is_only_returned and len(kinds) == 1 else None
+    return kinds.pop() if is_only_returned and len(kinds) == 1 and carry.axis is None else None
 
 
 def _while(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:

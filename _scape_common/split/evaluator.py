@@ -78,13 +78,18 @@ class Evaluator:
         sizes = self.liveness.graph.sizes
         x = sizes.of_whole(*value.constant)
         if value.axis is not None:
-            length = x.shape[value.axis] * sizes.part // sizes.whole
-            x = lax.dynamic_slice_in_dim(
-                x, 0 if form == Form.LOCAL else on_context_mesh(self.part) * length, length, value.axis
-            )
+            x = self._own_rows(value, x, jnp.int32(0) if form == Form.LOCAL else self.part)
         elif form == Form.LOCAL:
             x = sizes.of_part(*(c.astype(float) for c in value.constant)).astype(x.dtype)
         return self.mark(x)
+
+    def _own_rows(self, value: Value, x: Any, part: Any) -> Any:
+        """Returns a part's rows of a value that has been computed for the whole batch."""
+        if value.axis is None:
+            return x
+        sizes = self.liveness.graph.sizes
+        length = value.length * sizes.part // sizes.base
+        return lax.dynamic_slice_in_dim(x, on_context_mesh(part) * length, length, value.axis)
 
     def _read_all(self, keys: Iterable[Key]) -> list[Any]:
         return [self._read(key) for key in keys]
@@ -138,13 +143,15 @@ class Evaluator:
                 operands[0] = per_worker_keys(
                     operands[0], part % self.accumulate if op.draws == "micro-batch" else part
                 )
-            results = bind_equation(op.eqn, operands, params)
-            first = op.outputs[0]
+            first, count = op.outputs[0], len(op.eqn.invars)
+            results = bind_equation(op.eqn, operands[:count], params)
+            if choices := operands[count:]:  # of a bound
+                results = [jnp.select([results[0] == x for x in operands[:count]], choices, results[0])]
+            if op.is_whole:
+                results = [self._own_rows(x, y, self.part) for x, y in zip(op.outputs, results, strict=False)]
             if first.name == "iota" and first.layout.points_to == OWN_ROW and form == Form.GLOBAL:
-                results = [
-                    results[0]
-                    + jnp.asarray(on_context_mesh(self.part) * results[0].shape[first.axis], results[0].dtype)
-                ]
+                start = on_context_mesh(self.part) * params["shape"][params["dimension"]]
+                results = [results[0] + jnp.asarray(start, results[0].dtype)]
             self._write([(x, form) for x in op.outputs[: len(results)]], results)
 
     def _apply(self, op: Apply) -> None:
@@ -166,11 +173,15 @@ class Evaluator:
     def _reduction(self, op: Reduction) -> ById:
         (total,) = op.outputs
         for key in self._live_keys(op.outputs):
-            if key[1] == Form.GLOBAL and total.id in self.totals:
-                self._write([key], [on_context_mesh(self.totals[total.id])])
+            known = on_context_mesh(self.totals[total.id]) if total.id in self.totals else None
+            if key[1] == Form.GLOBAL and known is not None:
+                x = known
             else:
-                (local,) = self._inputs([key], 0)
-                self._write([key], [local if key[1] == Form.LOCAL else self.estimate(op, local)])
+                (x,) = self._inputs([key], 0)
+                x = x if key[1] == Form.LOCAL else self.estimate(op, x)
+            if key[1] == Form.ESTIMATED and known is not None and not total.aval.shape:
+                x = jnp.where(x == 0, known, x)  # so that a part without targets does not divide by zero
+            self._write([key], [x])
         return {total.id: self._read((total.inputs[0], Form.GLOBAL))} if total in self.task.collected else {}
 
     def _scan(self, op: Scan) -> ById:

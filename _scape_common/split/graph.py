@@ -3,16 +3,20 @@
 import dataclasses
 import enum
 import itertools
+import math
 from collections.abc import Callable, Iterable
 from fractions import Fraction
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
+import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn
 from jax.sharding import PartitionSpec
 
-Kind = Literal["sum", "max", "min"]
+from _scape_common.split.primitives import RULES, Kind
+
 ORIGINAL = "the batch's order"
+BY_GROUP = "the order of whichever sort has put the groups together"
 OWN_ROW = "the row's own position"
 
 
@@ -53,9 +57,10 @@ class Layout(NamedTuple):
 
     Attributes:
       cycles: how often the axis runs through the batch: 2 after `concatenate([x, y])`, and 1/2 after `x.reshape(2, -1)`.
-      order: ORIGINAL, or the sort that has permuted the rows.
+      order: ORIGINAL, BY_GROUP, or the sort that has permuted the rows.
       points_to: for indices of rows, the order of the rows that they index, or OWN_ROW.
       span: the number of rows over which these indices range.
+      column: where they lie on the last axis, if that has other indices too.
       is_repeated: it is a residual of a `shard_map`, and equal on all workers.
     """
 
@@ -63,7 +68,12 @@ class Layout(NamedTuple):
     order: Any = None
     points_to: Any = None
     span: Fraction | None = None
+    column: int = 0
     is_repeated: bool = False
+
+    @property
+    def is_sorted(self) -> bool:
+        return self.order not in (None, ORIGINAL)
 
 
 @dataclasses.dataclass(eq=False)
@@ -80,6 +90,7 @@ class Value:
       constant: for a literal, its values in the two traces.
       refusal: why a part cannot compute it.
       global_refusal: why a part can compute only its local form.
+      is_cut: it has other rows in a part than in the batch, which is right only for what `chunks` accepts.
       source: the calls of jitted functions around its equation, and then that equation.
     """
 
@@ -94,12 +105,36 @@ class Value:
     constant: tuple[Any, Any] | None = None
     refusal: str | None = None
     global_refusal: str | None = None
+    is_cut: bool = False
     source: tuple[JaxprEqn, ...] = dataclasses.field(default=(), repr=False)
     id: int = dataclasses.field(default_factory=itertools.count().__next__)
 
     @property
     def has_rows(self) -> bool:
         return self.axis is not None or self.is_per_device
+
+    @property
+    def length(self) -> int:
+        """Returns the length of the row axis in the base trace."""
+        return self.aval.shape[self.axis]
+
+    @property
+    def scalar(self) -> Fraction | None:
+        """Returns the finite literal of which it is a broadcast, or None."""
+        if self.name in ("copy", "convert_element_type", "broadcast_in_dim") and len(self.inputs) == 1:
+            return self.inputs[0].scalar
+        if self.constant is None or self.constant[0].size != 1:
+            return None
+        number = self.constant[0].item().real
+        return Fraction(number) if math.isfinite(number) else None
+
+
+def is_integer(x: Value) -> bool:
+    return jnp.issubdtype(getattr(x.aval, "dtype", float), jnp.integer)
+
+
+def is_float(x: Value) -> bool:
+    return jnp.issubdtype(getattr(x.aval, "dtype", int), jnp.inexact)
 
 
 @dataclasses.dataclass(eq=False)
@@ -113,10 +148,16 @@ class Op:
 
 @dataclasses.dataclass(eq=False)
 class Bind(Op):
-    """Applies a primitive with the parameters of a part. It `draws` random numbers for each "part" or "micro-batch"."""
+    """Applies a primitive with the parameters of a part.
+
+    Attributes:
+      draws: it draws other random numbers for each "part" or "micro-batch".
+      is_whole: it makes the rows of the whole batch instead, of which a part keeps its own.
+    """
 
     params: Callable[[], dict[str, Any]]
     draws: str | None = None
+    is_whole: bool = False
 
 
 @dataclasses.dataclass(eq=False)
@@ -136,7 +177,7 @@ class Reduction(Op):
     """Combines the parts' results of a reduction over rows. Further inputs are the predicates of branches around it.
 
     Attributes:
-      is_assumed: the primitive is unknown. It may be a kernel that sums a gradient, which is all that it is trusted with.
+      is_assumed: the primitive is a kernel. It may sum a gradient, which is the only reduction that it is trusted with.
       in_while: it runs an unknown number of times, so that its results cannot be collected.
     """
 
@@ -155,9 +196,14 @@ class Nested(Op):
 
 @dataclasses.dataclass(eq=False)
 class Scan(Nested):
-    """Scans. Each of `carries` has its first and its next value as inputs, and `outputs` begin with their last ones."""
+    """Scans. Each of `carries` has its first and its next value as inputs, and `outputs` begin with their last ones.
+
+    Attributes:
+      kinds: for each carry "constant", or the kind of reduction if the body only accumulates in it, or None.
+    """
 
     carries: list[Value]
+    kinds: list[str | None]
     slices: list[Value]
     length: int
 
@@ -204,8 +250,10 @@ class Graph:
 
     @property
     def draws(self) -> list[Value]:
-        """Returns the values that are random bits."""
-        return [x for x in self.values if x.name == "random_bits"]
+        """Returns the values that are random numbers."""
+        return [
+            x for x in self.values if x.name in RULES and RULES[x.name].draws and x.name != "random_split"
+        ]
 
 
 def reachable(start: Iterable[Any], neighbours: Callable[[Any], Iterable[Any]]) -> set[Any]:

@@ -8,10 +8,10 @@ from typing import NamedTuple
 import numpy as np
 from jax.extend import source_info_util
 
-from _scape_common.split.graph import OWN_ROW, Form, Graph, SplitError, Value, reachable
-from _scape_common.split.row_rules import PRODUCTS, is_float
+from _scape_common.split.graph import OWN_ROW, Form, Graph, SplitError, Value, is_float, reachable
 
 Key = tuple[Value, Form]
+BOUNDS = ("min", "max", "clamp")
 
 
 class Pass(NamedTuple):
@@ -34,24 +34,31 @@ class Liveness:
                 self.readers[x].append(value)
         sized = [x for x in graph.values if _depends_on_size(x)]
         self._with_form = {Form.LOCAL: reachable([*sized, *graph.reductions], self._readers_of_local_form)}
-        self.estimates: set[Value] = set()
+        self._estimates: set[Value] = set()
+        self._curved: set[Value] = set()
 
-    def with_estimates(self, statistics: Iterable[Value], counts: Iterable[Value]) -> Liveness:
-        """Returns the liveness for passes in which `statistics` are those of a part, but `counts` those of the batch."""
+    def with_estimates(self, estimates: set[Value], curved: set[Value], counts: Iterable[Value]) -> Liveness:
+        """Returns the liveness for passes in which `estimates` follow from a part's rows, but `counts` from the batch's.
+
+        Args:
+          curved: the values that are not linear in one of the estimates.
+        """
         other = copy.copy(self)
-        other.estimates = self.followers(statistics)
+        other._estimates, other._curved = estimates, curved
         other._with_form = self._with_form | {Form.ESTIMATED: self.followers(counts)}
         return other
 
     def input_keys(self, key: Key) -> list[Key]:
         """Returns the inputs of a value, each in the form in which it is needed."""
         value, form = key
-        forms = [value.forms.get(i, form) for i in range(len(value.inputs))]
-        # A masked mean of the part's rows must not divide by the count of all rows.
-        if form == Form.GLOBAL and value in self.estimates and value.name in (*PRODUCTS, "div"):
-            forms = [form if x in self.estimates else Form.ESTIMATED for x in value.inputs]
-        pairs = zip(value.inputs, forms, strict=True)
-        return [(x, form if x in self._with_form.get(form, ()) else Form.GLOBAL) for x, form in pairs]
+        keys = [(x, value.forms.get(i, form)) for i, x in enumerate(value.inputs)]
+        # The parts' masked means add up to the batch's if they divide by its count, but each is near it only with its own.
+        if form == Form.GLOBAL and value in self._curved:
+            is_near = lambda x, y: y == Form.GLOBAL and (x in self._estimates or not value.has_rows)  # noqa: E731
+            near = [(x, Form.ESTIMATED if is_near(x, y) else y) for x, y in keys]
+            # A bound takes both: those to choose by, and those to choose from.
+            keys = near + keys if value.name in BOUNDS and not value.has_rows else near
+        return [(x, form if x in self._with_form.get(form, ()) else Form.GLOBAL) for x, form in keys]
 
     def make_pass(
         self, outputs: Iterable[Value], given: Collection[Value] = (), collected: Iterable[Value] = ()

@@ -9,14 +9,14 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AbstractMesh
 
+from _scape_common._compat import warn
 from _scape_common.adapters.micro_batches import relative_weight, scale_by_share
 from _scape_common.collectives import low_latency
 from _scape_common.mesh.axis import assume_replicated
 from _scape_common.split.evaluator import ById, Evaluator
-from _scape_common.split.graph import Reduction, SplitError, Value
+from _scape_common.split.graph import Reduction, SplitError, Value, is_float, is_integer
 from _scape_common.split.liveness import Liveness, Pass
 from _scape_common.split.plan import Plan
-from _scape_common.split.row_rules import is_float, is_integer
 from _scape_common.split.stages import Combination, Split, SplitLoss
 from _scape_common.split.tracing import Program, Tracing
 from _scape_common.typing import Batch, PyTree
@@ -85,12 +85,15 @@ def split_loss(
                 "Return a value for each row, and reduce that outside of the loss function."
             ) from error
         if (is_local or weight is not None) and (loss := mean_of_parts(program)):
+            if weight is None and not is_per_worker:
+                warn(f"the loss function {error}, so each worker also divides by its own counts.")
             return loss
         raise ValueError(
             f"the loss function {error}. Each worker and micro-batch has only {whole // split.parts} of the {whole} rows, "
-            "so the results would differ from those of the whole batch. If the rows lie along another axis than the first, "
-            "move it there, or name it by batch_axis= of value_and_grad. To let each compute the loss of its own rows, and "
-            "average these, pass local_statistics=True."
+            "so the results could differ from those of the whole batch. If the rows lie along another axis than the first, "
+            "move it there, or name it by batch_axis= of value_and_grad. If it adds up chunks, cut them along the sequence, "
+            "or by jnp.split into a fixed number that divides those rows' tokens. What is meant for one worker's rows "
+            "goes into a jax.shard_map."
         ) from error
 
 

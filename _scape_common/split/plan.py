@@ -2,20 +2,22 @@
 
 - A gradient or a mean loss is linear in its sum over rows. Each part estimates that sum from its own rows, and the mean of
   the estimates is exact. That mean is left to the optimizer.
-- A count needs no model. It is summed over all parts before the passes.
+- A count needs no model. It is summed over all parts before the passes. Micro-batches cannot wait for each other, so they
+  also run the model ahead for a count of finite values, and for a statistic that only other results need.
 - Any other statistic that the passes need is all-reduced where it arises.
 - What only auxiliary values or a model's state need is collected, and all-reduced at once after the passes.
 """
 
 from collections.abc import Collection, Iterable, Sequence
 
-from _scape_common.split.graph import ORIGINAL, Form, Graph, Value, reachable
+from _scape_common.split.chunks import check_chunks
+from _scape_common.split.graph import Form, Graph, Value, is_float, is_integer, reachable
 from _scape_common.split.liveness import Key, Liveness, Pass, refusal
-from _scape_common.split.row_rules import PRODUCTS, is_float
+from _scape_common.split.row_rules import PRODUCTS
 
 _LINEAR = {
     *("add", "add_any", "sub", "neg", "reduce_sum", "cumsum", "fft", "real", "imag", "conj", "complex"),
-    *("copy", "copy_p", "name", "stop_gradient", "convert_element_type", "reduce_precision", "device_put"),
+    *("copy", "name", "stop_gradient", "convert_element_type", "reduce_precision", "device_put"),
     *("reshape", "transpose", "broadcast_in_dim", "squeeze", "rev", "tile"),
     *("slice", "split", "unstack", "pad", "concatenate", "stack"),
     *(
@@ -50,7 +52,7 @@ class Plan:
       exact: the reductions for which the main pass cannot use a worker's estimate.
     """
 
-    def __init__(self, graph: Graph, num_linear: int, model: Iterable[Value], is_local: bool):
+    def __init__(self, graph: Graph, num_linear: int, model: Collection[Value], is_local: bool):
         self._graph, self._liveness = graph, Liveness(graph)
         self._from_model = self._liveness.followers(model, through_rows=True)
         self._from_reductions = self._liveness.followers(graph.reductions)
@@ -58,13 +60,22 @@ class Plan:
         accumulates = graph.sizes.part * graph.num_workers < graph.sizes.whole
         with_rows, without_rows = [x for x in results if x.has_rows], [x for x in results if not x.has_rows]
 
+        check_chunks(self._liveness, [linear[0], *results])
         late = self._reductions_in(self._liveness.make_pass(without_rows, given=graph.reductions).live)
         self.exact = self._exact_reductions(linear, [*with_rows, *(y for x in late for y in x.inputs)])
         of_loss = self._reductions_in(self._liveness.make_pass(linear[:1]).live)
         for x in [*of_loss, *self.exact, *late]:
             if graph.reductions[x].is_assumed:
                 raise refusal(x, f"reduces the rows by {x.inputs[0].name}")
-        self.counting = self._plan_counts([x for x in self.exact if not (is_local and self._centers_rows(x))])
+        costly = self._from_model
+        if accumulates or is_local:
+            costly = reachable(
+                model, lambda x: [y for y in self._liveness.readers[x] if not _tests_finite(y)]
+            )
+        if accumulates and not is_local:
+            costly &= set(self._exact_reductions(linear, []))
+        early = [x for x in self.exact if x not in costly and not (is_local and self._centers_rows(x))]
+        self.counting = self._plan_counts(early)
         counts = {x for counting in self.counting for x in counting.collected}
         statistics = set(self.exact) - counts
 
@@ -73,11 +84,10 @@ class Plan:
             [x for x in without_rows if x not in averaged], given=graph.reductions
         )
         collected = [x for x in self._reductions_in(self.final.live) if x not in counts]
-        liveness = (
-            self._liveness.with_estimates(statistics, counts) if is_local or accumulates else self._liveness
-        )
-        for x in collected:
-            if liveness.estimates & set(x.inputs[1:]):
+        liveness = self._liveness
+        if is_local or accumulates:
+            liveness, differing = self._with_estimates(statistics, counts), liveness.followers(statistics)
+            for x in (x for x in collected if differing & set(x.inputs[1:])):
                 raise refusal(
                     x, "chooses a branch by a statistic that differs between the parts of the batch"
                 )
@@ -115,16 +125,28 @@ class Plan:
             return [i for i, x in enumerate(value.inputs) if is_cast or is_float(x)]
         return [_LINEAR_IN_ONE[value.name]] if value.name in _LINEAR_IN_ONE and is_float(value) else []
 
+    def _with_estimates(self, statistics: set[Value], counts: set[Value]) -> Liveness:
+        """Returns the liveness of passes in which `statistics` are a part's own. A guard's predicate is no estimate."""
+        readers = self._liveness.readers
+        estimates = reachable(
+            statistics, lambda x: [y for y in readers[x] if not y.has_rows and (is_float(y) or is_integer(y))]
+        )
+
+        def is_curved(y: Value) -> bool:
+            linear = () if y.has_rows else self._linear_positions(y)
+            return any(x in estimates and i not in linear for i, x in enumerate(y.inputs))
+
+        curved = set(filter(is_curved, {y for x in estimates for y in readers[x]}))
+        return self._liveness.with_estimates(estimates, curved, counts)
+
     def _centers_rows(self, reduction: Value) -> bool:
         """Returns whether a reduction is subtracted from rows, as the mean of a normalization is."""
         readers = (y for x in self._liveness.followers([reduction]) for y in self._liveness.readers[x])
         return any(y.has_rows and y.name in ("add", "sub") for y in readers)
 
     def _plan_counts(self, candidates: Sequence[Value]) -> list[Pass]:
-        """Returns passes for the reductions that need no model. A second one takes those that need the first one's."""
-        candidates = [
-            x for x in candidates if x not in self._from_model and not self._graph.reductions[x].in_while
-        ]
+        """Returns passes for those reductions that need only each other. A second one takes the first one's totals."""
+        candidates = [x for x in candidates if not self._graph.reductions[x].in_while]
         needs = {x: set(self._reductions_in(self._liveness.make_pass(x.inputs).live)) for x in candidates}
         passes: list[Pass] = []
         done: set[Value] = set()
@@ -140,8 +162,12 @@ class Plan:
         return [x for x in results if x in local and is_float(x)]
 
 
+def _tests_finite(x: Value) -> bool:
+    return x.name == "is_finite" or (x.name == "ne" and x.inputs[0] is x.inputs[1])
+
+
 def _check_result(x: Value, may_have_rows: bool, accumulates: bool) -> None:
     """Raises SplitError unless the parts' values of a result can be concatenated."""
-    is_in_order = x.layout.cycles in (None, 1) and x.layout.order in (None, ORIGINAL)
+    is_in_order = x.layout.cycles in (None, 1) and not x.layout.is_sorted
     if x.has_rows and (not may_have_rows or not is_in_order or (x.is_per_device and accumulates)):
         raise refusal(x, "returns rows in another order than the batch has them")

@@ -16,9 +16,11 @@ from _scape_common.jaxpr_interpreter import all_equations, named_axes
 from _scape_common.mesh.replica import axes_in, drop_axes
 from _scape_common.split import row_rules
 from _scape_common.split.builder import OTHER_OPERATIONS, Builder
-from _scape_common.split.graph import Kind, Layout, ShardMap, SplitError, Value
+from _scape_common.split.graph import Layout, ShardMap, SplitError, Value, is_float
+from _scape_common.split.primitives import Kind
 
 _COLLECTIVES: dict[Kind, Any] = {"sum": lax.psum, "max": lax.pmax, "min": lax.pmin}
+_KINDS: dict[str, Kind] = {"psum": "sum", "psum_invariant": "sum", "pmax": "max", "pmin": "min"}
 
 
 def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
@@ -60,7 +62,7 @@ def _mean_if_unequal(builder: Builder, eqn: JaxprEqn, x: Value) -> Value:
     """Averages an output that is declared replicated but is each device's own. JAX differentiates it as that mean."""
     if not x.is_per_device or builder.is_per_device:
         return x
-    if not row_rules.is_float(x):
+    if not is_float(x):
         x.refusal = "returns integers that differ between workers from a shard_map as if they were replicated"
     return builder.reduce(eqn, builder.apply(eqn, lambda _, x: x / builder.graph.num_workers, x), "sum")
 
@@ -152,7 +154,7 @@ def add_collective(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list
     """Adds a collective. One over the workers is, inside a `shard_map`, a reduction over rows like any other."""
     name, workers = eqn.primitive.name, builder.worker_sizes
     crossed = [a for a in named_axes(eqn) if a in builder.graph.axes]
-    kind = row_rules.REDUCTIONS.get(name.removeprefix("unreduced_"))
+    kind = _KINDS.get(name.removeprefix("unreduced_"))
     if workers is None or not set(crossed) <= set(workers) or not (crossed or kind):
         builder.graph.communicates |= bool(crossed)
         return builder.add_primitive(eqn, twin, inputs)

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AbstractMesh, AxisType, NamedSharding, PartitionSpec
 
-from _scape_common._compat import discharge_references
+from _scape_common._compat import discharge_references, lower_primitives
 from _scape_common.jaxpr_interpreter import all_equations
 from _scape_common.mesh.replica import axes_in, drop_axes
 from _scape_common.mesh.shared_map import as_one_worker
@@ -91,7 +91,7 @@ class Tracing:
                 )
                 with as_one_worker():
                     closed, like = make_jaxpr(*self._treedef.unflatten(structs))
-                closed, written = discharge_references(closed)
+                closed, written = discharge_references(lower_primitives(closed))
             self._traces[rows, mesh] = Trace(closed, like, written)
         return self._traces[rows, mesh]
 

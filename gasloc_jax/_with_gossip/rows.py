@@ -7,10 +7,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from _scape_common.adapters.model_state import is_key, is_raw_key
-from _scape_common.split.graph import Graph, Value
+from _scape_common.split.graph import Graph, Value, is_float, is_integer
 from _scape_common.split.liveness import Liveness
 from _scape_common.split.loss import classify_results
-from _scape_common.split.row_rules import is_float, is_integer
 from _scape_common.split.stages import Combination
 from _scape_common.split.tracing import Program, Tracing
 

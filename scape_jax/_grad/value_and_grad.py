@@ -41,7 +41,8 @@ def value_and_grad(
       has_aux: loss_fn returns (loss, any tree).
       axis_name: mesh axis (or axes) of the workers, as the optimizer has it.
       accumulate: micro-batches that each worker takes one after the other, with the memory of one. Sums, counts, maxima
-        and a module's state are still the whole batch's. Statistics that the gradient needs are each micro-batch's.
+        and a module's state are still the whole batch's. Statistics that the gradient needs are each micro-batch's, and
+        those that only other results need take one more forward pass.
       batch_argnums: positions or names of the arguments that hold the batch. By default all arrays beside the parameters do,
         except scalars and keys.
       batch_axis: the axis of the rows in the arrays of the batch, such as 1 if time comes first; a vector has only one. Or a

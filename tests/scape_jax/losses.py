@@ -1,4 +1,5 @@
 """Losses as people write them, each a function (w, batch) -> (loss, auxiliary values) of `W` and `BATCH`."""
+# ruff: noqa: B023, B905, B912
 
 import functools
 
@@ -6,7 +7,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.experimental import hijax
 from jax.experimental import pallas as pl
+from jax.extend.core import Primitive
 
 draw = np.random.default_rng(0).standard_normal
 W = draw((8, 8), np.float32) / 3
@@ -43,8 +46,66 @@ def fused_mean(e, m):
 
 fused_mean.defvjp(lambda e, m: (masked(e, m), m), lambda m, g: (g * m / m.sum(), None))
 
+
+def by_chunks(add_up):
+    """Returns a masked mean whose sum `add_up(a chunk's sum, flat errors, flat mask)` takes."""
+    return lambda e, m: add_up(lambda e, m: jnp.sum(jnp.sin(e) * m), e.ravel(), m.ravel()) / m.sum()
+
+
+def by_slices(f, e, m, size):
+    at = lambda i, x: lax.dynamic_slice_in_dim(x, i * size, size)  # noqa: E731
+    return lax.fori_loop(0, len(e) // size, lambda i, total: total + f(at(i, e), at(i, m)), 0.0)
+
+
+def halves(x):
+    return jnp.split(x, 2)
+
+
+CHUNKS = {
+    "split": lambda f, e, m: sum(map(jax.checkpoint(f), halves(e), halves(m))),
+    "slices": lambda f, e, m: sum(
+        f(e[i : i + len(e) // 3], m[i : i + len(e) // 3]) for i in range(0, len(e), len(e) // 3)
+    ),
+    "a stack of sums": lambda f, e, m: jnp.stack(list(map(f, halves(e), halves(m)))).sum(),
+    "a list of means": lambda f, e, m: (
+        jnp.array([f(*x) / len(x[0]) for x in zip(halves(e), halves(m))]).mean() * len(e)
+    ),
+    "rows of a reshape": lambda f, e, m: sum(map(f, e.reshape(3, -1), m.reshape(3, -1))),
+    "a loop over two slices": lambda f, e, m: by_slices(f, e, m, len(e) // 2),
+    "a loop over slices of three": lambda f, e, m: by_slices(f, e, m, 3),
+    "a loop over a reshape": lambda f, e, m: lax.fori_loop(
+        0, 2, lambda i, total: total + f(e.reshape(2, -1)[i], m.reshape(2, -1)[i]), 0.0
+    ),
+    "a map over starts": lambda f, e, m: lax.map(
+        lambda i: f(*(lax.dynamic_slice_in_dim(x, i, len(e) // 2) for x in (e, m))),
+        jnp.arange(2) * (len(e) // 2),
+    ).sum(),
+    "put together again": lambda f, e, m: f(jnp.concatenate([jnp.cos(x) for x in halves(e)]), m),
+    "labels by arange in each": lambda f, e, m: sum(
+        f(jnp.stack([x, -x], 1)[jnp.arange(len(x)), y.astype(int)], y) for x, y in zip(halves(e), halves(m))
+    ),
+    "a loop inside each": lambda f, e, m: sum(
+        f(lax.scan(lambda h, c: (jnp.tanh(h + c * x), None), jnp.zeros_like(x), jnp.arange(3.0))[0], y)
+        for x, y in zip(halves(e), halves(m))
+    ),
+}
+TABLE = jnp.linspace(0, 2, 64) ** 2
+
 # Each is exact with any number of micro-batches.
 MEANS = {
+    **{f"chunks by {name}": by_chunks(add_up) for name, add_up in CHUNKS.items()},
+    "a loop over indices": lambda e, m: lax.map(lambda i: e[i].sum(), jnp.arange(len(e))).mean(),
+    "a slice of a table": lambda e, m: jnp.mean(e.mean(1) * TABLE[3 : len(e) + 3]),
+    "a moving slice of a table": lambda e, m: jnp.mean(
+        e.mean(1) * lax.dynamic_slice_in_dim(TABLE, len(e), len(e))
+    ),
+    "without NaN": lambda e, m: jnp.nan_to_num(masked(e, m) + 1),
+    "if finite": lambda e, m: jnp.where(jnp.isfinite(loss := masked(e, m)), loss, 0),
+    "bounded": lambda e, m: jnp.minimum(masked(e, m), 4.0),
+    "nanmean": lambda e, m: jnp.nanmean(jnp.where(m, e, jnp.nan)),
+    "the last position by flat indices": lambda e, m: e.ravel()[jnp.arange(len(e)) * 6 + 5].mean(),
+    "padded with the edge": lambda e, m: masked(jnp.pad(e, [(0, 0), (1, 0)], "edge")[:, :6], m),
+    "a kernel for each row": lambda e, m: jax.vmap(jnp.convolve)(e, e[:, :2]).mean(),
     "plain": lambda e, m: e.mean(),
     "masked": masked,
     "a fixed divisor": lambda e, m: e.sum() / 96,
@@ -97,6 +158,11 @@ def logged(w, batch):
     return loss, (jnp.exp(loss / 8), masked(e, e > 0.3), e.T @ e, counts, extremes, rows)
 
 
+def spreads(w, batch):
+    e = errors(w, batch)
+    return e.mean(), (e.std(), jnp.histogram(e, 3)[0], jax.nn.logsumexp(e), e - e.mean(0))
+
+
 def layers(w, batch):
     def layer(x, w):
         x = jnp.tanh(x @ w)
@@ -133,6 +199,39 @@ def sorted_experts(w, batch, balance=0.0):
     return jnp.mean((y - x) ** 2) + (balance and balance * jnp.sum(counts / len(x) * gates.mean(0))), counts
 
 
+def biased_experts(bias):
+    """Returns a loss whose sorted tokens get `bias(the experts' biases, their sizes, the tokens' positions)`."""
+
+    def loss_fn(w, batch):
+        x = batch["x"].reshape(-1, 8)
+        choices = (x @ w[:, :3]).argmax(-1)
+        order, sizes = jnp.argsort(choices), jnp.bincount(choices, length=3)
+        y = lax.ragged_dot(x[order], jnp.stack([w, w.T, -w]), sizes) + bias(w[:3], sizes, jnp.arange(len(x)))
+        return jnp.mean((y[jnp.argsort(order)] - x) ** 2), ()
+
+    return loss_fn
+
+
+def between_bounds(biases, sizes, at):
+    ends = jnp.cumsum(sizes)
+    return ((at[:, None] >= ends - sizes) & (at[:, None] < ends)) @ biases
+
+
+class FusedMean(hijax.HiPrim):
+    def __init__(self, e):
+        self.in_avals, self.out_aval, self.params = (jax.typeof(e),), jax.typeof(np.float32(0)), {}
+        super().__init__()
+
+    def expand(self, e):
+        return jnp.mean(e**2)
+
+    def vjp_fwd(self, nonzeros, e):
+        return self(e), e
+
+    def vjp_bwd_retval(self, e, g):
+        return (2 * g * e / e.size,)
+
+
 def scattered_experts(w, batch):
     x = batch["x"].reshape(-1, 8)
     choices = (x @ w[:, :2]).argmax(-1)
@@ -143,6 +242,15 @@ def scattered_experts(w, batch):
 
 ADDITIVE = {name: of_errors(mean) for name, mean in MEANS.items()} | {
     "logged": logged,
+    "spreads": spreads,
+    "a primitive of hijax": of_errors(lambda e, m: FusedMean(e)(e)),
+    "biases by repeat": biased_experts(
+        lambda b, sizes, at: jnp.repeat(b, sizes, 0, total_repeat_length=len(at))
+    ),
+    "biases by bounds": biased_experts(between_bounds),
+    "biases by a search": biased_experts(
+        lambda b, sizes, at: b[jnp.searchsorted(jnp.cumsum(sizes), at, "right")]
+    ),
     "layers": layers,
     "a kernel": kernel,
     "sorted experts": jax.checkpoint(sorted_experts),
@@ -199,6 +307,9 @@ COUPLED = {
     "a gradient of norm 1": lambda w, b: (errors(clipped(w), b).mean() + clipped(errors(w, b)).std(), ()),
 }
 
+UNKNOWN = Primitive("unknown")
+UNKNOWN.def_abstract_eval(lambda x: x)
+
 REFUSED = {
     "contrastive": (lambda e, m: jax.nn.logsumexp(e @ e.T, 1).mean(), "compares rows"),
     "time first": (
@@ -209,13 +320,58 @@ REFUSED = {
         lambda e, m: lax.scan(lambda h, x: (h / 2 + x.sum(), h), 0.0, e)[0],
         "row to row",
     ),
-    "a loop over indices": (
-        lambda e, m: lax.map(lambda i: e[i].sum(), jnp.arange(len(e))).mean(),
+    "a loop that reads another row": (
+        lambda e, m: lax.map(lambda i: e[i] @ e[i // 2], jnp.arange(len(e))).mean(),
         "reads all rows",
     ),
+    "a loop that uses its counter": (
+        lambda e, m: lax.fori_loop(0, len(e), lambda i, total: total + i * e[i].sum(), 0.0),
+        "row to row",
+    ),
+    "weighted chunks": (lambda e, m: sum((i + 1) * x.sum() for i, x in enumerate(halves(e))), "slice"),
+    "chunks with other functions": (
+        lambda e, m: jnp.sin(halves(e)[0]).sum() + jnp.cos(halves(e)[1]).sum(),
+        "slice",
+    ),
+    "chunks with other columns": (
+        lambda e, m: e[: len(e) // 2, :3].sum() + e[len(e) // 2 :, 3:].sum(),
+        "slice",
+    ),
+    "chunks that are swapped": (lambda e, m: masked(jnp.concatenate(halves(e)[::-1]), m), "groups"),
+    "one chunk twice": (lambda e, m: halves(e)[0].sum() + halves(e)[0].sum(), "slice"),
+    "masked means of chunks": (lambda e, m: sum(map(masked, halves(e), halves(m))), "groups"),
+    "positions in a chunk": (
+        lambda e, m: lax.map(lambda x: x @ jnp.arange(len(x)), e.reshape(2, -1)).sum(),
+        "rows",
+    ),
+    "a weight for each chunk of a scan": (
+        lambda e, m: lax.map(
+            lambda x: jnp.vdot(*x), (e[:, 0].reshape(2, -1), jnp.indices((2, len(e) // 2))[0])
+        ).sum(),
+        "groups",
+    ),
+    "a loop that leaves a chunk out": (
+        lambda e, m: lax.fori_loop(0, 1, lambda i, total: total + e.reshape(2, -1)[i].sum(), 0.0),
+        "slice",
+    ),
+    "offsets from the batch": (lambda e, m: e[jnp.arange(len(e)) + m[:, 0]].mean(), "picks rows"),
+    "the first row by index": (
+        lambda e, m: e[jnp.where(m[:, 0], 0, jnp.arange(len(e)))].mean(),
+        "picks rows",
+    ),
+    "arange for the columns": (lambda e, m: e[m.sum(1), jnp.arange(len(e))].mean(), "picks rows"),
+    "pairs of sorted rows": (lambda e, m: jnp.sort(e[:, 0]).reshape(-1, 2).max(1).mean(), "groups"),
+    "groups with time first": (lambda e, m: e.T.reshape(-1, 3).max(1).mean(), "groups"),
+    "a learned table": (lambda e, m: e[:, 0] @ jnp.pad(e.mean(0), (0, 58))[: len(e)], "by pad"),
+    "a written block": (lambda e, m: lax.dynamic_update_slice(e, jnp.ones((2, 6)), (0, 0)).mean(), "slice"),
+    "groups that were not counted": (
+        lambda e, m: lax.ragged_dot(e, jnp.stack([jnp.eye(6), -jnp.eye(6)]), jnp.array([5, 11])).mean(),
+        "not counted",
+    ),
+    "an unknown primitive": (lambda e, m: jnp.mean(e * UNKNOWN.bind(m)), "not known"),
     "a Python loop": (lambda e, m: sum(x.sum() for x in e), "Python loop"),
     "two halves": (lambda e, m: jnp.mean(e[: len(e) // 2] * e[len(e) // 2 :]), "slice of the rows"),
-    "two groups": (lambda e, m: jnp.mean(jnp.multiply(*e.reshape(2, -1, 6))), "groups of rows"),
+    "two groups": (lambda e, m: jnp.mean(jnp.multiply(*e.reshape(2, -1, 6))), "slice"),
     "labels for two halves": (
         lambda e, m: e[:, 0] @ jnp.concatenate([jnp.ones(len(e) // 2), jnp.zeros(len(e) // 2)]),
         "compares",

@@ -29,6 +29,10 @@ QUICK = {
     "a custom rule",
     "logged",
     "a kernel",
+    "chunks by split",
+    "a slice of a table",
+    "a primitive of hijax",
+    "biases by repeat",
     *list(COUPLED)[:2],
 }
 MEAN = functools.partial(scape_jax.all_reduce_gradients, "data", None)
@@ -47,7 +51,14 @@ def test_a_loss_equals_that_of_the_global_batch(name):
 
 
 @pytest.mark.parametrize(
-    "name", marked_long(ADDITIVE, *(ADDITIVE.keys() - {"logged", "a branch", "a kernel"}))
+    "name",
+    marked_long(
+        ADDITIVE,
+        *(
+            ADDITIVE.keys()
+            - {"logged", "a branch", "a kernel", "spreads", "bounded", "chunks by a loop over two slices"}
+        ),
+    ),
 )
 def test_micro_batches_change_no_sum_count_or_maximum(name):
     """Each micro-batch has one row if it can, for which JAX traces other operations than for more."""
@@ -56,14 +67,55 @@ def test_micro_batches_change_no_sum_count_or_maximum(name):
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_loss_that_mixes_rows_is_refused_with_advice_that_works(name):
+def test_a_loss_that_mixes_rows_is_refused_with_its_line(name):
     mean, words = REFUSED[name]
+    with jax.set_mesh(mesh_of()), pytest.raises(ValueError, match=f"the loss function .*({words})") as error:
+        jax.eval_shape(ours(of_errors(mean), has_aux=True), W, BATCH)
+    assert "local_statistics" not in str(error.value)  # which would change the gradient
+    assert "losses.py" in str(error.value) or name == "a written size"
+
+
+@pytest.mark.parametrize("name", ["contrastive", "a Python loop", "capacity"])
+def test_with_local_statistics_a_loss_that_mixes_rows_is_averaged(name):
+    loss_fn = of_errors(REFUSED[name][0])
+    with jax.set_mesh(mesh_of()), pytest.warns(UserWarning, match="divides by its own counts"):
+        found = jax.jit(ours(loss_fn, has_aux=True, local_statistics=True))(W, BATCH)
+    assert_close((found[0][0], found[1].value.mean(0)), mean_of_parts(loss_fn, 4), "model")
+
+
+def test_what_is_meant_for_one_workers_rows_runs_in_a_shard_map():
+    contrast = jax.shard_map(lambda e: jax.nn.logsumexp(e @ e.T, 1), in_specs=P("data"), out_specs=P("data"))
     with jax.set_mesh(mesh_of()):
-        with pytest.raises(ValueError, match=f"the loss function .*({words}).* local_statistics=True"):
-            jax.eval_shape(ours(of_errors(mean), has_aux=True), W, BATCH)
-        if name in ("contrastive", "a Python loop", "capacity"):
-            found = jax.jit(ours(of_errors(mean), has_aux=True, local_statistics=True))(W, BATCH)
-            assert_close((found[0][0], found[1].value.mean(0)), mean_of_parts(of_errors(mean), 4), "model")
+        assert_as_jax(of_errors(lambda e, m: masked(contrast(e), m[:, 0])), W, BATCH, has_aux=True)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", ["without NaN", "if finite", "bounded", "nanmean"])
+def test_a_guarded_mean_keeps_the_global_count_with_local_statistics(name):
+    with jax.set_mesh(mesh_of()):
+        assert_as_jax(LOSSES[name], W, BATCH, has_aux=True, local_statistics=True)
+
+
+def test_dropout_has_one_mask_in_both_passes_under_remat3():
+    def loss_fn(w, batch, given=None):
+        @jax.checkpoint
+        def layer(x, key):
+            mask = jax.random.bernoulli(key, 0.5, x.shape) if given is None else given
+            return jnp.tanh(x * mask @ w), mask
+
+        x, masks = lax.scan(layer, batch["x"] @ w, jax.random.split(jax.random.key(0), 1))
+        return jnp.mean(x**2), masks[0]
+
+    before = jax.config.jax_remat3
+    jax.config.update("jax_remat3", True)
+    try:
+        with jax.set_mesh(mesh_of()):
+            (_, masks), grad = jax.jit(ours(loss_fn, has_aux=True))(W, BATCH)
+    finally:
+        jax.config.update("jax_remat3", before)
+    assert_close(
+        grad.value.mean(0), jax.jit(jax.grad(loss_fn, has_aux=True))(W, BATCH, np.asarray(masks))[0], "model"
+    )
 
 
 def test_an_auxiliary_value_that_mixes_rows_is_refused_also_with_local_statistics():
@@ -230,12 +282,15 @@ def test_each_row_draws_its_own_numbers_and_the_rest_is_shared():
             jax.random.normal(key, (rows,)),
             jax.vmap(jax.random.normal)(jax.random.split(key, rows)),
             by_row,
+            jax.random.beta(key, 1.5, 1.0, (rows,)),
+            jax.random.poisson(key, 1e9, (rows,)),
+            jax.random.permutation(key, 64)[:rows],
         )
         return errors(w, batch).mean(), (draws, jax.random.normal(key) + jnp.zeros(rows))
 
     with jax.set_mesh(mesh_of()):
         (_, (draws, shared)), _ = jax.jit(ours(loss_fn, has_aux=True, accumulate=2))(W, BATCH)
-    assert [len(set(np.asarray(x))) for x in (*draws, shared)] == [16, 16, 16, 1]
+    assert [len(set(np.asarray(x))) for x in (*draws, shared)] == [16] * 6 + [1]
 
 
 def test_references_are_read_and_written():

@@ -35,9 +35,9 @@ def mean_over_workers(grads):
     return [np.asarray(x).mean(axis=0) for x in jax.tree.leaves(grads)]
 
 
-def assert_as_jax(loss_fn, *args, accumulate=1, batch_argnums=None, **options):
-    wanted, dense = jax.jit(jax.value_and_grad(loss_fn, **options))(*args)
-    step = jax.jit(ours(loss_fn, accumulate=accumulate, batch_argnums=batch_argnums, **options))
+def assert_as_jax(loss_fn, *args, argnums=0, has_aux=False, **options):
+    wanted, dense = jax.jit(jax.value_and_grad(loss_fn, argnums, has_aux))(*args)
+    step = jax.jit(ours(loss_fn, argnums=argnums, has_aux=has_aux, **options))
     found, grads = step(*args)
     assert_close((found, mean_over_workers(grads)), (wanted, jax.tree.leaves(dense)), "model")
     return scape_jax.traffic(step.lower(*args).compile())

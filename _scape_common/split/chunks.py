@@ -1,0 +1,254 @@
+"""Checks that a function that cuts its rows into chunks would give the same results for other chunks.
+
+A part cuts its own rows, so its chunks are not the batch's. That is right if every chunk gets the same operations, and
+their results are only added up or put together again. The backward pass is trusted to be the derivative of that.
+"""
+
+import collections
+import math
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from _scape_common.split.chunk_slices import chunk_of
+from _scape_common.split.control_flow import ACCUMULATING
+from _scape_common.split.graph import OWN_ROW, Bind, Nested, Op, Scan, Value, While, reachable
+from _scape_common.split.liveness import Liveness, refusal
+from _scape_common.split.primitives import RULES, Kind
+from _scape_common.split.row_indices import COPIES, MOVES
+from _scape_common.split.row_rules import GROUPS, SLICES
+
+_SCANS_ROWS = "carries a state from row to row, as a recurrent network does if time is taken for the rows"
+_STACKED = "all chunks, along the first axis"
+
+
+class Term(NamedTuple):
+    """Stands for the `operations` on one of `num_chunks`: its number, the `Scan` whose iteration has it, or _STACKED."""
+
+    operations: Hashable
+    chunk: Any
+    num_chunks: int
+
+
+class Share(NamedTuple):
+    """Says that a value follows from one chunk's rows, or with a `kind` that it adds up reductions of chunks."""
+
+    terms: tuple[Term, ...]
+    kind: Kind | None = None
+
+
+def check_chunks(liveness: Liveness, results: Sequence[Value]) -> None:
+    """Raises SplitError unless `results`, which are all but the gradients, are the same for any chunks."""
+    graph = liveness.graph
+    if not any(x.is_cut for x in graph.values):
+        return
+    needed = reachable(results, lambda x: x.inputs)
+    if not any(x.is_cut for x in needed):  # A custom gradient has cut the rows.
+        results = graph.outputs
+        needed = reachable(results, lambda x: x.inputs)
+    chunks = _Chunks(liveness, needed)
+    for x in results:
+        if x in chunks.shares:
+            cut = min((y for y in reachable([x], lambda y: y.inputs) if y.is_cut), key=lambda y: y.id)
+            raise refusal(cut, _why_cut(cut))
+
+
+class _Chunks:
+    """Finds the `shares` of the values `needed`. Those that have none are the same for any chunks."""
+
+    def __init__(self, liveness: Liveness, needed: set[Value]):
+        self._graph, self._needed = liveness.graph, needed
+        self._ops = {x: op for op in _all_ops(self._graph.ops) for x in op.outputs}
+        scans = {op for op in self._ops.values() if isinstance(op, Scan)}
+        self._loops = {x: op for op in scans for x in (*op.carries, *op.slices)}
+        self._chunked = {self._loops[x] for x in needed if x.is_cut and x in self._loops}
+        self._numbering: dict[Hashable, int] = {}
+        self._operations: dict[Value, int] = {}
+        self.shares: dict[Value, Share] = {}
+        before = None
+        while before != len(self.shares):  # again for what the loops carry
+            before = len(self.shares)
+            for x in (x for x in self._graph.values if x in needed):
+                self._operations[x] = self._numbering.setdefault(self._describe(x), len(self._numbering))
+                if (share := self._follow(x)) and share.terms:
+                    self.shares[x] = share
+        for loop in self._chunked:
+            self._check_loop(loop, liveness)
+
+    def _describe(self, x: Value) -> Hashable:
+        """Returns what is equal for two values only if they come from the same operations, on whichever chunk."""
+        op = self._ops.get(x)
+        if x.constant is not None:
+            return str(x.aval), *(c.tobytes() for c in x.constant)
+        if isinstance(op, While) or not (op or x.inputs):
+            return x.id
+        if self._draws(x):  # Each chunk may have its own key.
+            return x.name, str(x.aval), *(self._operations[y] for y in x.inputs[1:])
+        if (axis := self._cut_axis(x)) is not None and op:
+            starts = op.eqn.params.get("start_indices", ())
+            others = [self._operations[y] for i, y in enumerate(x.inputs, -1) if i != axis]
+            return "chunk", str(x.aval), starts[:axis], starts[axis + 1 :], *others
+        inputs = [y for y in (op.inner if isinstance(op, Nested) else x.inputs) if y.id < x.id]
+        place = (op.outputs.index(x), str(op.eqn.params)) if isinstance(op, Bind | Nested) else ()
+        return x.name, *place, *map(self._operations.get, inputs)
+
+    def _draws(self, x: Value) -> bool:
+        return isinstance(op := self._ops.get(x), Bind) and op.draws == "part"
+
+    def _chunks_of(self, x: Value) -> set[Any]:
+        return {term.chunk for term in self.shares[x].terms} if x in self.shares else set()
+
+    def _cut_axis(self, x: Value) -> int | None:
+        """Returns the axis along which a slice cuts the rows, or a stack of chunks, if `x` is such a slice."""
+        if x.name not in ("slice", "dynamic_slice", "split", "unstack"):
+            return None
+        operand = x.inputs[0]
+        if x.is_cut:
+            return operand.axis
+        if self._chunks_of(operand) != {_STACKED}:
+            return None
+        is_first = self._ops[x].eqn.params["axis"] == 0 if x.name == "unstack" else x.aval.shape[0] == 1
+        return 0 if is_first else None
+
+    def _follow(self, x: Value) -> Share | None:
+        """Returns the share of a value, from those of its inputs. Raises SplitError if it tells the chunks apart."""
+        loop, op = self._loops.get(x), self._ops.get(x)
+        is_last_carry = isinstance(op, Scan) and x.inputs[0] in op.carries
+        marked = [y for y in (x.inputs[0] if is_last_carry else x).inputs if y in self.shares]
+        if (axis := self._cut_axis(x)) is not None:
+            return self._take_chunk(x, axis)
+        if x.is_cut and not loop:
+            if x.name == "reshape" and not marked and x.axis == 1 and not x.inputs[0].axis:
+                return Share((Term(self._operations[x], _STACKED, x.aval.shape[0]),))
+            raise refusal(x, _why_cut(x))
+        if not marked:
+            return None
+        share, chunks = self.shares[marked[0]], self._chunks_of(marked[0])
+        if (
+            loop and x in loop.carries and not x.has_rows
+        ):  # It may only add up, which nothing in the loop sees.
+            if marked != x.inputs[1:] or loop.kinds[loop.carries.index(x)] != share.kind:
+                raise refusal(x, GROUPS)
+            return None
+        if is_last_carry and not x.has_rows:
+            return share._replace(terms=tuple(term for term in share.terms if term.chunk is not op))
+        if loop and x in loop.slices and chunks == {_STACKED}:
+            self._chunked.add(loop)
+            return _moved(share, loop)
+        if chunks == {op}:  # which stacks its iterations' results
+            return _moved(share, _STACKED)
+        if x.name in ("concatenate", "stack") and chunks != self._chunks_of(marked[-1]):
+            return self._join(x)
+        if _STACKED in chunks and self._merges_stack(x, marked):
+            return None
+        return self._follow_totals(x, marked) if share.kind else self._follow_rows(x, marked)
+
+    def _take_chunk(self, x: Value, axis: int) -> Share | None:
+        """Follows a slice, which must be one of several equal chunks of the rows, or one entry of their stack."""
+        operand, op, sizes = x.inputs[0], self._ops[x], self._graph.sizes
+        assert isinstance(op, Bind)
+        chunk = chunk_of(x, op, axis, self._loops, sizes)
+        count, rest = divmod(operand.aval.shape[axis], x.aval.shape[axis] if x.is_cut else 1)
+        if chunk is None or rest or (x.is_cut and operand in self.shares):
+            raise refusal(x, _why_cut(x))
+        if isinstance(chunk, Scan):
+            self._chunked.add(chunk)
+        if not x.is_per_device:
+            return Share((Term(self._operations[x], chunk, count),), self.shares.get(operand, Share(())).kind)
+        # A loop over the rows takes the batch's own chunks, if a part has whole ones and has not sorted its rows.
+        if count * sizes.part / (operand.layout.cycles or 1) % sizes.base or operand.layout.is_sorted:
+            raise refusal(x, GROUPS)
+        return None
+
+    def _join(self, x: Value) -> Share | None:
+        """Follows a concatenation or a stack, which must have all chunks in their order."""
+        params, count = self._ops[x].eqn.params, len(x.inputs)
+        first = self.shares.get(x.inputs[0])
+        wanted = [first and _moved(first, i, count) for i in range(count)]
+        axis = params.get("dimension", params.get("axis"))
+        is_placed = axis == x.axis or (axis, x.aval.shape[0]) == (0, count)
+        if not first or not is_placed or list(map(self.shares.get, x.inputs)) != wanted:
+            raise refusal(x, GROUPS)
+        return None if axis == x.axis else _moved(first, _STACKED)
+
+    def _merges_stack(self, x: Value, marked: Sequence[Value]) -> bool:
+        """Returns whether a primitive undoes a stack of chunks. Raises SplitError unless it treats them alike."""
+        stack, params = marked[0], self._ops[x].eqn.params if x in self._ops else {}
+        kind, count = self.shares[stack].kind, stack.aval.shape[0]
+        if x.name == "reshape" and x.axis is not None and math.prod(x.aval.shape[: x.axis]) == 1:
+            return True
+        if x.name.startswith("reduce_") and 0 in params.get("axes", ()):
+            if x.axis is None and kind in (None, RULES[x.name].reduces):
+                return True
+        elif x.name == "dot_general":
+            (contracted, _), (batch, _) = params["dimension_numbers"]
+            if marked == x.inputs[:1] and 0 not in contracted and not batch:
+                return False
+        elif x.aval.shape[:1] == (count,) and x.name not in ("rev", "gather", "pad", "sort", "concatenate"):
+            others = [y for y in x.inputs if y not in marked and y.scalar is None]
+            is_first = params.get("permutation", params.get("broadcast_dimensions", [0]))[0] == 0
+            is_along = x.name in RULES and 0 in RULES[x.name].along(params, 0, stack.aval.ndim)
+            if is_first and not is_along and all(y.aval.shape[:1] in ((), (1,)) for y in others):
+                return False
+        raise refusal(x, GROUPS)
+
+    def _follow_rows(self, x: Value, marked: Sequence[Value]) -> Share:
+        """Follows an operation on one chunk, which may meet only that chunk, broadcasts, and indices into it."""
+        places = {(share.kind, *share.terms[0][1:]) for share in map(self.shares.__getitem__, marked)}
+        others = [y for y in x.inputs if y not in marked and y.axis is not None]
+        if len(places) > 1 or any(y.layout.cycles and y.layout.points_to != OWN_ROW for y in others):
+            raise refusal(x, SLICES if len(places) > 1 else GROUPS)
+        term = self.shares[marked[0]].terms[0]._replace(operations=self._operations[x])
+        return Share((term,), self._graph.reductions[x].kind if x in self._graph.reductions else None)
+
+    def _follow_totals(self, x: Value, marked: Sequence[Value]) -> Share:
+        """Follows a linear operation on reductions of chunks, and drops the terms of which it has every chunk."""
+        kind = self.shares[marked[0]].kind
+        terms = [term for y in marked for term in self.shares[y].terms]
+        is_scaled = len(marked) == 1 and (x.name == "mul" or (x.name == "div" and marked[0] is x.inputs[0]))
+        is_linear = x.name in MOVES or (kind == "sum" and (is_scaled or x.name in ("neg", "reduce_sum")))
+        is_added = ACCUMULATING.get(x.name) == kind or (x.name == "sub" and kind == "sum")
+        is_mixed = len({(self.shares[y].kind, _STACKED in self._chunks_of(y)) for y in marked}) > 1
+        if x.has_rows or is_mixed or not (is_linear or is_added):
+            raise refusal(x, GROUPS)
+        if x.name == "sub":
+            first = len(self.shares[marked[0]].terms) * (marked[0] is x.inputs[0])
+            terms[first:] = [t._replace(operations=(t.operations, "neg")) for t in terms[first:]]
+        elif not is_added and x.name not in COPIES:
+            factors = [self._operations[y] for y in x.inputs if y not in marked]
+            step = x.name, str(self._ops[x].eqn.params), *factors
+            terms = [t._replace(operations=(t.operations, step)) for t in terms]
+        found = collections.Counter(terms)
+        is_complete = lambda t: all(found[t._replace(chunk=i)] == found[t] for i in range(t.num_chunks))  # noqa: E731
+        return Share(tuple(t for t in terms if not is_complete(t)), kind)
+
+    def _check_loop(self, loop: Scan, liveness: Liveness) -> None:
+        """Refuses a loop over chunks whose results depend on which iteration has a chunk."""
+
+        def readers(x: Value) -> list[Value]:
+            """Leaves out those that may know the iteration: to cut its chunk, and to draw its random numbers."""
+            return [y for y in liveness.readers[x] if self._cut_axis(y) is None and not self._draws(y)]
+
+        carried = [x for x, kind in zip(loop.carries, loop.kinds, strict=True) if not kind]
+        scanned = [
+            x for x in loop.slices if x not in self.shares and not x.is_per_device and x.scalar is None
+        ]
+        for x in carried + scanned:
+            if reachable([x], readers) & set(loop.outputs) & self._needed:
+                raise refusal(x, _SCANS_ROWS if x.is_cut else GROUPS)
+
+
+def _moved(share: Share, chunk: Any, count: int | None = None) -> Share:
+    return share._replace(terms=tuple(Term(x.operations, chunk, count or x.num_chunks) for x in share.terms))
+
+
+def _why_cut(x: Value) -> str:
+    if x.is_per_device:
+        return "reads all rows inside a loop over the rows"
+    return GROUPS if x.name == "reshape" else SLICES
+
+
+def _all_ops(ops: Sequence[Op]) -> Iterator[Op]:
+    for op in ops:
+        yield op
+        for body in op.bodies if isinstance(op, Nested) else ():
+            yield from _all_ops(body)

@@ -1,0 +1,152 @@
+"""Follows integers that index the rows or bound groups of them, and the sorts, gathers and scatters that use these."""
+
+from collections.abc import Sequence
+from fractions import Fraction
+
+import numpy as np
+
+from _scape_common.split.graph import BY_GROUP, ORIGINAL, OWN_ROW, Form, Layout, Sizes, Value, is_integer
+from _scape_common.split.primitives import Params
+
+COPIES = ("copy", "convert_element_type", "reshard", "sharding_constraint")
+MOVES = (*COPIES, "broadcast_in_dim", "reshape", "squeeze", "transpose", "slice", "split", "unstack", "tile")
+_JOINS = ("concatenate", "stack")
+# The inputs that hold data, beside indices and predicates.
+_INDEXED = {
+    **dict.fromkeys(["gather", "dynamic_slice"], slice(1)),
+    **dict.fromkeys(["dynamic_update_slice", "ragged_dot_general"], slice(2)),
+    **dict.fromkeys(["scatter", "scatter-add"], slice(0, 3, 2)),
+    "select_n": slice(1, None),
+}
+_PICKS = "picks rows by an index that may name another worker's"
+
+
+def arange_layout(x: Value) -> Layout:
+    return Layout(Fraction(1), ORIGINAL, OWN_ROW, Fraction(x.length))
+
+
+def data_inputs(name: str, inputs: Sequence[Value]) -> Sequence[Value]:
+    return inputs[_INDEXED.get(name, slice(None))]
+
+
+def local_positions(name: str, params: Params, inputs: Sequence[Value]) -> list[int]:
+    """Returns the positions of the inputs that index a primitive's rows, or say how many of them go where."""
+    axis = inputs[0].axis if inputs else None
+    if row_column(name, params, inputs) is not None:
+        return [1]
+    if name in ("dynamic_slice", "dynamic_update_slice") and axis is not None:
+        return [len(inputs) - inputs[0].aval.ndim + axis]
+    return [2] if name == "ragged_dot_general" and inputs[2].axis is None else []
+
+
+def row_column(name: str, params: Params, inputs: Sequence[Value]) -> int | None:
+    """Returns the column of a gather's or scatter's indices that picks rows, if one does."""
+    if name != "gather" and not name.startswith("scatter"):
+        return None
+    numbers = params["dimension_numbers"]
+    axes = numbers.start_index_map if name == "gather" else numbers.scatter_dims_to_operand_dims
+    return axes.index(inputs[0].axis) if inputs[0].axis in axes else None
+
+
+def follow_arithmetic(name: str, params: Params, inputs: Sequence[Value], out: Value, sizes: Sizes) -> None:
+    """Lets a result be indices of rows if its inputs are, and it cannot name a row of another part."""
+    indices = [x for x in inputs if x.layout.points_to is not None and x.layout.span]
+    if not indices or not is_integer(out):
+        return
+    index, others = indices[0], [x for x in inputs if x is not indices[0]]
+    span, column = index.layout.span or Fraction(0), index.layout.column
+    is_alike = lambda x: (x.layout.points_to, x.layout.span) == (index.layout.points_to, span)  # noqa: E731
+    if name == "concatenate" and params["dimension"] == out.aval.ndim - 1 != out.axis:
+        column = sum(x.aval.shape[-1] for x in inputs[: inputs.index(index)])
+    elif name == "mul" and others and (factor := others[0].scalar):
+        span *= factor
+    elif name == "div" and (factor := inputs[1].scalar):
+        span /= factor
+    elif name == "add" and len(indices) == 1:
+        # arange(n) * width + i is a flat index. An i from the batch is trusted to be in bounds, as in x[arange(n), i].
+        width, offset = span / index.length, others[0]
+        is_inside = offset.layout.order if offset.scalar is None else 0 <= offset.scalar < width
+        span *= bool(width > 1 and is_inside and not offset.degree)
+    elif name == "select_n":
+        span *= all(map(is_alike, inputs[1:])) or unwrapped(out) is index
+    else:
+        span *= name in MOVES or (name in _JOINS and all(map(is_alike, inputs)))
+    if span and span * sizes.part % sizes.base == 0:
+        out.layout = out.layout._replace(points_to=index.layout.points_to, span=span, column=column)
+
+
+def unwrapped(x: Value) -> Value:
+    """Returns the integers that JAX corrects by `x` where they are negative, which no index of ours is. Or else `x`."""
+    if x.name != "select_n":
+        return x
+    test, first = x.inputs[:2]
+    is_wrap = test.name == "lt" and test.inputs[1].scalar == 0 and test.inputs[0].layout == first.layout
+    is_wrap |= test.constant is not None and not any(map(np.any, test.constant))  # NumPy has made the test
+    is_floor = any(eqn.params.get("name") == "floor_divide" for eqn in x.source)
+    return first if is_wrap or is_floor else x
+
+
+def follow_sort(inputs: Sequence[Value], outputs: Sequence[Value]) -> None:
+    """Follows a sort along the rows. Each part sorts alone, which is right if its rows are restored afterwards."""
+    key = inputs[0].layout
+    # A sort is known by the place that calls it, which stays the same when `remat` repeats it.
+    place = tuple(eqn.source_info.traceback for eqn in outputs[0].source)
+    # Sorting a permutation restores the order that it indexes.
+    order = place if key.points_to in (None, OWN_ROW) else key.points_to
+    for x, out in zip(inputs, outputs, strict=True):
+        is_argsort = x.layout.points_to == OWN_ROW
+        out.layout = Layout(key.cycles, order, key.order if is_argsort else x.layout.points_to, x.layout.span)
+        if x.aval.size > x.length:
+            out.refusal = "sorts several columns along the rows"
+        if is_argsort:
+            out.global_refusal = "ranks the rows"
+
+
+def follow_indexing(inputs: Sequence[Value], out: Value, column: int) -> None:
+    """Follows a gather or a scatter whose indices are rows, and so must come from `arange` or `argsort`."""
+    operand, index = inputs[0].layout, inputs[1].layout
+    is_identity = index.points_to == OWN_ROW
+    if len(inputs) == 2:
+        fits = is_identity or operand.order in (None, index.points_to)
+        cycles = operand.cycles if is_identity and index.cycles == 1 else index.cycles
+        out.layout = operand._replace(cycles=cycles, order=operand.order if is_identity else index.order)
+    else:
+        updates = inputs[2].layout
+        is_inverse = updates.points_to == OWN_ROW  # as in zeros.at[permutation].set(arange)
+        order = updates.order if is_identity else index.points_to
+        updates_fit = is_identity or is_inverse or updates.order in (None, BY_GROUP, index.order)
+        fits = updates_fit and operand.order in (None, order)
+        cycles = operand.cycles or (updates.cycles if is_identity else None)
+        out.layout = Layout(cycles, order, index.order if is_inverse else updates.points_to, updates.span)
+    if index.span != inputs[0].length or index.column != column or not fits:
+        out.refusal = _PICKS
+
+
+def follow_bounds(name: str, inputs: Sequence[Value], out: Value) -> bool:
+    """Follows a primitive that finds each sorted row's group from the groups' sizes, and returns whether it is one.
+
+    A part has sorted its own rows, so it takes its own sizes. These are trusted to count the keys of that sort.
+    """
+    if name == "scatter-add" and inputs[0].scalar == 0 and inputs[2].scalar == 1 and is_count(inputs[1]):
+        out.forms, out.global_refusal = (
+            {},
+            _PICKS,
+        )  # `jnp.repeat` marks where groups begin, for its cumsum alone.
+        return True
+    if name in ("lt", "ge", "lt_to", "gt", "le", "le_to"):
+        position, bound = inputs if name in ("lt", "ge", "lt_to") else inputs[::-1]
+        if position.layout.points_to != OWN_ROW or position.layout.span != out.length or not is_count(bound):
+            return False
+    elif name != "cumsum" or inputs[0].global_refusal != _PICKS:
+        return False
+    out.forms, out.layout = dict.fromkeys(range(len(inputs)), Form.LOCAL), Layout(order=BY_GROUP)
+    return True
+
+
+def is_count(x: Value, *, may_be_scalar: bool = False) -> bool:
+    """Returns whether a value adds up entries of a histogram of the rows, so that the parts' values add up to it."""
+    if (x := unwrapped(x)).name == "reduction":
+        return x.degree == 1 and (may_be_scalar or bool(x.aval.shape))
+    is_sum = x.name in (*MOVES, *_JOINS, *_INDEXED, "add", "sub", "pad", "cumsum", "reduce_sum")
+    terms = [y for y in data_inputs(x.name, x.inputs) if y.scalar != 0] if is_sum else []
+    return bool(terms) and all(is_count(y, may_be_scalar=may_be_scalar) for y in terms)
