@@ -197,7 +197,8 @@ def traffic(compiled: Any, mesh: Mesh | AbstractMesh | None = None) -> Traffic:
     callback sends by itself is not seen.
 
     Args:
-      compiled: `jax.jit(step).lower(...).compile()`, or the same of `nnx.jit`. A lowered program is compiled here.
+      compiled: `jax.jit(step).lower(...).compile()`, or the same of `nnx.jit` or `eqx.filter_jit`. A lowered program is
+        compiled here.
       mesh: names the axes. None takes that of `jax.set_mesh`, or else that of the program's arguments and results.
 
     Returns:
@@ -215,10 +216,11 @@ def traffic(compiled: Any, mesh: Mesh | AbstractMesh | None = None) -> Traffic:
     """
     if hasattr(compiled, "compile"):
         compiled = compiled.compile()
+    compiled = getattr(compiled, "compiled", compiled)  # Flax and Equinox wrap JAX's
     if not hasattr(compiled, "runtime_executable"):
         raise TypeError(
             f"traffic needs a compiled program, got {type(compiled).__name__}. "
-            "Pass jax.jit(step).lower(*arguments).compile(), or the same of nnx.jit."
+            "Pass jax.jit(step).lower(*arguments).compile(), or the same of nnx.jit or eqx.filter_jit."
         )
     if not isinstance(mesh, Mesh | AbstractMesh | None):
         raise TypeError(f"mesh must be a jax.sharding.Mesh, got {type(mesh).__name__}.")
@@ -236,7 +238,6 @@ def traffic(compiled: Any, mesh: Mesh | AbstractMesh | None = None) -> Traffic:
 
 def _program_meshes(compiled: Any) -> list[Mesh]:
     """Returns the distinct meshes on which a compiled program's arguments and results are sharded."""
-    compiled = getattr(compiled, "compiled", compiled)  # nnx wraps JAX's
     shardings = jax.tree.leaves(compiled.input_shardings)
     with contextlib.suppress(ValueError):  # JAX cannot list the results of a program that updates references
         shardings += jax.tree.leaves(compiled.output_shardings)
