@@ -100,7 +100,7 @@ tx = optax.chain(optax.clip_by_global_norm(1.0), adamw)
 model = Transformer(nnx.Rngs(0))
 optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
 
-outer = gasloc_jax.gasloc(axis_name="data", payload_dtype="int4", island_axis="gpu")
+outer = gasloc_jax.gasloc(axis_name="data", payload_dtype="int4")
 train_step = gasloc_jax.with_gossip(dense_step, outer, local_steps=4)
 train_step.init(model, optimizer)  # gives each worker its own copy, so it comes before a restore
 evaluate, validation_batch = nnx.jit(loss_fn), make_batch(validation_text, 0, 64)

@@ -33,6 +33,8 @@ def place_host_array(x: Any, sharding: NamedSharding) -> jax.Array:
 
 def place_param(x: Any, sharding: NamedSharding) -> jax.Array:
     """Returns `x` as a strongly typed global array with the given sharding, without a copy if it already is one."""
+    if isinstance(x, jax.core.Tracer):
+        return jax.device_put(x, sharding)
     if isinstance(x, jax.Array) and not getattr(x, "weak_type", False) and _has_sharding(x, sharding):
         return x
     if is_key(x):
@@ -102,8 +104,10 @@ def check_initial_params(
     Raises:
       ValueError: names the first leaf that differs and the workers that differ from worker 0.
     """
-    _check_same_trees(params, mesh, workers)
     flat = named_leaves(params)
+    if any(isinstance(x, jax.core.Tracer) for _, x in flat):  # as under eval_shape, which has no values
+        return
+    _check_same_trees(params, mesh, workers)
     if not flat or (mesh.size == 1 and not finite):
         return
     replicated = tuple(name for name in mesh.axis_names if name not in (*workers, *parts))

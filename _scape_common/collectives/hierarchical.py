@@ -31,6 +31,11 @@ def shard_messages(fn: Callable[..., Any], axes: tuple[str, ...]) -> Callable[..
     return call if axes else fn
 
 
+def replica_axes() -> tuple[str, ...]:
+    """Returns the axes that `shard_messages` was given, inside its function."""
+    return _replica_axes.value
+
+
 def send_shards(
     collective: Callable[[PyTree], PyTree], tree: PyTree, lead: int = 0, until: jax.Array | None = None
 ) -> Any:

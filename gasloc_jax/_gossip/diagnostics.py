@@ -43,7 +43,7 @@ def warn_if_flat(axis_name: str) -> None:
     if 1 < nodes < workers:
         warn(
             f"{FLAT_MESH}: {workers} workers on {nodes} nodes each send their own messages. "
-            f"{node_mesh_advice(axis_name, nodes)} Give the outer optimizer island_axis='gpu'."
+            f"{node_mesh_advice(axis_name, nodes)} In make_round, give the outer optimizer island_axis='gpu'."
         )
 
 

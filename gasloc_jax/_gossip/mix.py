@@ -22,13 +22,14 @@ from jax.typing import DTypeLike
 
 from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.collectives import gloo, low_latency
+from _scape_common.collectives.hierarchical import send_shards
 from _scape_common.typing import Params, PyTree
 from gasloc_jax._gossip import modulo
 from gasloc_jax._gossip.buckets import Bucketing, Stacking, bucket_sizes
 from gasloc_jax._gossip.diagnostics import warn_if_flat, worker_count
 from gasloc_jax._gossip.graphs import Graph, Pool, as_matchings, reversed_graph, single_message
 from gasloc_jax._gossip.payload import Payload, make_payload
-from gasloc_jax._gossip.send import has_varying_types, send, send_replicated
+from gasloc_jax._gossip.send import has_varying_types, send_replicated
 from gasloc_jax._gossip.spice import Sparse, make_sparse_payload
 from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs, with_noisy_messages
 from pallas_kernels import touched
@@ -341,10 +342,10 @@ class Mixer:
 
     def _psum(self, tree: PyTree) -> Any:
         assert self.axis_name is not None
-        return low_latency.psum(tree, self.axis_name)
+        return send_shards(functools.partial(low_latency.psum, axis_name=self.axis_name), tree)
 
     def _send(self, messages: Any, graphs: Sequence[Graph], index: jax.Array) -> tuple[Any, ...]:
-        return send(messages, graphs, index, self.axis_name)
+        return send_replicated(messages, graphs, index, self.axis_name, None)
 
     def _all_to_all(self, tree: PyTree) -> Any:
         """Sends row i of each array (W, ...) to worker i, and receives a row from each."""
@@ -368,6 +369,6 @@ class Mixer:
         assert axis is not None
         per_array = functools.partial(jax.tree.map, lambda x: plain(x, axis))
         if has_varying_types(tree, axis) or not low_latency.is_between_processes(axis):
-            return per_array(tree)
+            return send_shards(per_array, tree, lead=1)
         packed = functools.partial(gloo.map_packed, lambda x: on_gloo(x, axis))
-        return lax.platform_dependent(tree, cpu=packed, default=per_array)
+        return send_shards(lambda x: lax.platform_dependent(x, cpu=packed, default=per_array), tree, lead=1)

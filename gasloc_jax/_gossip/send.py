@@ -10,10 +10,10 @@ import numpy as np
 from jax import lax
 
 from _scape_common.collectives import gloo
+from _scape_common.collectives.hierarchical import replica_axes
 from _scape_common.mesh.axis import is_simulated
 from _scape_common.typing import PyTree
 from gasloc_jax._gossip.buckets import pack
-from gasloc_jax._gossip.diagnostics import worker_count
 from gasloc_jax._gossip.graphs import Graph
 
 # Each graph has a collective for each array. Beyond this many, their compile time outweighs the copy that packs the arrays.
@@ -52,20 +52,19 @@ def send(messages: Any, graphs: Sequence[Graph], index: jax.Array, axis: str | N
 def send_replicated(
     messages: Any, graphs: Sequence[Graph], index: jax.Array, axis: str | None, island_axis: str | None
 ) -> tuple[Any, ...]:
-    """Sends messages that all devices of an island have. Each sends a shard, and they all-gather what they receive."""
-    devices = worker_count(island_axis)
+    """Sends messages that an island's devices, or a worker's replicas, all have. Each sends a shard, and they all-gather."""
+    axes = (*([island_axis] if island_axis else []), *replica_axes())
+    devices = lax.axis_size(axes)
 
     def shard(x: jax.Array) -> jax.Array | None:
         if not x.size or devices == 1:
             return x if x.size else None
-        return jnp.pad(x.reshape(-1), (0, -x.size % devices)).reshape(devices, -1)[
-            lax.axis_index(island_axis)
-        ]
+        return jnp.pad(x.reshape(-1), (0, -x.size % devices)).reshape(devices, -1)[lax.axis_index(axes)]
 
     def gather(like: jax.Array, x: jax.Array) -> jax.Array:
         if not like.size or devices == 1:
             return x if like.size else like
-        return lax.all_gather(x, island_axis, tiled=True)[: like.size].reshape(like.shape)
+        return lax.all_gather(x, axes, tiled=True)[: like.size].reshape(like.shape)
 
     received = send(jax.tree.map(shard, messages), graphs, index, axis)
     return tuple(jax.tree.map(gather, messages, x) for x in received)

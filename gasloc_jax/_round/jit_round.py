@@ -13,10 +13,11 @@ from jax.sharding import PartitionSpec
 
 from _scape_common.adapters.model_state import per_worker_keys
 from _scape_common.adapters.partition import Rest
+from _scape_common.collectives.hierarchical import shard_messages
 from _scape_common.collectives.latency_hiding import jit_hiding_latency
 from _scape_common.memory.host_memory import HOST
 from _scape_common.mesh.axis import assume_replicated
-from _scape_common.mesh.replica import is_spec
+from _scape_common.mesh.replica import is_spec, unused_axes
 from _scape_common.mesh.shared_mesh import SharedMesh, device_mesh, result_sharding
 from _scape_common.typing import Batch, OptState, Params, PyTree, Shaped
 from gasloc_jax._checks import reads_loss
@@ -152,8 +153,10 @@ class RoundBuilder:
                 state._replace(round=assume_replicated(state.round, (self._layout.axis_name,)))
             )
 
+        replica = self._layout.replica
+        sharing = shard_messages(on_worker, unused_axes(replica.specs, replica.sizes) if replica else ())
         mapped = self._layout.shard_map(
-            self._with_collective_checks("exchange", on_worker), (_specs_with_anchor(specs),), out_specs
+            self._with_collective_checks("exchange", sharing), (_specs_with_anchor(specs),), out_specs
         )
 
         def exchange(state: RoundState) -> RoundState:

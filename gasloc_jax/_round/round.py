@@ -22,7 +22,7 @@ from _scape_common.adapters.initial_params import (
 from _scape_common.adapters.model_state import unwrap_keys
 from _scape_common.adapters.partition import Rest, partition_model
 from _scape_common.checks import check_one_of
-from _scape_common.mesh.replica import Replica, is_spec
+from _scape_common.mesh.replica import Replica, count_messages, is_spec
 from _scape_common.mesh.shared_mesh import Workers, device_mesh
 from _scape_common.typing import Batch, Params
 from gasloc_jax._checks import check_floating, check_hyperparams, warn_if_low_precision
@@ -252,7 +252,7 @@ class Round:
         if not isinstance(self.worker.outer, OuterOptimizer):
             return 0
         take = lambda tree: self.worker.fragments.take(tree, jnp.int32(0))  # noqa: E731
-        devices = 1 if self.replica is None else self.replica.devices
+        devices = 1 if self.replica is None else count_messages(self.replica)
         shard = params if self.replica is None else self.replica.part(params)
         return devices * self.worker.outer.bytes_per_round(jax.eval_shape(take, shard), self.num_workers)
 

@@ -22,7 +22,7 @@ _MAX_UNCLEAR = 4  # each subset of these arrays may cost a trace
 
 def placement(x: Any, declared: PartitionSpec | None = None) -> PartitionSpec | None:
     """Returns the spec by which the step's `jit` shards an array, else that of its NamedSharding, else None."""
-    sharding = getattr(x, "sharding", None)
+    sharding = getattr(jax.typeof(x) if isinstance(x, jax.core.Tracer) else x, "sharding", None)
     return declared or (sharding.spec if isinstance(sharding, NamedSharding) else declared)
 
 

@@ -63,7 +63,13 @@ class FlatStep:
             result,
             is_leaf=_is_placeholder,
         )
-        structure, new_leaves = split(state)
+        static = dict(self.structure.static)
+        structure, new_leaves = split(state, static)
+        if static and structure.static != self.structure.static:
+            raise TypeError(
+                "the step changes a Python number or another static leaf of its state, which workers cannot hold apart. "
+                "Make it an array before step.init, as in jnp.asarray(0)."
+            )
         # Variables that the call has added to a module, such as intermediate values, are dropped.
         before = dict(zip(self.structure.names(), leaves, strict=True))
         after = {name: x for name, x in zip(structure.names(), new_leaves, strict=True) if name in before}
@@ -192,7 +198,7 @@ def _check_unambiguous(old: PyTree, position: int, like: list[Any], unmatched: l
 
 def _may_contain(result: PyTree, old: PyTree) -> bool:
     """Returns whether a result has arrays of all the shapes of a state argument, which is then not simply frozen."""
-    found, wanted = ({jnp.shape(x) for x in jax.tree.leaves(tree)} for tree in (result, old))
+    found, wanted = ({getattr(x, "shape", ()) for x in jax.tree.leaves(tree)} for tree in (result, old))
     return wanted <= found
 
 

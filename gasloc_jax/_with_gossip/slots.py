@@ -17,7 +17,7 @@ from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object,
 from _scape_common.arrays.trees import path_name
 from _scape_common.typing import Filter, PyTree
 from gasloc_jax._round.recovery import select_backups
-from gasloc_jax._with_gossip.state_args import flatten_one_level, holds_optimizer, is_optax_state
+from gasloc_jax._with_gossip.state_args import array_trees, flatten_one_level, holds_optimizer, is_optax_state
 
 
 class Slots:
@@ -38,7 +38,9 @@ class Slots:
     def __init__(self, args: Sequence[Any], structure: Structure, leaves: Sequence[Any], wrt: Filter):
         self.names, self._leaves, trees = structure.names(), leaves, structure.index_trees()
         self.floats = {i for i, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.floating)}
-        self.restorable = {i for i, x in enumerate(select_backups(structure.trees(leaves))) if x is not None}
+        self.restorable = {
+            i for i, x in enumerate(select_backups(array_trees(structure, leaves))) if x is not None
+        }
         self._below = collections.defaultdict(set)
         for i in self.floats:
             for prefix in _prefixes(self.names[i]):

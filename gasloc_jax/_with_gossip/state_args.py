@@ -4,13 +4,21 @@ Trees go through a step by being returned. References and objects of flax.nnx ar
 """
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any, NamedTuple
 
 import jax
 
 from _scape_common.adapters import flatten
-from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object, is_nnx_variable, nnx
+from _scape_common.adapters.flatten import (
+    Structure,
+    find_nodes,
+    is_array,
+    is_equinox,
+    is_nnx_object,
+    is_nnx_variable,
+    nnx,
+)
 from _scape_common.typing import Filter, PyTree
 
 _ATTRIBUTE = "gossip"
@@ -87,12 +95,37 @@ def _write(old: Any, x: jax.Array) -> Any:
     return old
 
 
-def split(args: Sequence[Any]) -> tuple[Structure, list[Any]]:
-    """Flattens the state arguments into (structure, arrays), reading references and leaving out the gossip state."""
+def static_numbers(args: Sequence[Any], step: Any) -> set[int]:
+    """Returns the positions among the leaves at which a Python number stays static, as it does in the unchanged step.
+
+    `jax.jit` traces all numbers, and `eqx.filter_jit` none. For other steps, those of Equinox modules are static.
+    """
     structure, leaves = _flatten(args)
-    if references := tuple(i for i, x in enumerate(leaves) if _is_reference(x)):
-        return dataclasses.replace(structure, references=references), list(map(_read, leaves))
-    return structure, leaves
+    nodes = jax.tree.leaves(structure.trees(leaves), is_leaf=is_equinox)
+    is_static = [is_equinox(step) or is_equinox(node) for node in nodes for _ in jax.tree.leaves(node)]
+    return set() if isinstance(step, jax.stages.Wrapped) else {i for i, x in enumerate(is_static) if x}
+
+
+def split(args: Sequence[Any], numbers: Container[int]) -> tuple[Structure, list[Any]]:
+    """Flattens the state arguments into (structure, arrays), reading references and leaving out the gossip state.
+
+    Functions, strings and the like are static, and so are the Python numbers at the positions `numbers`.
+    """
+    structure, leaves = _flatten(args)
+    static = {
+        i: x
+        for i, x in enumerate(leaves)
+        if not (is_array(x) or _is_reference(x) or (isinstance(x, int | float) and i not in numbers))
+    }
+    leaves = [x for i, x in enumerate(leaves) if i not in static]
+    references = tuple(i for i, x in enumerate(leaves) if _is_reference(x))
+    structure = dataclasses.replace(structure, static=tuple(static.items()), references=references)
+    return structure, list(map(_read, leaves)) if references else leaves
+
+
+def array_trees(structure: Structure, leaves: Sequence[Any]) -> list[Any]:
+    """Returns the arguments as pytrees of these arrays, with None in place of static leaves."""
+    return jax.tree.map(leaves.__getitem__, structure.index_trees())
 
 
 def join(structure: Structure, leaves: Sequence[Any]) -> list[Any]:
@@ -106,7 +139,8 @@ def write(
 ) -> list[Any]:
     """Returns the arguments with new arrays and gossip state, which references and nnx objects take in place."""
     if references := set(structure.references):
-        old = _flatten(args)[1]
+        static = dict(structure.static)
+        old = [x for i, x in enumerate(_flatten(args)[1]) if i not in static]
         leaves = [_write(old[i], x) if i in references else x for i, x in enumerate(leaves)]
     new = structure.write(args, leaves)
     if references and not is_nnx_object(new[holder]) and is_changed_in_place(new[holder]):

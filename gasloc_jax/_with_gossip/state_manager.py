@@ -23,9 +23,9 @@ from gasloc_jax._round.fragments import Fragments
 from gasloc_jax._round.inputs import needs_synchronous_dispatch
 from gasloc_jax._round.local_step import LocalStep
 from gasloc_jax._round.round import Round
-from gasloc_jax._round.worker_round import WorkerRound
+from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from gasloc_jax._with_gossip import state_args
-from gasloc_jax._with_gossip.batch_args import array_spec
+from gasloc_jax._with_gossip.batch_args import array_spec, placement
 from gasloc_jax._with_gossip.dataflow import Roles, find_roles
 from gasloc_jax._with_gossip.exchange import Exchange, copy
 from gasloc_jax._with_gossip.selection import Selection, ask, select
@@ -50,14 +50,14 @@ class StateManager:
       ops: the jitted operations on such arrays.
     """
 
-    def __init__(self, state: Sequence[Any], outer: optax.GradientTransformation, wrt: Filter):
-        self.count, (self.structure, leaves) = len(state), state_args.split(state)
-        self._names = self.structure.names()
-        leaves = list(map(as_array, self._names, leaves, strict=True))
+    def __init__(self, state: Sequence[Any], step: Any, outer: optax.GradientTransformation, wrt: Filter):
+        self.structure, leaves = state_args.split(state, state_args.static_numbers(state, step))
+        self.count, self._names, leaves = len(state), self.structure.names(), list(map(as_array, leaves))
+        self._static = dict(self.structure.static)
         _check_inner_optimizer(state)
-        check_hyperparams(self.structure.trees(leaves))
+        check_hyperparams(state_args.array_trees(self.structure, leaves))
         self.holder = state_args.find_holder(state, wrt)
-        structs = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]
+        structs = self.like = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]
         self._slots, self._is_explicit = Slots(state, self.structure, structs, wrt), wrt is not None
         self.axes = _infer_axes(outer, jax.tree.map(structs.__getitem__, self._slots.tree))
         mesh = infer_mesh(leaves, self.axes[0])
@@ -67,17 +67,10 @@ class StateManager:
                 "one of these."
             )
         self.ops, self._one_at_a_time = WorkerAxisOps(mesh, self.axes[0]), needs_synchronous_dispatch(mesh)
-        self._specs = [
-            inner_spec(name, array_spec(x), mesh, self.axes)
-            for name, x in zip(self._names, leaves, strict=True)
-        ]
-        self.shardings = [self.ops.sharding(spec) for spec in self._specs]
-        self.like = [
-            jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(mesh, spec))
-            for x, spec in zip(leaves, self._specs, strict=True)
-        ]
         extra = optax.with_extra_args_support(outer)
         self._worker = WorkerRound(_NO_STEP, extra, Fragments(1), 0, "uniform", None, self.axes[1:])
+        self._set_specs(list(map(array_spec, leaves)))
+        self._was_traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
         self._programs: list[Roles] = []
         self._selection = Selection({}, {}, set())
         self._backups: dict[int, jax.Array] = {}  # of changing local arrays, from the start of the round
@@ -91,16 +84,23 @@ class StateManager:
 
     def start(self, state: Sequence[Any]) -> tuple[list[Any], GossipState]:
         """Broadcasts the initial state, and returns the arrays of all workers and the gossip state."""
-        leaves, dtypes = (
-            list(map(as_array, self._names, state_args.split(state)[1], strict=True)),
-            self._slots.dtypes(),
-        )
+        leaves, dtypes = list(map(as_array, state_args.split(state, self._static)[1])), self._slots.dtypes()
+        if any(isinstance(x, jax.ShapeDtypeStruct) for x in leaves):
+            return self._global_structs(), self._gossip
         params = jax.tree.map(lambda i: leaves[i].astype(dtypes[i]), self._slots.tree)
-        first = self._make_round(self._slots.tree).init(params)
-        gossip = GossipState(None, first.params, first.outer, first.round, first.steps, first.skipped)
-        to_struct = lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding)  # noqa: E731
-        self._gossip = jax.tree.map(to_struct, gossip)
+        gossip = _gossip_state(self._make_round(self._slots.tree).init(params))
         return self.ops.broadcast(leaves, self._specs), gossip
+
+    def _set_specs(self, specs: Sequence[PartitionSpec]) -> None:
+        """Lays out the state, given how one worker's arrays are sharded."""
+        mesh, dtypes = self.ops.mesh, self._slots.dtypes()
+        self._specs = [inner_spec(*pair, mesh, self.axes) for pair in zip(self._names, specs, strict=True)]
+        self.shardings = [self.ops.sharding(spec) for spec in self._specs]
+        self.like = [
+            x.update(sharding=NamedSharding(mesh, s)) for x, s in zip(self.like, self._specs, strict=True)
+        ]
+        params = jax.tree.map(lambda i: self.like[i].update(dtype=dtypes[i]), self._slots.tree)
+        self._gossip = _gossip_state(self._make_round(self._slots.tree).abstract_state(params))
 
     def find_roles(self, jaxpr: Jaxpr, first: int) -> Roles:
         """Analyzes a trace of the step whose state begins at its argument `first`."""
@@ -170,18 +170,24 @@ class StateManager:
                 f"the step's first {self.count} argument(s) are not what step.init or the last call returned. Write state "
                 "= step.init(state), and go on with the state that each call returns."
             )
-        structure, leaves = state_args.split(state)
+        structure, leaves = state_args.split(state, self._static)
         if any(isinstance(x, jax.core.Tracer) for x in (gossip.steps, *values)):
             raise ValueError(
                 "a step with gossip must be called outside of jit and scan, since it chooses on the host when to exchange. "
                 "It is jitted already: call it as it is. gasloc_jax.make_round compiles whole rounds."
             )
         if structure != self.structure and structure.names() != self._names:
-            self._raise_mismatch(
-                describe_mismatch(structure.trees(leaves), self.structure.trees(self._global_structs()))
-            )
+            wanted = state_args.array_trees(self.structure, self._global_structs())
+            self._raise_mismatch(describe_mismatch(state_args.array_trees(structure, leaves), wanted))
         if all(self._is_last(i, x) for i, x in enumerate([*leaves, *jax.tree.leaves(gossip)])):
             return structure, leaves, gossip, self._steps
+        if (
+            self._was_traced
+        ):  # a tracer does not show how it is sharded over Auto axes, but a restored array does
+            self._was_traced, pairs = False, zip(leaves, self._specs, strict=True)
+            self._set_specs(
+                [PartitionSpec(*array_spec(x)[1:]) if placement(x) else spec for x, spec in pairs]
+            )
         if differs := describe_mismatch(gossip, self._gossip):
             self._raise_mismatch(differs)
         leaves = [self._ensure_worker_axis(i, x) for i, x in enumerate(leaves)]
@@ -286,7 +292,8 @@ class StateManager:
         return Round(self._worker, mesh, self.axes[0], replica)
 
     def _global_structs(self) -> list[jax.ShapeDtypeStruct]:
-        return [jax.ShapeDtypeStruct((self.ops.num_workers, *x.shape), x.dtype) for x in self.like]
+        pairs = zip(self.like, self.shardings, strict=True)
+        return [x.update(shape=(self.ops.num_workers, *x.shape), sharding=sharding) for x, sharding in pairs]
 
     def _ensure_worker_axis(self, i: int, x: Any) -> jax.Array:
         """Returns state array `i` with a worker axis, broadcasting values that the user has reset, such as a metric."""
@@ -297,7 +304,7 @@ class StateManager:
             self._raise_mismatch(
                 f"{self._names[i]!r} has shape {shape} and not {(self.ops.num_workers, *expected)}"
             )
-        return self.ops.broadcast([as_array(self._names[i], x)], [self._specs[i]])[0]
+        return self.ops.broadcast([as_array(x)], [self._specs[i]])[0]
 
     def _raise_mismatch(self, differs: str | None) -> None:
         raise ValueError(
@@ -310,6 +317,10 @@ class StateManager:
                 else " For a state from version 0.3 or earlier, see the changelog of 0.4."
             )
         )
+
+
+def _gossip_state(first: RoundState) -> GossipState:
+    return GossipState(None, first.params, first.outer, first.round, first.steps, first.skipped)
 
 
 @jax.jit

@@ -22,7 +22,9 @@ from gasloc_jax._with_gossip.batch_args import array_spec
 
 def infer_mesh(leaves: Sequence[Any], axis_name: str) -> Mesh:
     """Returns the mesh of `jax.set_mesh`, else that of the arrays, else a mesh of all devices."""
-    if not (mesh := jax.sharding.get_mesh()).empty:
+    with jax.core.eval_context():  # JAX would not show its mesh under eval_shape
+        mesh = jax.sharding.get_mesh()
+    if not mesh.empty:
         return mesh
     for x in leaves:
         if isinstance(sharding := getattr(x, "sharding", None), NamedSharding) and sharding.mesh.size > 1:
@@ -31,20 +33,9 @@ def infer_mesh(leaves: Sequence[Any], axis_name: str) -> Mesh:
     return Mesh(np.array(jax.devices()), (axis_name,))
 
 
-def as_array(name: str, x: Any) -> Any:
-    """Converts a state leaf that is a Python number, such as a TrainState's first `step`, to an array.
-
-    Raises:
-      TypeError: it is neither.
-    """
-    if is_array(x):
-        return x
-    if not isinstance(x, int | float):
-        raise TypeError(
-            f"the state of a step must consist of arrays, got {x!r} in argument {name!r}. Let the step close over it. "
-            "Of an Equinox model, pass the first result of eqx.partition(model, eqx.is_array), and eqx.combine it inside."
-        )
-    return np.asarray(x, jnp.result_type(x))
+def as_array(x: Any) -> Any:
+    """Converts a state leaf that is a Python number, such as a TrainState's first `step`, to an array."""
+    return x if is_array(x) else np.asarray(x, jnp.result_type(x))
 
 
 def inner_spec(name: str, spec: PartitionSpec, mesh: Mesh, workers: Sequence[str]) -> PartitionSpec:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -131,7 +132,9 @@ class GossipStep:
         """Gives each worker a copy of the step's state arguments, so that every array gets a leading axis W.
 
         Objects of flax.nnx are changed in place. The gossip's own state goes to the argument that holds the optimizer's. To
-        resume a run, restore its checkpoint into what this returns. Communicates 8 bytes per parameter array and device.
+        resume a run, restore its checkpoint into what this returns, which is abstract for a state of ShapeDtypeStructs or
+        under `eval_shape`. Python numbers become arrays, unless Equinox keeps them static. Communicates 8 bytes per
+        parameter array and device.
 
         Args:
           state: all arguments that the step carries from call to call, equal on all processes.
@@ -141,7 +144,7 @@ class GossipStep:
 
         Raises:
           ValueError: an array is split over the workers' axis, the mesh lacks that axis, or as `Round.init`.
-          TypeError: there is no argument, or a leaf is no array.
+          TypeError: there is no argument.
         """
         if not state:
             raise TypeError(
@@ -152,7 +155,7 @@ class GossipStep:
                 "step.init got a state that it has made before, which already holds all workers. Pass that state to the "
                 "step, or start again from step.mean of each argument."
             )
-        manager = StateManager(state, self._outer, self._wrt)
+        manager = StateManager(state, self._step, self._outer, self._wrt)
         leaves, gossip = manager.start(state)
         self._manager, self._programs = manager, {}
         self._statistics = Statistics(manager.ops.mesh, manager.axes[0])
@@ -222,7 +225,7 @@ class GossipStep:
         Raises:
           ValueError: an array of it has no axis of workers.
         """
-        manager, (structure, leaves) = self._require_manager(), state_args.split([part])
+        manager, (structure, leaves) = self._require_manager(), state_args.split([part], range(sys.maxsize))
         for i, x in enumerate(leaves):
             if np.shape(x)[:1] != (manager.ops.num_workers,):
                 raise ValueError(

@@ -77,7 +77,6 @@ def test_invalid_values_are_refused(text, call):
     "step must be your training step, .. got a GradientTransformationExtraArgs": lambda: wrapped(optax.sgd(0.1)),
     "outer must be an optax transformation, got gasloc, uncalled": lambda: wrapped(outer=gj.gasloc),
     "init got no arguments": lambda: wrapped().init(),
-    "must consist of arrays, got 'relu' in argument '0/kind'": lambda: wrapped().init({"w": W, "kind": "relu"}),
     "got a Rngs .. Move that argument before the batch": lambda: started()[0](started()[1], X, nnx.Rngs(0)),
 })  # fmt: skip
 def test_invalid_types_are_refused(text, call):
