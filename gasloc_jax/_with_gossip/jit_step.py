@@ -3,6 +3,7 @@
 The mesh's other axes keep their types, so that XLA partitions the step over them as before.
 """
 
+import functools
 import re
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import Jaxpr, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from _scape_common._compat import discharge_references
@@ -18,16 +19,24 @@ from _scape_common.adapters.model_state import per_worker_key
 from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.mesh.replica import axes_in, drop_axes, restrict_specs
-from _scape_common.mesh.user_mesh import constant_specs, on_mesh, shard_map_workers
-from _scape_common.split.graph import SplitError
+from _scape_common.mesh.user_mesh import (
+    constant_specs,
+    on_mesh,
+    prepend_worker_axes,
+    shard_map_workers,
+    typed_spec,
+)
+from _scape_common.split.graph import Reduction, SplitError
 from _scape_common.split.stages import Combination
 from _scape_common.split.tracing import Program, Tracing
 from _scape_common.typing import Shaped
 from gasloc_jax._round.preflight import axes_of_collectives
 from gasloc_jax._with_gossip.batch_args import batch_axis
 from gasloc_jax._with_gossip.flat_step import FlatStep
-from gasloc_jax._with_gossip.results import combine, workers_by_process
+from gasloc_jax._with_gossip.results import Groups, combine, workers_by_process
 from gasloc_jax._with_gossip.rows import Rows
+from gasloc_jax._with_gossip.stacked_batches import check_split_axis
+from gasloc_jax._with_gossip.totals import Totals, plan_totals
 
 
 class _CommunicationError(ValueError):
@@ -35,10 +44,11 @@ class _CommunicationError(ValueError):
 
 
 class LocalProgram:
-    """Builds the jitted (state, step count, constant state, values) -> (state, step count, (statistics, other results)).
+    """Builds the jitted (state, steps, constant state, values) -> (state, steps, (statistics, other results), kept).
 
     Both parts of the state are dicts of arrays by their index. Only the workers of one process communicate, to combine the
-    statistics. These are typed as replicated, although each process has its own.
+    statistics. These are typed as replicated, although each process has its own. On several processes,
+    `kept` holds each worker's arrays from which `pool_all` computes the pooled statistics of all.
 
     Args:
       state_specs, value_specs: the shardings of the state's arrays (W, ...) and of the step's other values.
@@ -46,6 +56,7 @@ class LocalProgram:
     Attributes:
       jaxpr: once it is traced, a worker's, and the position among its arguments at which the state begins.
       how: then also the combination of each leaf of the step's result.
+      pooled: the positions of those that are computed from totals.
     """
 
     def __init__(
@@ -61,6 +72,8 @@ class LocalProgram:
         self._rows: Rows | None = None
         self.jaxpr: tuple[Jaxpr, int]
         self.how: list[Combination]
+        self.pooled: list[int]
+        self.pool_all = jax.jit(self._pool_all)
 
     def jit(self, constant: Collection[int] = ()) -> Any:
         """Returns the program in which the arrays with the indices `constant` are neither donated nor returned."""
@@ -73,14 +86,39 @@ class LocalProgram:
         shardings = {
             i: NamedSharding(self._mesh, x) for i, x in enumerate(self._state_specs) if i not in constant
         }
-        results = (shardings, NamedSharding(self._mesh, PartitionSpec(self._axis_name)), None)
+        results = (shardings, NamedSharding(self._mesh, PartitionSpec(self._axis_name)), None, None)
         return jax.jit(step_with_gossip, donate_argnums=(0, 1), out_shardings=results)
 
     def _run(self, *args: Any) -> Any:
-        """Runs the step as it is, or else its trace without the workers' axis and with each worker's random numbers."""
+        """Runs the step on each worker, and takes what it can from the global batch's graph if a statistic needs that."""
         rows = self._rows = self._rows or self._analyze(args[0], args[2])
-        draws = rows.shared_draws()
-        direct = jax.jit(lambda: self._map(lambda _, *args: self._step(*args), [], *args), inline=True)
+        check_split_axis(rows, self._axis_name)
+        local, consts, estimates_totals = self._choose_local(rows, args)
+        if (totals := plan_totals(rows)) is None:
+            return self._map(local, consts, args, estimates_totals)
+        assert isinstance(rows.whole, Program)
+        _check_no_outer_references(rows.whole.trace.written)
+        treedef, count = jax.tree.structure(rows.whole.trace.like), len(rows.whole.graph.consts)
+
+        def take(consts: list[Any], *args: Any) -> Any:
+            inputs = jax.tree.leaves((consts[:count], args))
+            outputs, terms = totals.run(inputs, lax.axis_index(self._axis_name))
+            own = jax.tree.leaves(local(consts[count:], *args)) if totals.local else []
+            # The pooled ones are filled in later.
+            outputs = [
+                own[i] if i in totals.local else 0.0 if x is None else x for i, x in enumerate(outputs)
+            ]
+            return *treedef.unflatten(outputs), terms
+
+        return self._map(take, rows.whole.consts() + consts, args, estimates_totals, totals)
+
+    def _choose_local(self, rows: Rows, args: Any) -> tuple[Callable[..., Any], list[Any], bool]:
+        """Returns one worker's step, its constants, and whether its sums are W times those of its rows.
+
+        That is the step as it is, or else its trace without the workers' axis, with each worker's random numbers and counts.
+        """
+        as_it_is = lambda _, *args: self._step(*args)  # noqa: E731
+        direct = jax.jit(lambda: self._map(as_it_is, [], args), inline=True)
         try:
             _check_annotations(direct.trace().jaxpr, self._axis_name)
         except _CommunicationError:
@@ -89,18 +127,19 @@ class LocalProgram:
             # A shard_map that was given the global mesh has the right body only for the global batch.
             program = rows.part or _whole_program(rows, error)
         else:
-            if not draws or rows.part is None:
-                return direct()
+            if not rows.needs_trace():
+                return as_it_is, [], False
             program = rows.part
         _check_no_outer_references(program.trace.written)
-        results = jax.tree.structure(program.trace.like)
+        results, draws = jax.tree.structure(program.trace.like), rows.shared_draws(program.graph)
+        guarded = program._replace(graph=rows.guarded(program.graph))
 
         def take(*args: Any) -> Any:
             return results.unflatten(
-                program.run_alone(jax.tree.leaves(args), lax.axis_index(self._axis_name), draws)
+                guarded.run_alone(jax.tree.leaves(args), lax.axis_index(self._axis_name), draws)
             )
 
-        return self._map(take, program.consts(), *args, estimates_totals=program is not rows.part)
+        return take, program.consts(), program is not rows.part
 
     def _analyze(self, leaves: Sequence[Any], values: Sequence[Any]) -> Rows:
         name, workers = self._axis_name, self._mesh.shape[self._axis_name]
@@ -112,7 +151,12 @@ class LocalProgram:
         return Rows(tracing, row_axes, len(state), workers)
 
     def _map(
-        self, take: Callable[..., Any], consts: list[Any], *args: Any, estimates_totals: bool = False
+        self,
+        take: Callable[..., Any],
+        consts: list[Any],
+        args: Any,
+        estimates_totals: bool = False,
+        totals: Totals | None = None,
     ) -> Any:
         """Maps one worker's `take` over all. If it `estimates_totals`, its sums are W times those of its rows."""
         name, traced_once = self._axis_name, jax.jit(take, inline=True)
@@ -126,28 +170,86 @@ class LocalProgram:
                 for x, spec in zip(values, self._value_specs, strict=True)
             ]
             self.jaxpr = _trace_alone(traced_once, name, consts, leaves, values), len(consts)
-            leaves, result = traced_once(consts, leaves, values)
+            new, result, *terms = traced_once(consts, leaves, values)
             results, treedef = jax.tree.flatten(result)
             assert self._rows is not None
             self.how = self._rows.combinations(results)
             if estimates_totals:
                 results = [
-                    _share(x, name) if kind == "sum" else x for x, kind in zip(results, self.how, strict=True)
+                    _share(x, lax.axis_size(name)) if kind == "sum" else x
+                    for x, kind in zip(results, self.how, strict=True)
                 ]
-            pairs = list(zip(combine(results, self.how, name, groups), self.how, strict=True))
+            results, kept, self.pooled = combine(results, self.how, name, groups), [], []
+            if totals:
+                self.pooled = [i - len(leaves) for i in totals.pooled]
+                inputs = [*consts[: len(totals.final.liveness.graph.consts)], *leaves, *values]
+                pool = functools.partial(self._pool, functools.partial(totals.finish, inputs, worker))
+                for i, x in zip(self.pooled, self._agree(pool(groups, *terms), groups), strict=True):
+                    results[i] = _share(x, len(groups)) if groups and self.how[i] == "sum" else x
+                if groups:
+                    kept, self._postponed = _postpone(functools.partial(pool, None), *terms)
+            pairs = list(zip(results, self.how, strict=True))
             statistics = treedef.unflatten(x if isinstance(kind, str) else None for x, kind in pairs)
             others = treedef.unflatten(
                 None if isinstance(kind, str) else jnp.moveaxis(x, kind, 0) for x, kind in pairs
             )
-            return add_leading_axis(materialize_on_cpu(leaves)), steps + 1, (statistics, others)
+            return (
+                add_leading_axis(materialize_on_cpu(new)),
+                steps + 1,
+                (statistics, others),
+                add_leading_axis(kept),
+            )
 
         in_specs = (constant_specs(consts, (name,)), self._state_specs, per_worker, self._value_specs)
         mapped = shard_map_workers(
-            on_worker, (name,), in_specs, (per_worker, per_worker, (PartitionSpec(), per_worker))
+            on_worker, (name,), in_specs, (per_worker, per_worker, (PartitionSpec(), per_worker), per_worker)
         )
-        leaves, steps, (statistics, others) = mapped(consts, *args)
+        leaves, steps, (statistics, others), kept = mapped(consts, *args)
         axes = iter(x for x in self.how if isinstance(x, int))
-        return leaves, steps, (statistics, jax.tree.map(lambda x: jnp.moveaxis(x, 0, next(axes)), others))
+        return (
+            leaves,
+            steps,
+            (statistics, jax.tree.map(lambda x: jnp.moveaxis(x, 0, next(axes)), others)),
+            kept,
+        )
+
+    def _pool(self, finish: Callable[..., list[Any]], groups: Groups, terms: Any) -> list[Any]:
+        """Returns the pooled statistics of a group of workers, which takes the other groups to have its rows."""
+
+        def total(op: Reduction, term: jax.Array) -> jax.Array:
+            (x,) = combine([term], [op.kind], self._axis_name, groups)
+            return x * len(groups) if groups and op.kind == "sum" else x
+
+        return finish(terms, total)
+
+    def _agree(self, pooled: list[Any], groups: Groups) -> list[Any]:
+        """Averages pooled statistics, which differ only by what they read of each worker's state."""
+        how: list[Combination] = ["mean" if jnp.issubdtype(x.dtype, jnp.inexact) else "first" for x in pooled]
+        return combine(pooled, how, self._axis_name, groups)
+
+    def _pool_all(self, kept: list[jax.Array]) -> list[Any]:
+        def on_worker(kept: list[jax.Array]) -> list[Any]:
+            return self._agree(jax.core.eval_jaxpr(self._postponed, [], *drop_leading_axis(kept)), None)
+
+        specs = [prepend_worker_axes(typed_spec(x), (self._axis_name,)) for x in kept]
+        with on_mesh(self._mesh.abstract_mesh):
+            return shard_map_workers(on_worker, (self._axis_name,), (specs,), PartitionSpec())(kept)
+
+
+def _postpone(fn: Callable[[Any], list[Any]], argument: Any) -> tuple[list[Any], Jaxpr]:
+    """Runs what does not depend on a function's argument, and returns the inputs of the rest and its jaxpr."""
+    closed = jax.make_jaxpr(fn)(argument)
+    late, now, later = set(closed.invars), list[JaxprEqn](), list[JaxprEqn]()
+    for eqn in closed.eqns:
+        is_late = any(isinstance(x, Var) and x in late for x in eqn.invars)
+        late.update(eqn.outvars if is_late else ())
+        (later if is_late else now).append(eqn)
+    read = [*(x for eqn in later for x in eqn.invars), *closed.outvars]
+    needed = [*closed.invars, *dict.fromkeys(x for x in read if isinstance(x, Var) and x not in late)]
+    kept = jax.core.eval_jaxpr(
+        closed.replace(eqns=now, outvars=needed), closed.consts, *jax.tree.leaves(argument)
+    )
+    return list(map(jnp.asarray, kept)), closed.replace(constvars=[], invars=needed, eqns=later)
 
 
 def _trace_alone(take: Any, axis_name: str, *args: Any) -> Jaxpr:
@@ -176,8 +278,8 @@ def _check_no_outer_references(written: list[Any]) -> None:
         )
 
 
-def _share(total: jax.Array, axis_name: str) -> jax.Array:
-    return lax.div(total, jnp.asarray(lax.axis_size(axis_name), total.dtype))
+def _share(total: jax.Array, parts: int) -> jax.Array:
+    return lax.div(total, jnp.asarray(parts, total.dtype))
 
 
 def _struct_like(x: Shaped, shape: Sequence[int], spec: Any) -> jax.ShapeDtypeStruct:

@@ -2,7 +2,7 @@
 
 import functools
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -17,6 +17,10 @@ from _scape_common.split.stages import Combination
 from _scape_common.typing import PyTree
 
 Groups = list[list[int]] | None  # of workers; None is one group of all
+_SHARE = (
+    "one host's share of a sum over the batch. step.all_reduce(results), which all hosts must call, gives the whole "
+    "batch's, and its attribute .local is this host's"
+)
 _COLLECTIVES: dict[Combination, Any] = {"sum": lax.psum, "mean": lax.psum, "max": lax.pmax, "min": lax.pmin}
 
 
@@ -54,34 +58,72 @@ def combine(xs: Sequence[Any], how: Sequence[Combination], axis_name: str, group
     return list(map(reduce, xs, how, strict=True))
 
 
+class HostShare:
+    """Stands for a sum over the batch of which a process has only its workers' part. `step.all_reduce` completes it.
+
+    Attributes:
+      local: that part.
+    """
+
+    def __init__(self, local: jax.Array):
+        self.local = local
+
+    def __repr__(self) -> str:
+        return f"<{_SHARE}>"
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"{name!r} was asked of {_SHARE}.")
+
+    def __format__(self, spec: str) -> str:
+        return self._refuse() if spec else repr(self)
+
+    def _refuse(self, *_: Any, **__: Any) -> Any:
+        raise TypeError(f"this result of the step is {_SHARE}.")
+
+    __array__ = __bool__ = __float__ = __int__ = __index__ = __round__ = __getitem__ = __neg__ = _refuse
+    __add__ = __sub__ = __mul__ = __truediv__ = __floordiv__ = __mod__ = __pow__ = _refuse
+    __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rfloordiv__ = __rmod__ = __rpow__ = _refuse
+    __eq__ = __lt__ = __le__ = __gt__ = __ge__ = _refuse
+
+
 class Statistics:
-    """Remembers the kind of each statistic that a step has returned, for as long as the user holds it."""
+    """Remembers how each result of a step is combined over the processes, for as long as the user holds it."""
 
     def __init__(self, mesh: Mesh, axis_name: str):
-        self._mesh, self._axis_name, self._how = mesh, axis_name, dict[int, Combination]()
+        self._mesh, self._axis_name, self._groups = mesh, axis_name, workers_by_process(mesh, axis_name)
+        self._how: dict[int, Combination | Callable[[], Any]] = {}
         self._program = functools.cache(self._make_program)
 
-    def remember(self, results: Sequence[Any], how: Sequence[Combination]) -> None:
-        for x, kind in zip(results, how, strict=True):
-            self._how[id(x)] = kind
+    def remember(
+        self, results: PyTree, how: Sequence[Combination], pooled: dict[int, Callable[[], Any]]
+    ) -> Any:
+        """Returns the results with shares in place of sums. `pooled` has, by position, what computes others for all."""
+        leaves, treedef = jax.tree.flatten(results)
+        for i, (x, kind) in enumerate(zip(leaves, how, strict=True)):
+            self._how[id(x)] = pooled.get(i, kind)
             weakref.finalize(x, self._how.pop, id(x), None)
+            leaves[i] = HostShare(x) if self._groups and kind == "sum" else x
+        return treedef.unflatten(leaves)
 
     def across_processes(self, tree: PyTree) -> Any:
         """Combines results that are already combined within each process."""
         leaves, treedef = jax.tree.flatten(tree)
+        leaves = [x.local if isinstance(x, HostShare) else x for x in leaves]
         if unknown := [x for x in leaves if id(x) not in self._how]:
             raise ValueError(
                 f"all_reduce must get arrays as the step has returned them, got a {type(unknown[0]).__name__} of shape "
                 f"{np.shape(unknown[0])} from elsewhere. Combine the results first, and compute with them afterwards."
             )
-        chosen = {i: x for i, x in enumerate(leaves) if isinstance(self._how[id(x)], str)}
-        if chosen and workers_by_process(self._mesh, self._axis_name):
-            program = self._program(tuple(self._how[id(x)] for x in chosen.values()))
+        kinds = [self._how[id(x)] for x in leaves]
+        chosen = {i: x for i, x in enumerate(leaves) if isinstance(kinds[i], str)}
+        if chosen and self._groups:
+            program = self._program(tuple(kinds[i] for i in chosen))
             chosen = dict(zip(chosen, jax.block_until_ready(program(list(chosen.values()))), strict=True))
+        chosen |= {i: compute() for i, compute in enumerate(kinds) if callable(compute)}
         return treedef.unflatten([chosen.get(i, x) for i, x in enumerate(leaves)])
 
     def _make_program(self, how: tuple[Combination, ...]) -> Any:
         # Each group has the n-th worker of every process.
-        across = np.transpose(workers_by_process(self._mesh, self._axis_name) or []).tolist()
+        across = np.transpose(self._groups or []).tolist()
         fn = functools.partial(combine, how=how, axis_name=self._axis_name, groups=across)
         return jax.jit(shard_map_any_mesh(fn, self._mesh, PartitionSpec(), PartitionSpec(), check_vma=False))

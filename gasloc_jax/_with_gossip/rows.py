@@ -7,23 +7,25 @@ from collections.abc import Sequence
 from typing import Any
 
 from _scape_common.adapters.model_state import is_key, is_raw_key
-from _scape_common.split.graph import Graph, Value, is_float, is_integer
+from _scape_common.split.graph import Graph, Nested, Op, Value, is_float, is_integer
 from _scape_common.split.liveness import Liveness
 from _scape_common.split.loss import classify_results
 from _scape_common.split.stages import Combination
 from _scape_common.split.tracing import Program, Tracing
+from gasloc_jax._with_gossip.empty_workers import guard_divisions
 
 
 class Rows:
     """Analyzes a step (state, values) -> (new state, results), whose arguments' rows lie along `row_axes`.
 
     Attributes:
+      count: the number of rows.
       whole: the step on the global batch, or the error that says why that cannot be analyzed.
     """
 
     def __init__(self, tracing: Tracing, row_axes: Sequence[int | None], num_state: int, num_workers: int):
-        self._tracing, self._row_axes = tracing, row_axes
-        self._num_state, self._num_workers = num_state, num_workers
+        self._tracing, self._row_axes, self.count = tracing, row_axes, tracing.rows
+        self.num_state, self.num_workers = num_state, num_workers
         self.whole: Program | Exception
         try:
             with warnings.catch_warnings(action="ignore"):  # they would be about a program that never runs
@@ -34,9 +36,33 @@ class Rows:
     @functools.cached_property
     def part(self) -> Program | None:
         """Returns the step on one worker's rows, or None if it needs the global mesh."""
+        return self.program_for(self.count // self.num_workers)
+
+    def program_for(self, rows: int) -> Program | None:
         with contextlib.suppress(Exception):
-            return self._tracing.part_program(self._tracing.rows // self._num_workers)
+            return self._tracing.part_program(rows)
         return None
+
+    def state(self, graph: Graph) -> list[Value]:
+        return _arguments(graph)[: self.num_state]
+
+    def _batch(self, graph: Graph) -> list[Value]:
+        return [x for x, axis in zip(_arguments(graph), self._row_axes, strict=True) if axis is not None]
+
+    @staticmethod
+    def backward(graph: Graph) -> set[Value]:
+        """Returns the values of backward passes. The names inside a loop do not repeat those around it."""
+
+        def find(op: Op) -> list[Value]:
+            if "transpose(" in str(op.names):
+                return op.inner if isinstance(op, Nested) else op.outputs
+            return [x for body in getattr(op, "bodies", ()) for inner in body for x in find(inner)]
+
+        return {x for op in graph.ops for x in find(op)}
+
+    def guarded(self, graph: Graph) -> Graph:
+        """Returns the graph for a worker that may have no targets, which is `graph` itself if it divides by no count."""
+        return guard_divisions(graph, self._batch(graph), self.state(graph))
 
     def combinations(self, results: Sequence[Any]) -> list[Combination]:
         """Returns how each of one worker's results is combined with the others'."""
@@ -49,52 +75,55 @@ class Rows:
                 return 0
             return kind or (0 if x.shape else "mean")
 
-        return list(map(choose, results, self._kinds(len(results)), strict=True))
+        return list(map(choose, results, self.kinds or [None] * len(results), strict=True))
 
-    def _kinds(self, count: int) -> list[Combination | None]:
+    @functools.cached_property
+    def kinds(self) -> list[Combination | None]:
         """Returns the axis of each result that has rows, the kind of each statistic of the batch, and else None."""
         if not isinstance(self.whole, Program):
-            return self._guess_kinds() if self.part else [None] * count
+            return self._guess_kinds() if self.part else []
         graph, liveness = self.whole.graph, Liveness(self.whole.graph)
         reduced = liveness.followers(graph.reductions)
-        gradients = liveness.followers(
-            x for x, op in graph.reductions.items() if "transpose(" in str(op.names)
-        )
+        gradients = liveness.followers(self.backward(graph).intersection(graph.reductions))
 
         def kind_of(x: Value, kind: Combination) -> Combination | None:
             # The number of rows is a sum too.
-            is_statistic = kind == "sum" or (x in reduced and kind != "first")
+            is_statistic = kind == "sum" or x in reduced
             if x.axis is not None or (is_statistic and x not in gradients):
                 return kind
             return "first" if not x.aval.shape and not is_float(x) and x not in reduced else None
 
-        return list(map(kind_of, graph.outputs, classify_results(self.whole), strict=True))[self._num_state :]
+        return list(map(kind_of, graph.outputs, classify_results(self.whole), strict=True))[self.num_state :]
 
     def _guess_kinds(self) -> list[Combination | None]:
         """Takes the integer scalars that follow from the batch for counts."""
         assert self.part is not None
         graph = self.part.graph
-        batch = [x for x, axis in zip(_arguments(graph), self._row_axes, strict=True) if axis is not None]
-        from_batch = Liveness(graph).followers(batch, through_rows=True)
+        from_batch = Liveness(graph).followers(self._batch(graph), through_rows=True)
         is_count = lambda x: is_integer(x) and not x.aval.shape and x in from_batch  # noqa: E731
-        return ["sum" if is_count(x) else None for x in graph.outputs[self._num_state :]]
+        return ["sum" if is_count(x) else None for x in graph.outputs[self.num_state :]]
 
-    def shared_draws(self) -> set[Value]:
-        """Returns the draws of `part` that would give all workers the same noise.
+    def needs_trace(self) -> bool:
+        """Returns whether `part` must run in place of the step, to change its draws or its divisions."""
+        if isinstance(self.whole, Program):  # which spares most steps that trace
+            graph = self.whole.graph
+            if not graph.draws and self.guarded(graph) is graph:
+                return False
+        if self.part is None:
+            return False
+        return (
+            bool(self.shared_draws(self.part.graph)) or self.guarded(self.part.graph) is not self.part.graph
+        )
+
+    def shared_draws(self, graph: Graph) -> set[Value]:
+        """Returns the draws of a graph that would give all workers the same noise.
 
         Their key is made or closed over by the step. One that draws the same in every step, and nothing for the rows, makes
         a constant of the model, and stays shared.
         """
-        whole = self.whole if isinstance(self.whole, Program) else None
-        if (whole and not whole.graph.draws) or self.part is None:
-            return set()
-        arguments, liveness = _arguments(self.part.graph), Liveness(self.part.graph)
-        differ = [
-            x
-            for x, axis in zip(arguments, self._row_axes, strict=True)
-            if axis is not None or is_key(x.aval) or is_raw_key(x.aval)
-        ]
-        draws, twins = self.part.graph.draws, whole.graph.draws if whole else []
+        arguments, liveness = _arguments(graph), Liveness(graph)
+        differ = self._batch(graph) + [x for x in arguments if is_key(x.aval) or is_raw_key(x.aval)]
+        draws, twins = graph.draws, self.whole.graph.draws if isinstance(self.whole, Program) else []
         for_rows = {
             x for x, twin in zip(draws, twins, strict=False) if len(draws) == len(twins) and twin.has_rows
         }

@@ -99,6 +99,8 @@ class _Program(NamedTuple):
     shardings: list[NamedSharding]
     constant: set[int]
     how: Sequence[Combination] = ()  # for each leaf of the results
+    pooled: Sequence[int] = ()  # the positions of those that `pool_all` computes for all processes
+    pool_all: Any = None
 
     def arguments(self, leaves: list[Any], steps: jax.Array, values: list[Any]) -> tuple[Any, ...]:
         donated = {i: x for i, x in enumerate(leaves) if i not in self.constant}
@@ -169,15 +171,16 @@ class GossipStep:
         Args:
           args, kwargs: the state as `init` or the last call left it, and then the rest. Of these, arrays are the batch of
             all workers, whose rows are split; one that is replicated beside a sharded batch stays so. Numbers go to all, and
-            of a key each worker gets its own. Place a time-major batch yourself, with the sharding P(None, axis_name).
+            of a key each worker gets its own. Place a time-major batch, or stacked micro-batches, by P(None, axis_name).
 
         Returns:
-          What the step returns. Counts, sums, maxima and means over rows are those of this process's workers (see
-          `all_reduce`), and other scalars their means. Other arrays, such as gradients, are concatenated over all workers.
+          What the step returns. Statistics of the batch, such as masked means, are those of this process's workers, and on
+          several processes a sum can be read only through `all_reduce` or its attribute `local`. Other scalars are the
+          workers' means. Other arrays, such as gradients, are concatenated over all workers.
 
         Raises:
           ValueError, TypeError: the state is another one, the batch does not divide, or the step communicates between
-            workers, does not return its state or needs a `wrt`. All before anything is compiled.
+            workers, loops over the split axis, does not return its state or needs a `wrt`. All before anything is compiled.
         """
         manager = self._require_manager()
         program, values, (structure, leaves, gossip, count) = self._prepare_call(args, kwargs)
@@ -185,12 +188,14 @@ class GossipStep:
             sharded = [x for x, sharding in zip(values, program.shardings, strict=True) if sharding.spec]
             check_same_batch(sharded, manager.ops.mesh)
         gossip = manager.before_step(leaves, gossip, count, starts_round=count % self._local_steps == 0)
-        new, steps, results = program.jitted(*program.arguments(leaves, gossip.steps, values))
+        new, steps, results, kept = program.jitted(*program.arguments(leaves, gossip.steps, values))
         leaves, gossip = [new.get(i, x) for i, x in enumerate(leaves)], gossip._replace(steps=steps)
         if (count + 1) % self._local_steps == 0:
             leaves, gossip = manager.exchange(leaves, gossip)
         manager.remember(leaves, gossip, count + 1)
-        self._statistics.remember(jax.tree.leaves(results), program.how)
+        of_all = functools.cache(lambda: jax.block_until_ready(program.pool_all(kept)))
+        pooled = {i: lambda n=n: of_all()[n] for n, i in enumerate(program.pooled if kept else ())}
+        results = self._statistics.remember(results, program.how, pooled)
         return assemble_result(results, manager.write_back(args[: manager.count], structure, leaves, gossip))
 
     def all_reduce(self, results: PyTree) -> Any:
@@ -319,5 +324,8 @@ class GossipStep:
         local, program, results = trace_first_that_fits(trace, choices, names)
         if constant := unreturned_arrays(step.structure, results):
             program = program._replace(jitted=local.jit(constant), constant=constant)
-        how = sorted(local.how, key=lambda x: isinstance(x, int))  # the statistics come first
-        return program._replace(how=how), manager.find_roles(*local.jaxpr)
+        order = sorted(range(len(local.how)), key=lambda i: isinstance(local.how[i], int))  # statistics first
+        how, pooled = [local.how[i] for i in order], list(map(order.index, local.pooled))
+        return program._replace(how=how, pooled=pooled, pool_all=local.pool_all), manager.find_roles(
+            *local.jaxpr
+        )

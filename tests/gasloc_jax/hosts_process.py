@@ -18,7 +18,9 @@ BATCH = np.random.default_rng(0).standard_normal((16, 8), np.float32)
 
 
 def metrics_of(x):
-    return {"mean": x.mean(), "count": (x > 0).sum(), "max": x.max()}
+    is_chosen = x > 0.5
+    masked = (x * is_chosen).sum() / is_chosen.sum()
+    return {"mean": x.mean(), "count": (x > 0).sum(), "max": x.max(), "masked": masked, "spread": x.std()}
 
 
 def train(w, x):
@@ -37,7 +39,11 @@ def main(port: str, count: int, index: int, folder: Path) -> None:
         time.sleep(0.05)
     w, metrics = jax.block_until_ready(step(w, BATCH))
     (folder / "ahead").touch()
-    found = {"hlo": text, "own": metrics, "all": step.all_reduce(metrics)}
+    found = {"hlo": text, "own": metrics | {"count": metrics["count"].local}, "all": step.all_reduce(metrics)}
+    try:
+        found["share"] = int(metrics["count"])
+    except TypeError as error:
+        found["share"] = str(error)
     for _ in range(2):
         w, _ = step(w, BATCH)
     found["distance"] = step.consensus_distance(w)

@@ -89,6 +89,7 @@ def test_a_local_step_of_with_gossip_has_no_collective_between_hosts(tmp_path):
             r" (?:all-\w+|all-to-all|collective-\w+|reduce-scatter)[\w-]*\(.*", found["hlo"]
         )
         assert collectives and all("replica_groups={{0,1},{2,3}}" in x for x in collectives), collectives
+        assert "step.all_reduce" in found["share"]
         assert found["own"] == pytest.approx(metrics_of(rows), abs=1e-6)
         assert found["all"] == pytest.approx(metrics_of(BATCH), abs=1e-6) and 0 < found["distance"] < 10
 

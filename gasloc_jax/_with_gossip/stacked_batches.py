@@ -1,0 +1,75 @@
+"""Refuses a step that loops over the axis along which its batch is split, if a worker's share of that loop is wrong.
+
+A batch of shape (micro-batches, rows, ...) is the usual cause. JAX would clamp an index that runs past a worker's entries.
+"""
+
+import collections
+import math
+from typing import Any
+
+from _scape_common.split.graph import Graph, Scan, Value, While, reachable
+from _scape_common.split.liveness import Liveness
+from _scape_common.split.row_rules import is_float
+from gasloc_jax._with_gossip.rows import Rows
+
+
+def check_split_axis(rows: Rows, axis_name: str) -> None:
+    """Raises ValueError if the step's new state depends on having all entries along the split axis."""
+    if rows.num_workers == 1:
+        return
+    if isinstance(rows.whole, Exception):  # as for a Python loop
+        is_wrong = _has_fixed_divisor(rows, growth=1.5)
+    else:
+        graph, backward = rows.whole.graph, rows.backward(rows.whole.graph)
+        used = reachable(graph.outputs[: rows.num_state], lambda x: x.inputs)
+        scans = [op for op in graph.ops if isinstance(op, Scan) and op.length != op.eqn.params["length"]]
+        carries_state = any(x.refusal and is_float(x) and x in used for op in scans for x in op.carries)
+        accumulates = any("jvp(" not in str(op.names) and backward.intersection(op.inner) for op in scans)
+        is_wrong = carries_state or _reads_past_end(graph, used) or (accumulates and _has_fixed_divisor(rows))
+    if is_wrong:
+        raise ValueError(
+            "the step loops over the axis of its batch that is split among the workers, as over micro-batches or time, but "
+            "each worker has only a part of that axis. If the rows lie along the second axis, place the batch by "
+            f"jax.device_put(batch, jax.P(None, {axis_name!r})) under jax.set_mesh. If it is a loop over the rows, take its "
+            "length and its divisor from len(batch)."
+        )
+
+
+def _reads_past_end(graph: Graph, used: set[Value]) -> bool:
+    """Returns whether the step takes more entries, one after the other, than a worker has."""
+    starts: dict[Value, set[int]] = collections.defaultdict(set)
+    for x in (x for x in used if x.name in ("slice", "dynamic_slice", "gather") and x.axis is None):
+        source, params = x.inputs[0], x.source[-1].params
+        if source.axis is None:
+            continue
+        length = source.aval.shape[source.axis] * graph.sizes.part // graph.sizes.base
+        if x.name == "slice":
+            starts[source].add(params["start_indices"][source.axis])
+            if len(starts[source]) > 1 and max(starts[source]) >= length:
+                return True
+        for op in (op for op in graph.ops if isinstance(op, Scan | While) and x in op.inner):
+            if (
+                getattr(op, "length", math.inf) * params.get("slice_sizes", {source.axis: 0})[source.axis]
+                > length
+            ):
+                return True
+    return False
+
+
+def _has_fixed_divisor(rows: Rows, growth: float = 0) -> bool:
+    """Returns whether the step scales its gradients alike for all entries and for a worker's.
+
+    Args:
+      growth: it is false too unless the backward passes have this many times more operations for all entries.
+    """
+    if rows.part is None or (dense := rows.program_for(rows.count)) is None:
+        return False
+
+    def factors(graph: Graph) -> set[Any]:
+        scaled = Liveness(graph).followers(rows.backward(graph), through_rows=True)
+        constants = (y.constant for x in scaled if x.name in ("mul", "div") for y in x.inputs)
+        return {x[0].tobytes() for x in constants if x}
+
+    few, many = rows.part.graph, dense.graph
+    grows = len(rows.backward(many)) > growth * len(rows.backward(few))
+    return grows and factors(few) == factors(many) and rows.guarded(few) is few
