@@ -1,14 +1,17 @@
 """Isolates this package's use of stack frames, on which only warnings depend, and of private names of JAX."""
 
+import contextlib
+import copy
 import functools
 import inspect
 import os
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
 import jax
+from jax.extend.core import JaxprEqn, Var
 
 from _scape_common.imports import api_error, try_import, warn_api_changed
 
@@ -39,6 +42,34 @@ def lower_primitives(closed: Any) -> Any:
     from jax._src.interpreters.partial_eval import lower_jaxpr2
 
     return lower_jaxpr2(closed)
+
+
+def _unbatched(x: Any) -> Any:
+    """Returns the tracer that holds all entries of one under `vmap`, which runs workers that share a device."""
+    while type(x).__name__ == "BatchTracer":
+        x = getattr(x, "val", None)
+    return x
+
+
+def tracer_variable(x: Any) -> Var | None:
+    """Returns the jaxpr variable for which a tracer stands, or None."""
+    variable = getattr(_unbatched(x), "val", None) if isinstance(x, jax.core.Tracer) else None
+    return variable if isinstance(variable, Var) else None
+
+
+def trace_readers(x: Any) -> list[Callable[[], list[JaxprEqn]]]:
+    """Returns functions that list the equations of a tracer's trace and of those around it, including later equations.
+
+    The functions hold tracers, so there are none while JAX checks for leaked ones.
+    """
+    readers = []
+    with contextlib.suppress(AttributeError):  # also raised beyond the outermost trace
+        trace = _unbatched(x)._trace
+        while not jax.check_tracer_leaks.value:
+            # JAX replaces the frame's list when the trace ends, and a shallow copy keeps the filled one.
+            readers.append(copy.copy(trace.frame).get_eqns)
+            trace = trace.parent_trace
+    return readers
 
 
 def discharge_references(closed: Any) -> tuple[Any, list[Any]]:

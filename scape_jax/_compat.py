@@ -4,11 +4,9 @@ Each function says why there is no public way. Where what it looks for is gone i
 advice, or asks for an argument.
 """
 
-import contextlib
-import copy
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,18 +22,15 @@ def optax_callers() -> list[str]:
     return [frame.f_code.co_qualname for package, frame in iter_frames() if package == "optax"]
 
 
-def running_chains(
-    function: str, wrappers: tuple[str, ...] = ("chain", "named_chain")
-) -> Iterator[dict[str, Any]]:
-    """Yields copies of the local variables of each optax chain whose "init_fn" or "update_fn" is on the stack.
+def initializing_chains() -> Iterator[dict[str, Any]]:
+    """Yields copies of the local variables of each optax chain whose `init` is on the stack.
 
-    A chain tells its links nothing of each other, and neither do other `wrappers`.
+    A chain tells its links nothing of each other. Only the default of `whiten`'s axis depends on this.
     """
-    names = [f"{wrapper}.<locals>.{function}" for wrapper in wrappers]
     for package, frame in iter_frames():
         if package == "jax":  # beyond lies another trace
             return
-        if package == "optax" and frame.f_code.co_qualname in names:
+        if package == "optax" and frame.f_code.co_qualname.endswith("chain.<locals>.init_fn"):
             yield dict(frame.f_locals)
 
 
@@ -66,27 +61,6 @@ def literal_value(x: Any) -> Any:
     return literal.val if isinstance(literal, Literal) else None
 
 
-def tracer_variable(x: Any) -> Var | None:
-    """Returns the jaxpr variable for which a tracer stands, or None."""
-    variable = getattr(x, "val", None) if isinstance(x, jax.core.Tracer) else None
-    return variable if isinstance(variable, Var) else None
-
-
-def trace_readers(x: Any) -> list[Callable[[], list[JaxprEqn]]]:
-    """Returns functions that list the equations of a tracer's trace and of those around it, including later equations.
-
-    The functions hold tracers, so there are none while JAX checks for leaked ones.
-    """
-    readers = []
-    with contextlib.suppress(AttributeError):  # also raised beyond the outermost trace
-        trace = x._trace
-        while not jax.check_tracer_leaks.value:
-            # JAX replaces the frame's list when the trace ends, and a shallow copy keeps the filled one.
-            readers.append(copy.copy(trace.frame).get_eqns)
-            trace = trace.parent_trace
-    return readers
-
-
 def trace_constants(x: Any) -> dict[Var, Any]:
     """Returns the constants that a tracer's trace has so far."""
     try:
@@ -109,6 +83,15 @@ def user_line(eqn: JaxprEqn) -> str | None:
         if not frame.file_name.startswith(libraries):
             return f"{frame.file_name}:{frame.line_num}"
     return None
+
+
+def is_ours(eqn: JaxprEqn) -> bool:
+    """Returns whether this project's code has traced an equation itself, and not by way of optax or a user's function."""
+    files, skipped = (
+        (x.file_name for x in getattr(eqn.source_info.traceback, "frames", ())),
+        _path_prefixes(("jax",)),
+    )
+    return next((x for x in files if not x.startswith(skipped)), "").startswith(_path_prefixes(OUR_LIBRARIES))
 
 
 def program_results(ctx: Any) -> list[tuple[Any, str]]:

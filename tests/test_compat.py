@@ -139,7 +139,4 @@ def test_each_kind_of_private_access_is_detected(source):
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_only_optax_chains_have_their_variables_read(package):
-    assert {path for path, tree in sources(package).items() if reads_locals(tree)} <= {
-        "scape_jax/_compat.py",
-        "gasloc_jax/_compat.py",
-    }
+    assert {path for path, tree in sources(package).items() if reads_locals(tree)} <= {"scape_jax/_compat.py"}

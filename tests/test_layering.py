@@ -43,7 +43,7 @@ LAYERS = {
         "_core",
         "_compat",
     ),
-    "gasloc_jax": ("_with_gossip _make_round", "swarm", "_round", "_outer", "_gossip", "_checks _compat"),
+    "gasloc_jax": ("_with_gossip _make_round", "swarm", "_round", "_outer", "_gossip", "_checks"),
 }
 
 # Import name -> name of the distribution, where the two differ by more than case, "-" and "_".

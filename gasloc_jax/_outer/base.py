@@ -11,8 +11,9 @@ import optax
 from _scape_common.arrays import finite
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.typing import Grads, OptState, Params, PyTree
+from _scape_common.update_signs import has_optimizer_before, refuse_if_reversed
 from gasloc_jax._checks import check_floating
-from gasloc_jax._gossip.diagnostics import check_not_chained
+from gasloc_jax._gossip.diagnostics import chained_message
 from gasloc_jax._gossip.graphs import Pool
 from gasloc_jax._gossip.mix import Mixer, Proposal
 from gasloc_jax._gossip.spice import CHUNK, Sparse, check_int32_indexable
@@ -58,8 +59,10 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
                     f"the outer optimizer's state differs from what init makes for this worker's parameters: {differs}. "
                     "Inside shard_map give each worker its own shard, as gasloc_jax.make_round does."
                 )
-            check_not_chained(mixer.axis_name)
-            return update(updates, state, params, **extra)
+            if has_optimizer_before(updates):
+                raise ValueError(chained_message(mixer.axis_name))
+            updates, state = update(updates, state, params, **extra)
+            return refuse_if_reversed(updates, params, chained_message(mixer.axis_name)), state
 
         optimizer = cls(init_with_checks, update_with_checks)
         optimizer.mixer = mixer

@@ -94,10 +94,9 @@ class ShardMapDispatcher:
     learning_rate: Any
     compresses: bool
     optimizer: Any = None
-    _has_checked_chain: bool = False
 
     def __post_init__(self) -> None:
-        self.workers = axis_tuple(self.axis_name)
+        self.workers, self._check_descent = axis_tuple(self.axis_name), chain_checks.DescentCheck()
         # Jitted, since shard_map alone would run its operations one by one for a caller outside jit.
         self._init = jax.jit(self._init_on_devices, static_argnums=0, inline=True, keep_unused=True)
         self._call = jax.jit(self._call_on_devices, static_argnums=(0, 1, 2, 3), inline=True)
@@ -128,15 +127,20 @@ class ShardMapDispatcher:
 
     def call(self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
         """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
-        # Outside jit this runs in every step, so the slow check is done only once.
-        if _is_traced(updates) or not self._has_checked_chain:
-            self._check_chain(updates)
-        if (step := extra.pop("in_step", None)) is not None:  # make_train_step calls it through wrappers
+        step, returns_mean = extra.pop("in_step", None), _returns_mean(state)
+        if _has_several_workers(updates, self.workers) or (self.workers and not is_bound(self.workers)):
+            chain_checks.check_before_exchange(updates, params, self.axis_name, returns_mean)
+        if step is not None:  # make_train_step calls it through wrappers
             return step.run(self.optimizer, self.workers, updates, state, params, extra)
-        if self.workers:
-            if "nonfinite" not in extra:  # which our own steps compute from all gradients
-                diagnostics.warn_if_partitioned()
-            diagnostics.check_not_after_compress(self.axis_name)
+        results, new_state = self._dispatch(method, updates, state, params, extra)
+        if method == "update" and self.workers and not self.optimizer.in_front:
+            # Our own steps compute `nonfinite` from all gradients.
+            results = chain_checks.mark_exchange(updates, results, returns_mean, "nonfinite" not in extra)
+        if method == "update" and self.learning_rate is not None:
+            results = self._check_descent(results, params, state, new_state)
+        return results, new_state
+
+    def _dispatch(self, method: str, updates: Grads, state: OptState, params: Params, extra: Any) -> Any:
         if _has_overwritten(updates):
             return self._call_around_overwritten(method, updates, state, params, extra)
         nodes, treedef = jax.tree.flatten(updates, is_leaf=is_per_worker_gradient)
@@ -159,13 +163,6 @@ class ShardMapDispatcher:
     @property
     def _saves_bytes(self) -> bool:
         return self.compresses and not self.optimizer.in_front
-
-    def _check_chain(self, grads: Grads) -> None:
-        if self.learning_rate is not None:
-            chain_checks.check_not_reversed(grads)
-        if _has_several_workers(grads, self.workers):
-            chain_checks.check_linear_before()
-        self._has_checked_chain = True
 
     def _call_in_worker(self, method: str, grads: Grads, state: OptState, params: Params, extra: Any) -> Any:
         """Calls the transformation directly, since its axis is bound or it has none."""
@@ -214,8 +211,8 @@ class ShardMapDispatcher:
         """Passes on the new state of fp8 layers, which is the global batch's already, and exchanges zeros in its place."""
         like = find_nodes(updates, is_per_worker_gradient)[0]
         zeros = lambda x: PerWorkerGradient(jnp.zeros((len(like.stacked), *x.shape), x.dtype), like.axes)  # noqa: E731
-        results, state = self.call(
-            method, updates | {OVERWRITTEN: jax.tree.map(zeros, updates[OVERWRITTEN])}, state, params, **extra
+        results, state = self._dispatch(
+            method, updates | {OVERWRITTEN: jax.tree.map(zeros, updates[OVERWRITTEN])}, state, params, extra
         )
         return results | {OVERWRITTEN: updates[OVERWRITTEN]}, state
 

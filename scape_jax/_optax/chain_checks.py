@@ -1,112 +1,131 @@
-"""Refuses the optax chains around an exchange that are known to train wrongly, by trying their other links."""
+"""Refuses the chains around an exchange that are known to train wrongly, by following their gradients and updates."""
 
-import concurrent.futures
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+import dataclasses
+from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
+from jax.extend.core import JaxprEqn, Var
 
+from _scape_common._compat import trace_readers, tracer_variable, warn
 from _scape_common.adapters.flatten import find_nodes
-from _scape_common.typing import Grads, OptState, PyTree
+from _scape_common.trace_hook import attach_check, check_of
+from _scape_common.typing import Grads, OptState, Params
+from _scape_common.update_signs import refuse_if_reversed
 from scape_jax import _compat
-from scape_jax._core.exchange import communicating_states, is_preprocessor_state
-from scape_jax._optax.diagnostics import CHAIN_ORDER_ADVICE
-from scape_jax._optax.gradient_flow import GradientFlow
+from scape_jax._core.varying import AxisName
+from scape_jax._optax.diagnostics import CHAIN_ORDER_ADVICE, EXCHANGE_FIRST_ADVICE
+from scape_jax._optax.gradient_flow import GradientFlow, computes_gradients, contains, shape_of
 from scape_jax._optax.per_worker_gradient import is_per_worker_gradient
 
-Link = tuple[Any, OptState]  # a transformation's update, and its state
+_REVERSED = (
+    "the transformations after this optimizer reverse its updates, so the loss would rise. It is a whole optimizer, with "
+    "its own learning rate: leave out the second optimizer, and add its updates to the parameters. To keep the second one "
+    "instead, chain scape_jax.compress(axis_name) before it."
+)
 
 
-class _Chain(NamedTuple):
-    """Holds the links of a running chain that come before and after the running one, and the chain's arguments."""
+@dataclasses.dataclass(frozen=True)
+class Exchanged:
+    """Marks an exchange's results in a trace. It `is_part` if it skips steps by some gradients, as in optax.partition."""
 
-    before: list[Link]
-    after: list[Link]
-    variables: dict[str, Any]
+    returns_mean: bool
+    is_part: bool
 
-
-def _running_chains() -> Iterator[_Chain]:
-    for chain in _compat.running_chains("update_fn"):
-        names = [name for name, _ in chain.get("transforms", ())]
-        updates = chain.get("update_fns") or [tx.update for _, tx in chain.get("transforms", ())]
-        states = [chain["state"][name] for name in names] if names else chain.get("state", ())
-        links = list(zip(updates, states, strict=False))
-        # The chain's `new_state` has an entry for each link that has run, so its length is the index of this one.
-        if "new_state" in chain:
-            yield _Chain(links[: len(chain["new_state"])], links[len(chain["new_state"]) + 1 :], chain)
+    def report(self, used: tuple[int, ...]) -> None:
+        """Has nothing to check."""
 
 
-def check_linear_before() -> None:
-    """Raises ValueError if a link before the exchange does to one worker's gradient what does not commute with the mean."""
-    for chain in _running_chains():
-        if communicating_states([state for _, state in chain.before]):
-            return
-        for position, (update, state) in enumerate(chain.before, 1):
-            if not find_nodes(state, is_preprocessor_state) and not _is_linear(
-                update, state, chain.variables
-            ):
-                raise ValueError(
-                    f"link {position} of an optax.chain comes before the exchange, and so acts on one worker's gradient and "
-                    f"not on the mean, which exists only afterwards. {CHAIN_ORDER_ADVICE} scape and onebit skip steps that "
-                    "are not finite themselves, and take the limit of clip_by_global_norm as clip_norm=."
-                )
+def mark_exchange(grads: Grads, results: Grads, returns_mean: bool, skips_alone: bool) -> Any:
+    """Returns an exchange's results with their mark, and warns if it is the second one in an `optax.partition`."""
+    leaves = jax.tree.leaves(results)
+    if not leaves or not (readers := trace_readers(leaves[0])):
+        return results
+    is_masked = bool(find_nodes(grads, lambda x: isinstance(x, optax.MaskedNode)))
+    mark = Exchanged(returns_mean, is_masked and skips_alone and not returns_mean)
+    if mark.is_part and mark in map(check_of, readers[0]()):
+        warn(
+            "each optimizer in this optax.partition clips by its own norm and decides alone whether to skip a step, so "
+            "a NaN in one part's gradient does not stop the others. To give some parameters another learning rate, "
+            "scale their updates: optax.chain(scape_jax.scape(...), optax.masked(optax.scale(factor), mask)). With "
+            "different methods, scape_jax.make_train_step skips a step for all parts together."
+        )
+    return attach_check(results, mark)
 
 
-def _is_linear(update: Any, state: OptState, variables: dict[str, Any]) -> bool:
-    """Returns whether a transformation is elementwise and affine. One that cannot be traced by itself is trusted."""
-    grads, params, extra = variables["updates"], variables.get("params"), variables.get("extra_args", {})
-    try:
-        jaxpr = jax.make_jaxpr(lambda grads: update(grads, state, params, **extra)[0])(grads)
-    except Exception:
-        return True
-    flow = GradientFlow(
-        set(jaxpr.invars), bool(find_nodes(grads, is_per_worker_gradient)), {}, is_quantized=False
-    )
-    for eqn in jaxpr.eqns:
+def check_before_exchange(grads: Grads, params: Params, axis_name: AxisName, returns_mean: bool) -> None:
+    """Raises ValueError if one worker's traced gradient went through what does not commute with the mean.
+
+    Warns if it is the mean already, from `compress`.
+    """
+    leaves = jax.tree.leaves(grads)
+    if not leaves or not (readers := trace_readers(leaves[0])):
+        return
+    inputs = set(filter(None, map(tracer_variable, leaves)))
+    sources, between, marks = _trace_back(readers[0](), inputs)
+    if any(mark.returns_mean for mark in marks):
+        warn(
+            f"an optimizer with axis_name={axis_name!r} comes after scape_jax.compress and exchanges the gradients "
+            "a second time, so compressing them saves nothing. Build it without axis_name."
+        )
+    # The loss, the parameters and the gradients of single examples may come from the same places.
+    shapes, known = set(map(shape_of, inputs)) - {()}, set(map(tracer_variable, jax.tree.leaves(params)))
+    sources = {x for x in sources if shape_of(x) in shapes and x not in known}
+    flow = GradientFlow(sources, bool(find_nodes(grads, is_per_worker_gradient)), {}, is_quantized=False)
+    for eqn in between:
         flow.visit(eqn, eqn)
-    return not (flow.misuses or flow.finite_checks)
-
-
-def check_not_reversed(grads: Grads) -> None:
-    """Raises ValueError if the rest of a chain reverses the updates of a whole optimizer, as any second optimizer does."""
-    for chain in (chain for chain in _running_chains() if chain.after):
-        # A thread of its own is outside the caller's trace and mesh.
-        with concurrent.futures.ThreadPoolExecutor(1) as thread:
-            probe = thread.submit(_reverses, chain.after, grads)
-        # Links that cannot run on a miniature, such as those with collectives, are trusted.
-        if probe.exception() is None and probe.result():
-            raise ValueError(
-                "the transformations after this optimizer in optax.chain reverse its updates, so the loss would rise. It "
-                "is a whole optimizer, with its own learning rate: leave out the second optimizer. To keep that one "
-                "instead, chain scape_jax.compress(axis_name) before it."
+    if misuses := flow.misuses + ([] if flow.combines_flags else flow.finite_checks):
+        raise ValueError(
+            f"{_compat.user_line(misuses[0]) or 'a transformation'} uses gradients that have not been averaged. It comes "
+            f"before the exchange, and so acts on one worker's gradient and not on the mean. {CHAIN_ORDER_ADVICE} "
+            + (
+                f"For lines of your own: {EXCHANGE_FIRST_ADVICE}"
+                if returns_mean
+                else "scape and onebit skip steps that are not finite themselves, and take the limit of "
+                "clip_by_global_norm as clip_norm=."
             )
+        )
 
 
-def _reverses(links: list[Link], grads: Grads) -> bool:
-    """Returns whether these transformations turn positive updates into negative ones, on a miniature of each array."""
+def _trace_back(eqns: list[JaxprEqn], inputs: set[Var]) -> tuple[set[Var], list[JaxprEqn], list[Exchanged]]:
+    """Returns the fresh gradients from which `inputs` come, the equations on that way, and the exchanges that end it."""
+    needed, sources, between, marks = set(inputs), set[Var](), list[JaxprEqn](), list[Exchanged]()
+    for eqn in (eqn for eqn in reversed(eqns) if not needed.isdisjoint(eqn.outvars)):
+        if isinstance(mark := check_of(eqn), Exchanged):
+            marks.append(mark)
+        elif check_of(eqn) is None and (_compat.is_ours(eqn) or contains(eqn, computes_gradients)):
+            sources.update(eqn.outvars)
+        else:
+            between.append(eqn)
+            needed.update(x for x in eqn.invars if isinstance(x, Var))
+    return sources, between[::-1], marks
 
-    def miniature(tree: PyTree, value: float) -> Any:
-        def shrink(x: Any) -> np.ndarray:
-            is_count = jnp.issubdtype(jnp.result_type(x), jnp.integer)  # a warm-up begins at a rate of 0
-            return np.full(
-                np.minimum(np.shape(x), 2).astype(int), 1 if is_count else value, jnp.result_type(x)
-            )
 
-        return jax.tree.map(shrink, tree)
+class DescentCheck:
+    """Refuses a step that reverses the updates of a whole optimizer, as any second optimizer does.
 
-    def run(updates: Grads, states: list[OptState]) -> jax.Array:
-        params = optax.tree.zeros_like(updates)
-        for (update, _), state in zip(links, states, strict=True):
-            updates, _ = update(updates, state, params)
-        return jnp.stack([x.min() for x in jax.tree.leaves(updates)]).min() < 0
+    Outside of jit there is no trace, so the next call compares one parameter's change with its update.
+    """
 
-    grads_like = jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct(x.shape, jnp.float32), grads, is_leaf=is_per_worker_gradient
-    )
-    arguments = miniature(grads_like, 1.0), miniature([state for _, state in links], 0.5)
-    traced = jax.jit(run).trace(*arguments)
-    # A user's callbacks must not see these numbers.
-    return not traced.jaxpr.effects and bool(traced.lower().compile()(*arguments))
+    def __init__(self) -> None:
+        self._last: tuple[Any, int, jax.Array, jax.Array] | None = None
+        self._has_passed = False
+
+    def __call__(self, updates: Grads, params: Params, state: OptState, new_state: OptState) -> Any:
+        """Returns the updates, which lowering or the next call will check."""
+        directions, weights = jax.tree.leaves(updates), jax.tree.leaves(params)
+        if any(isinstance(x, jax.core.Tracer) for x in directions):
+            return refuse_if_reversed(updates, params, _REVERSED)
+        if self._has_passed or not weights or len(weights) != len(directions):
+            return updates
+        if self._last and self._last[0] is jax.tree.leaves(state)[0]:
+            _, i, before, direction = self._last
+            along = (weights[i] - before) * direction
+            if along.sum() < -0.9 * abs(along).sum():
+                raise ValueError(_REVERSED)
+            self._has_passed = bool(along.any())  # a warm-up begins at a rate of 0
+        i = max(range(len(weights)), key=lambda i: jnp.size(weights[i]))
+        last = jax.tree.leaves(new_state)[0], i, jnp.copy(weights[i]), jnp.sign(directions[i])
+        self._last = None if self._has_passed else last
+        return updates

@@ -187,30 +187,6 @@ def check_wrappers() -> None:
             raise ValueError(f"the optimizer must not be wrapped in {_WRAPPERS[name]} {CHAIN_ORDER_ADVICE}")
 
 
-def check_not_after_compress(axis_name: AxisName) -> None:
-    """Warns if an optimizer with an axis follows `compress` in a chain, and thus exchanges the gradients again."""
-    for chain in _compat.running_chains("update_fn"):
-        if any(getattr(type(state), "hands_on", False) for state in chain.get("new_state", ())):
-            warn(
-                f"an optimizer with axis_name={axis_name!r} comes after scape_jax.compress and exchanges the gradients "
-                "a second time, so compressing them saves nothing. Build it without axis_name."
-            )
-
-
-def warn_if_partitioned() -> None:
-    """Warns if several optimizers in an `optax.partition` would each clip and skip steps alone."""
-    for partition in _compat.running_chains("update_fn", ("partition", "multi_transform")):
-        parts = getattr(partition.get("state"), "inner_states", {}).values()
-        first_exchanges = [x for part in parts for x in communicating_states(part)[:1]]
-        if sum(not getattr(type(x), "hands_on", False) for x in first_exchanges) > 1:
-            warn(
-                "each optimizer in this optax.partition clips by its own norm and decides alone whether to skip a step, so "
-                "a NaN in one part's gradient does not stop the others. To give some parameters another learning rate, "
-                "scale their updates: optax.chain(scape_jax.scape(...), optax.masked(optax.scale(factor), mask)). With "
-                "different methods, scape_jax.make_train_step skips a step for all parts together."
-            )
-
-
 def check_state_may_grow(old: OptState, new: OptState) -> OptState:
     """Returns the new state. Raises ValueError if a conversion has added arrays that an `nnx.Optimizer` cannot take."""
     if len(jax.tree.leaves(new)) > len(jax.tree.leaves(old)) and _compat.is_in_nnx_optimizer():

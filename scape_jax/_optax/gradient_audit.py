@@ -1,20 +1,19 @@
 """Refuses a user's step that takes per-worker gradients for their mean, and warns if `compress` sends frozen parameters.
 
-Both can depend on lines after the exchange, which have not been traced when it runs. So the mean gradient passes through an
-identity primitive. Dead-code elimination records which of its results are unused, and its lowering inspects the full trace.
+Both can depend on lines after the exchange, so the finished trace is inspected.
 """
 
 import dataclasses
-import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import JaxprEqn, Primitive, Var
-from jax.interpreters import ad, batching, mlir, partial_eval
+from jax.extend.core import JaxprEqn, Var
 
+from _scape_common._compat import trace_readers, tracer_variable
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.trace_hook import attach_check, check_of
 from _scape_common.typing import Grads
 from scape_jax import _compat
 from scape_jax._core.flax_boxes import OVERWRITTEN
@@ -30,7 +29,7 @@ _OPTIMIZER_ADVICE = (
 
 
 def _is_exchange(eqn: JaxprEqn) -> bool:
-    return contains(eqn, lambda inner: inner.primitive is _audit_p)
+    return contains(eqn, lambda inner: check_of(inner) is not None)
 
 
 def _describe_misuse(flow: GradientFlow) -> str | None:
@@ -69,6 +68,7 @@ class _Audit:
     is_per_worker: bool
     constants: dict[Var, np.ndarray]
     returns_mean: bool
+    error: str | None = None
 
     def __repr__(self) -> str:
         return "audit"
@@ -82,15 +82,13 @@ class _Audit:
             pending -= needed_results
             if _is_exchange(eqn):
                 # The exchange may be inside a jit or a cond, and its gradients outside.
-                if eqn.primitive.name in ("jit", "cond") and contains(
-                    eqn, lambda x: x.params.get("audit") is self
-                ):
+                if eqn.primitive.name in ("jit", "cond") and contains(eqn, lambda x: check_of(x) is self):
                     pending.update(x for x in eqn.invars if isinstance(x, Var))
             elif needed_results and contains(eqn, computes_gradients):
                 sources |= needed_results
             elif needed_results:
                 pending.update(x for x in eqn.invars if isinstance(x, Var))
-        if self.is_per_worker and not sources and any(x.params.get("audit") is self for x in eqns):
+        if self.is_per_worker and not sources and self in map(check_of, eqns):
             sources = pending
         # The loss and the auxiliary values come from the same call.
         shapes = set(map(shape_of, inputs)) - {()}
@@ -107,8 +105,9 @@ class _Audit:
         """Raises or warns, given the indices of the mean's leaves that the step uses."""
         flows = [self.follow_gradients(read_equations()) for read_equations in self.readers]
         self.readers = []  # the jaxpr outlives the traces, and must not keep their tracers alive
-        if message := next(filter(None, map(_describe_misuse, flows)), None):
-            raise ValueError(message)
+        self.error = next(filter(None, map(_describe_misuse, flows)), self.error)
+        if self.error:
+            raise ValueError(self.error)
         trained = {i for i in used if all(flow.kind(self.inputs[i]) is not Kind.ZERO for flow in flows)}
         frozen = {name: size for i, (name, size) in enumerate(self.sizes) if i not in trained}
         fraction = sum(frozen.values()) / max(sum(size for _, size in self.sizes), 1)
@@ -125,45 +124,17 @@ def audit_exchange(
     inputs: Sequence[jax.Array], mean: Grads, is_per_worker: bool, returns_mean: bool
 ) -> Grads:
     """Tags the result of exchanging the gradient leaves `inputs`, so that lowering finds mistakes in the step."""
-    leaves, treedef = jax.tree.flatten(mean)
+    leaves = jax.tree.leaves(mean)
     if not leaves or not isinstance(leaves[0], jax.core.Tracer):
         return mean
     # Otherwise jax.grad has summed the gradients, which has its own warning.
     is_unreduced = is_per_worker or jax.sharding.get_abstract_mesh().manual_axes or _compat.is_in_pmap()
     audit = _Audit(
         [(name, 0 if name.startswith(OVERWRITTEN) else x.size) for name, x in named_leaves(mean)],
-        [_compat.tracer_variable(x) for x in inputs],
-        _compat.trace_readers(leaves[0]) if is_unreduced else [],
+        [tracer_variable(x) for x in inputs],
+        trace_readers(leaves[0]) if is_unreduced else [],
         is_per_worker,
         {k: x for k, x in _compat.trace_constants(leaves[0]).items() if isinstance(x, np.ndarray)},
         returns_mean,
     )
-    return treedef.unflatten(_audit_p.bind(*leaves, audit=audit, used=tuple(range(len(leaves)))))
-
-
-def _drop_unused_leaves(is_used: list[bool], *arguments: Any) -> tuple[list[bool], JaxprEqn | None]:
-    """Implements dead-code elimination. The equation is the last argument in every version of JAX."""
-    eqn = arguments[-1]
-    invars, outvars, used = (
-        list(itertools.compress(x, is_used)) for x in (eqn.invars, eqn.outvars, eqn.params["used"])
-    )
-    params = eqn.params | {"used": tuple(used)}
-    return is_used, eqn.replace(invars=invars, outvars=outvars, params=params) if used else None
-
-
-def _lower_audit(ctx: Any, *leaves: Any, audit: _Audit, used: tuple[int, ...]) -> Sequence[Any]:
-    audit.report(used)
-    return leaves
-
-
-_audit_p = Primitive("audit_gradients")
-_audit_p.multiple_results = True
-_audit_p.def_impl(lambda *leaves, **_: leaves)
-_audit_p.def_abstract_eval(lambda *leaves, **_: leaves)
-mlir.register_lowering(_audit_p, _lower_audit)
-partial_eval.dce_rules[_audit_p] = _drop_unused_leaves
-batching.primitive_batchers[_audit_p] = lambda leaves, axes, **params: (
-    _audit_p.bind(*leaves, **params),
-    axes,
-)
-ad.primitive_jvps[_audit_p] = lambda leaves, tangents, **_: (list(leaves), list(tangents))
+    return attach_check(mean, audit)

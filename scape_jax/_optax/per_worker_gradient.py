@@ -57,7 +57,7 @@ class PerWorkerGradient(metaclass=_AdviceInRepr):
         # optax computes labels and masks from the gradients, and applies them to the parameters.
         if not isinstance(value, str | bool | np.bool_):
             return cls(value, axes)
-        if any(name.endswith("update_fn") for name in optax_callers()):
+        if optax_callers():
             raise ValueError(
                 "a function for labels or a mask was mapped over gradients of scape_jax.value_and_grad, whose arrays have "
                 "one more axis and one more key in their path than the parameters. Give optax its result for the "

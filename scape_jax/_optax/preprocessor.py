@@ -8,7 +8,7 @@ import optax
 
 from _scape_common.mesh.user_mesh import is_bound
 from _scape_common.typing import Grads, OptState, Params
-from scape_jax._compat import running_chains
+from scape_jax._compat import initializing_chains
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax import diagnostics
@@ -56,7 +56,7 @@ def _infer_axis_from_chain() -> AxisName:
     """
     try:
         with probing_axis.set(True):
-            for chain in running_chains("init_fn"):
+            for chain in initializing_chains():
                 inits = chain.get("init_fns") or [tx.init for _, tx in chain.get("transforms", ())]
                 for init in inits if "params" in chain else ():
                     jax.eval_shape(lambda init=init, params=chain["params"]: init(params))

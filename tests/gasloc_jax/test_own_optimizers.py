@@ -55,12 +55,12 @@ RIGHT = {
 @pytest.mark.parametrize("name", WRONG)
 def test_chain_of_inner_and_outer_optimizer_is_refused(name):
     with pytest.raises(ValueError, match=CLIMBS):
-        jax.jit(one_update, static_argnums=0).trace(WRONG[name](gj.gasloc()), W)
+        jax.jit(one_update, static_argnums=0).lower(WRONG[name](gj.gasloc()), W)
 
 
 @pytest.mark.parametrize("name", RIGHT)
 def test_other_chains_are_left_alone(name):
-    jax.jit(one_update, static_argnums=0).trace(RIGHT[name](gj.gasloc()), W)
+    jax.jit(one_update, static_argnums=0).lower(RIGHT[name](gj.gasloc()), W)
 
 
 def in_pmap(tx):

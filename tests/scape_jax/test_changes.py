@@ -331,7 +331,7 @@ def test_a_rate_for_the_embedding_a_decay_mask_and_a_schedule_clip_and_skip_once
 def trace_own_step(tx):
     with jax.set_mesh(make_mesh(2)):
         params, (batch,) = make_params(shapes=EMBEDDED), make_batches(2, 1, shapes=EMBEDDED)
-        jax.eval_shape(tree_step(tx, linear_loss), params, jax.eval_shape(tx.init, params), batch)
+        tree_step(tx, linear_loss).lower(params, jax.eval_shape(tx.init, params), batch)
 
 
 def test_skip_spike_is_switched_off_together_with_the_loss():
@@ -348,20 +348,6 @@ def test_two_optimizers_in_a_partition_get_advice():
     with pytest.warns(UserWarning, match="decides alone whether to skip.*optax.masked"):
         trace_own_step(optax.partition({"a": SCAPE(), "b": SCAPE()}, labels))
     trace_own_step(optax.partition({"a": SCAPE(), "b": optax.set_to_zero()}, labels))
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    "second", [optax.adamw(optax.linear_schedule(0, 1e-3, 100)), optax.sgd(0.1), optax.lion(0.1)]
-)
-@pytest.mark.parametrize("name", ["scape", "onebit"])
-def test_a_second_optimizer_gets_advice(name, second):
-    with pytest.raises(ValueError, match="leave out the second optimizer"):
-        trace_own_step(optax.chain(METHODS[name](), second))
-    with pytest.raises(ValueError, match="leave out the second optimizer"):
-        tx = optax.named_chain(("first", optax.chain(METHODS[name]())), ("second", second))
-        make_step(tx, 2).abstract_state(make_params(shapes=EMBEDDED))
-    trace_own_step(optax.chain(METHODS[name](), optax.clip(1.0), optax.ema(0.5)))
 
 
 @pytest.mark.sampled

@@ -141,7 +141,7 @@ def test_a_transformation_of_one_workers_gradient_is_refused_until_it_follows_th
             else scape_jax.make_train_step(tree_loss, tx, mesh_of()).abstract_state(tree())
         )
 
-    with pytest.raises(ValueError, match=r"link 1 of an optax.chain .* one worker's gradient"):
+    with pytest.raises(ValueError, match=r"before the exchange, .* one worker's gradient"):
         trace(link, scape_jax.all_reduce_gradients("data"))
     trace(scape_jax.all_reduce_gradients("data"), link)
 

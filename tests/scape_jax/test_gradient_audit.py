@@ -16,7 +16,7 @@ draw = functools.partial(np.random.default_rng(0).standard_normal, dtype=np.floa
 PARAMS, X = {"base": draw((6, 4)), "adapter": draw((6, 4))}, draw((16, 6))
 EXCHANGE = scape_jax.compress(axis_name="data")
 CHAIN = optax.chain(EXCHANGE, optax.sgd(1.0))
-REFUSAL = r"(test_gradient_audit.py:\d+ uses gradients that have not been averaged|link 1 of an optax.chain)"
+REFUSAL = r"test_gradient_audit.py:\d+ uses gradients that have not been averaged"
 STYLES = ["jit", "pmap", "pmap with jax.grad", "shard_map with jax.grad"]
 
 
