@@ -81,10 +81,6 @@ def _returns_mean(state: OptState) -> bool:
     return getattr(type(state), "hands_on", False)
 
 
-def _is_traced(tree: PyTree) -> bool:
-    return any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(tree))
-
-
 @dataclasses.dataclass(eq=False)
 class ShardMapDispatcher:
     """Implements `init` and `update` of `optimizer` by calling `tx`, directly or under `shard_map`."""
@@ -112,7 +108,11 @@ class ShardMapDispatcher:
         placement = self._find_placement(params, jax.tree.leaves(params))
         if placement is None:
             # Inside a step or a round these are shards or copies, and the step has checked the parameters.
-            if self.learning_rate is not None and not self.optimizer.sharded and not _is_traced(params):
+            if (
+                self.learning_rate is not None
+                and not self.optimizer.sharded
+                and not chain_checks.is_traced(params)
+            ):
                 diagnostics.warn_if_updates_underflow(params, self.learning_rate)
             return self.tx.init(params)
         if self.workers:
@@ -258,7 +258,7 @@ class ShardMapDispatcher:
 
     def _check_equal_on_hosts(self, params: Params) -> None:
         """Raises ValueError if hosts start from different parameters, since their replicas would never converge."""
-        if jax.process_count() == 1 or _is_traced(params):
+        if jax.process_count() == 1 or chain_checks.is_traced(params):
             return
         try:
             mesh = jax.sharding.get_mesh()

@@ -11,19 +11,28 @@ from jax.extend.core import JaxprEqn, Var
 from _scape_common._compat import trace_readers, tracer_variable, warn
 from _scape_common.adapters.flatten import find_nodes
 from _scape_common.trace_hook import attach_check, check_of
-from _scape_common.typing import Grads, OptState, Params
+from _scape_common.typing import Grads, OptState, Params, PyTree
 from _scape_common.update_signs import refuse_if_reversed
 from scape_jax import _compat
 from scape_jax._core.varying import AxisName
 from scape_jax._optax.diagnostics import CHAIN_ORDER_ADVICE, EXCHANGE_FIRST_ADVICE
 from scape_jax._optax.gradient_flow import GradientFlow, computes_gradients, contains, shape_of
-from scape_jax._optax.per_worker_gradient import is_per_worker_gradient
+from scape_jax._optax.per_worker_gradient import is_per_worker_gradient, was_changed_outside_jit
 
 _REVERSED = (
     "the transformations after this optimizer reverse its updates, so the loss would rise. It is a whole optimizer, with "
     "its own learning rate: leave out the second optimizer, and add its updates to the parameters. To keep the second one "
     "instead, chain scape_jax.compress(axis_name) before it."
 )
+_COMPRESS_ADVICE = f"{CHAIN_ORDER_ADVICE} For lines of your own: {EXCHANGE_FIRST_ADVICE}"
+_OPTIMIZER_ADVICE = (
+    f"{CHAIN_ORDER_ADVICE} scape and onebit skip steps that are not finite themselves, and take the limit of "
+    "clip_by_global_norm as clip_norm=."
+)
+
+
+def is_traced(tree: PyTree) -> bool:
+    return any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(tree))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,8 +68,13 @@ def check_before_exchange(grads: Grads, params: Params, axis_name: AxisName, ret
 
     Warns if it is the mean already, from `compress`.
     """
-    leaves = jax.tree.leaves(grads)
+    leaves, advice = jax.tree.leaves(grads), _COMPRESS_ADVICE if returns_mean else _OPTIMIZER_ADVICE
     if not leaves or not (readers := trace_readers(leaves[0])):
+        if not is_traced(leaves) and find_nodes(grads, was_changed_outside_jit):
+            raise ValueError(
+                "per-worker gradients were changed before the exchange, which is right only if the change is elementwise "
+                f"and linear. Put the step under jax.jit, where that can be checked. {advice}"
+            )
         return
     inputs = set(filter(None, map(tracer_variable, leaves)))
     sources, between, marks = _trace_back(readers[0](), inputs)
@@ -78,13 +92,7 @@ def check_before_exchange(grads: Grads, params: Params, axis_name: AxisName, ret
     if misuses := flow.misuses + ([] if flow.combines_flags else flow.finite_checks):
         raise ValueError(
             f"{_compat.user_line(misuses[0]) or 'a transformation'} uses gradients that have not been averaged. It comes "
-            f"before the exchange, and so acts on one worker's gradient and not on the mean. {CHAIN_ORDER_ADVICE} "
-            + (
-                f"For lines of your own: {EXCHANGE_FIRST_ADVICE}"
-                if returns_mean
-                else "scape and onebit skip steps that are not finite themselves, and take the limit of "
-                "clip_by_global_norm as clip_norm=."
-            )
+            f"before the exchange, and so acts on one worker's gradient and not on the mean. {advice}"
         )
 
 
@@ -115,7 +123,7 @@ class DescentCheck:
     def __call__(self, updates: Grads, params: Params, state: OptState, new_state: OptState) -> Any:
         """Returns the updates, which lowering or the next call will check."""
         directions, weights = jax.tree.leaves(updates), jax.tree.leaves(params)
-        if any(isinstance(x, jax.core.Tracer) for x in directions):
+        if is_traced(directions):
             return refuse_if_reversed(updates, params, _REVERSED)
         if self._has_passed or not weights or len(weights) != len(directions):
             return updates

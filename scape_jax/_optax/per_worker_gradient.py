@@ -5,6 +5,7 @@ passes through leafwise maps, but fails wherever it is combined with a parameter
 """
 
 import functools
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -28,6 +29,9 @@ _ADVICE = (
     "before it. To add up micro-batches, use accumulate= of value_and_grad."
 )
 
+# The gradients that were computed outside of jit, where no trace shows what happens to them.
+_fresh = weakref.WeakValueDictionary[int, jax.Array]()
+
 
 class _AdviceInRepr(type):
     """Puts advice into a class's repr, which is all that JAX shows of it in an error about mismatched pytrees."""
@@ -45,8 +49,10 @@ class PerWorkerGradient(metaclass=_AdviceInRepr):
       axes: the workers' mesh axes.
     """
 
-    def __init__(self, stacked: Any, axes: tuple[str, ...]):
+    def __init__(self, stacked: Any, axes: tuple[str, ...], *, is_fresh: bool = True):
         self.stacked, self.axes = stacked, axes
+        if is_fresh and isinstance(stacked, jax.Array) and not isinstance(stacked, jax.core.Tracer):
+            _fresh[id(stacked)] = stacked
 
     def tree_flatten_with_keys(self) -> tuple[Any, Any]:
         return [(jax.tree_util.GetAttrKey("value"), self.stacked)], self.axes
@@ -56,7 +62,7 @@ class PerWorkerGradient(metaclass=_AdviceInRepr):
         (value,) = children
         # optax computes labels and masks from the gradients, and applies them to the parameters.
         if not isinstance(value, str | bool | np.bool_):
-            return cls(value, axes)
+            return cls(value, axes, is_fresh=False)
         if optax_callers():
             raise ValueError(
                 "a function for labels or a mask was mapped over gradients of scape_jax.value_and_grad, whose arrays have "
@@ -92,6 +98,10 @@ class PerWorkerGradient(metaclass=_AdviceInRepr):
 
 def is_per_worker_gradient(x: object) -> bool:
     return isinstance(x, PerWorkerGradient)
+
+
+def was_changed_outside_jit(x: object) -> bool:
+    return isinstance(x, PerWorkerGradient) and bool(_fresh) and id(x.stacked) not in _fresh
 
 
 def _tracer_inputs(x: Any) -> Sequence[Any]:

@@ -54,8 +54,8 @@ def ready_made(tx, workers=2):
 
 
 def in_pmap(tx):
-    step = lambda x: step_of(tx, jax.value_and_grad(loss_fn))(PARAMS, tx.init(PARAMS), x)  # noqa: E731
-    jax.pmap(step, "data").lower(X.reshape(2, 4, 8))
+    step = lambda params, x: step_of(tx, jax.value_and_grad(loss_fn))(params, tx.init(params), x)  # noqa: E731
+    jax.pmap(step, "data", in_axes=(None, 0)).lower(PARAMS, X.reshape(2, 4, 8))
 
 
 ROUTES = {"own": own_step, "ready-made": ready_made, "pmap": in_pmap, "shared": lambda tx: ready_made(tx, 16)}

@@ -135,11 +135,10 @@ def test_linear_transformations_may_come_before_the_exchange():
 def test_a_transformation_of_one_workers_gradient_is_refused_until_it_follows_the_exchange(route, link):
     def trace(*links):
         tx = optax.chain(*links, optax.sgd(0.1))
-        return (
-            traced(tx)
-            if route == "own"
-            else scape_jax.make_train_step(tree_loss, tx, mesh_of()).abstract_state(tree())
-        )
+        if route == "own":
+            return traced(tx)
+        step = scape_jax.make_train_step(tree_loss, tx, mesh_of())
+        return step.lower(tree(), step.abstract_state(tree()), batch_of(0))
 
     with pytest.raises(ValueError, match=r"before the exchange, .* one worker's gradient"):
         trace(link, scape_jax.all_reduce_gradients("data"))
