@@ -39,10 +39,15 @@ class _Sign(NamedTuple):
 
 
 class _Flow:
-    """Finds the signs of a trace's values, and `applied`, those with which the updates of `check` reach the parameters."""
+    """Finds the signs of a trace's values.
+
+    Attributes:
+      applied: the signs with which the updates of `check` reach the parameters.
+      has_moments: whether they are added to other arrays on their way.
+    """
 
     def __init__(self, eqns: Sequence[JaxprEqn], check: _Descent | None = None):
-        self._check, self.applied = check, list[float]()
+        self._check, self.applied, self.has_moments = check, list[float](), False
         self.signs = dict.fromkeys(check.params if check else (), _Sign(1.0, _ARRAY, is_parameter=True))
         self._run(eqns)
 
@@ -58,7 +63,8 @@ class _Flow:
         for eqn in (x for x in eqns if "jvp(" not in str(x.source_info.name_stack)):
             operands, check = list(map(self.read, eqn.invars)), check_of(eqn)
             if isinstance(check, _Descent):
-                results = [_Sign(-0.5, _UPDATE if check is self._check else _ARRAY)] * len(eqn.outvars)
+                other = _Sign(math.nan if check.is_outer else -0.5, _ARRAY)
+                results = [_Sign(-0.5, _UPDATE) if check is self._check else other] * len(eqn.outvars)
             elif eqn.primitive.name in ("jit", "closed_call", "custom_jvp_call", "cond", "scan"):
                 branches = [self._call(body, operands) for body in jaxprs_in_params(eqn.params)]
                 results = list(map(_merge, zip(*branches, strict=True)))
@@ -87,6 +93,7 @@ class _Flow:
         if name in ("add", "sub") and result.rank == _UPDATE and any(x.is_parameter for x in operands):
             self.applied.append(result.number)
             return _Sign(math.nan, _ARRAY)
+        self.has_moments |= name == "add" and result.rank == _UPDATE and min(ranks) < _UPDATE
         return _Sign(result.number, min(result.rank, limit))
 
 
@@ -114,6 +121,7 @@ class _Descent:
 
     params: list[Var]
     message: str
+    is_outer: bool
     read_equations: Callable[[], list[JaxprEqn]]
     is_reversed: bool = False
 
@@ -121,18 +129,18 @@ class _Descent:
         # The jaxpr outlives the trace, and must not keep its tracers alive.
         eqns, self.read_equations = self.read_equations(), list
         flow, read = _Flow(eqns, self), {id(x) for eqn in eqns for x in eqn.invars}
-        returned = (flow.read(x) for eqn in eqns for x in eqn.outvars if id(x) not in read)
-        self.is_reversed |= any(
-            x > 0 for x in flow.applied or [x.number for x in returned if x.rank == _UPDATE]
-        )
+        returned = [flow.read(x) for eqn in eqns for x in eqn.outvars if id(x) not in read]
+        # Whoever returns an outer step with a plain negative factor may subtract it.
+        signs = [x.number for x in returned if x.rank == _UPDATE and (flow.has_moments or not self.is_outer)]
+        self.is_reversed |= any(x > 0 for x in flow.applied or signs)
         if self.is_reversed:
             raise ValueError(self.message)
 
 
-def refuse_if_reversed(updates: Grads, params: Params, message: str) -> Any:
+def refuse_if_reversed(updates: Grads, params: Params, message: str, *, is_outer: bool = False) -> Any:
     """Tags an optimizer's traced updates, so that lowering raises ValueError if later lines reverse them."""
     leaves = jax.tree.leaves(updates)
     if not leaves or not (readers := trace_readers(leaves[0])):
         return updates
     variables = list(filter(None, map(tracer_variable, jax.tree.leaves(params))))
-    return attach_check(updates, _Descent(variables, message, readers[0]))
+    return attach_check(updates, _Descent(variables, message, is_outer, readers[0]))

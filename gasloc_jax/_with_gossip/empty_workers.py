@@ -6,22 +6,24 @@ from typing import Any
 import jax.numpy as jnp
 from jax import lax
 
-from _scape_common.split.graph import Apply, Bind, Graph, Nested, Op, Value
+from _scape_common.split.graph import Apply, Bind, Graph, Nested, Op, Value, reachable
 from _scape_common.split.liveness import Liveness
 from _scape_common.split.row_rules import is_float
 
 
-def guard_divisions(graph: Graph, batch: list[Value], state: list[Value]) -> Graph:
+def guard_divisions(graph: Graph, batch: list[Value], state: list[Value], backward: set[Value]) -> Graph:
     """Returns the graph in which a division takes a count of 0 for 1, or `graph` itself if it divides by none.
 
-    A count is a single number that follows from the batch, but from no weights.
+    A count is a single number that follows from the batch or from random draws, and from weights only by a comparison.
+    Divisions that the new state does not need are left alone, since a 0 among the results would pass for a loss.
     """
     liveness = Liveness(graph)
-    of_model = liveness.followers(filter(is_float, state), through_rows=True)
-    counts = {
-        x for x in liveness.followers(batch, through_rows=True) - of_model if getattr(x.aval, "size", 0) == 1
-    }
-    divisions = {x for x in graph.values if x.name == "div" and is_float(x) and x.inputs[1] in counts}
+    of_model = reachable(filter(is_float, state), lambda x: filter(is_float, liveness.readers[x]))
+    of_model |= liveness.followers(backward & of_model, through_rows=True)
+    of_batch = liveness.followers([*batch, *graph.draws], through_rows=True)
+    counts = {x for x in of_batch - of_model if getattr(x.aval, "size", 0) == 1}
+    used = reachable(graph.outputs[: len(state)], lambda x: x.inputs)
+    divisions = {x for x in used if x.name == "div" and is_float(x) and x.inputs[1] in counts}
 
     def guard(op: Op) -> Op:
         if isinstance(op, Nested):

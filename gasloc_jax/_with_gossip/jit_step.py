@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from _scape_common._compat import discharge_references
@@ -22,18 +22,17 @@ from _scape_common.mesh.replica import axes_in, drop_axes, restrict_specs
 from _scape_common.mesh.user_mesh import (
     constant_specs,
     on_mesh,
-    prepend_worker_axes,
     shard_map_workers,
-    typed_spec,
 )
-from _scape_common.split.graph import Reduction, SplitError
+from _scape_common.split.graph import SplitError
 from _scape_common.split.stages import Combination
 from _scape_common.split.tracing import Program, Tracing
 from _scape_common.typing import Shaped
 from gasloc_jax._round.preflight import axes_of_collectives
 from gasloc_jax._with_gossip.batch_args import batch_axis
 from gasloc_jax._with_gossip.flat_step import FlatStep
-from gasloc_jax._with_gossip.results import Groups, combine, workers_by_process
+from gasloc_jax._with_gossip.pooling import Pooling
+from gasloc_jax._with_gossip.results import combine, workers_by_process
 from gasloc_jax._with_gossip.rows import Rows
 from gasloc_jax._with_gossip.stacked_batches import check_split_axis
 from gasloc_jax._with_gossip.totals import Totals, plan_totals
@@ -48,7 +47,7 @@ class LocalProgram:
 
     Both parts of the state are dicts of arrays by their index. Only the workers of one process communicate, to combine the
     statistics. These are typed as replicated, although each process has its own. On several processes,
-    `kept` holds each worker's arrays from which `pool_all` computes the pooled statistics of all.
+    `kept` holds each worker's arrays from which `pooling` computes the pooled statistics of all.
 
     Args:
       state_specs, value_specs: the shardings of the state's arrays (W, ...) and of the step's other values.
@@ -73,7 +72,7 @@ class LocalProgram:
         self.jaxpr: tuple[Jaxpr, int]
         self.how: list[Combination]
         self.pooled: list[int]
-        self.pool_all = jax.jit(self._pool_all)
+        self.pooling = Pooling(mesh, axis_name)
 
     def jit(self, constant: Collection[int] = ()) -> Any:
         """Returns the program in which the arrays with the indices `constant` are neither donated nor returned."""
@@ -183,11 +182,10 @@ class LocalProgram:
             if totals:
                 self.pooled = [i - len(leaves) for i in totals.pooled]
                 inputs = [*consts[: len(totals.final.liveness.graph.consts)], *leaves, *values]
-                pool = functools.partial(self._pool, functools.partial(totals.finish, inputs, worker))
-                for i, x in zip(self.pooled, self._agree(pool(groups, *terms), groups), strict=True):
+                finish = functools.partial(totals.finish, inputs, worker)
+                pooled, kept = self.pooling.within_process(finish, terms[0], groups)
+                for i, x in zip(self.pooled, pooled, strict=True):
                     results[i] = _share(x, len(groups)) if groups and self.how[i] == "sum" else x
-                if groups:
-                    kept, self._postponed = _postpone(functools.partial(pool, None), *terms)
             pairs = list(zip(results, self.how, strict=True))
             statistics = treedef.unflatten(x if isinstance(kind, str) else None for x, kind in pairs)
             others = treedef.unflatten(
@@ -212,44 +210,6 @@ class LocalProgram:
             (statistics, jax.tree.map(lambda x: jnp.moveaxis(x, 0, next(axes)), others)),
             kept,
         )
-
-    def _pool(self, finish: Callable[..., list[Any]], groups: Groups, terms: Any) -> list[Any]:
-        """Returns the pooled statistics of a group of workers, which takes the other groups to have its rows."""
-
-        def total(op: Reduction, term: jax.Array) -> jax.Array:
-            (x,) = combine([term], [op.kind], self._axis_name, groups)
-            return x * len(groups) if groups and op.kind == "sum" else x
-
-        return finish(terms, total)
-
-    def _agree(self, pooled: list[Any], groups: Groups) -> list[Any]:
-        """Averages pooled statistics, which differ only by what they read of each worker's state."""
-        how: list[Combination] = ["mean" if jnp.issubdtype(x.dtype, jnp.inexact) else "first" for x in pooled]
-        return combine(pooled, how, self._axis_name, groups)
-
-    def _pool_all(self, kept: list[jax.Array]) -> list[Any]:
-        def on_worker(kept: list[jax.Array]) -> list[Any]:
-            return self._agree(jax.core.eval_jaxpr(self._postponed, [], *drop_leading_axis(kept)), None)
-
-        specs = [prepend_worker_axes(typed_spec(x), (self._axis_name,)) for x in kept]
-        with on_mesh(self._mesh.abstract_mesh):
-            return shard_map_workers(on_worker, (self._axis_name,), (specs,), PartitionSpec())(kept)
-
-
-def _postpone(fn: Callable[[Any], list[Any]], argument: Any) -> tuple[list[Any], Jaxpr]:
-    """Runs what does not depend on a function's argument, and returns the inputs of the rest and its jaxpr."""
-    closed = jax.make_jaxpr(fn)(argument)
-    late, now, later = set(closed.invars), list[JaxprEqn](), list[JaxprEqn]()
-    for eqn in closed.eqns:
-        is_late = any(isinstance(x, Var) and x in late for x in eqn.invars)
-        late.update(eqn.outvars if is_late else ())
-        (later if is_late else now).append(eqn)
-    read = [*(x for eqn in later for x in eqn.invars), *closed.outvars]
-    needed = [*closed.invars, *dict.fromkeys(x for x in read if isinstance(x, Var) and x not in late)]
-    kept = jax.core.eval_jaxpr(
-        closed.replace(eqns=now, outvars=needed), closed.consts, *jax.tree.leaves(argument)
-    )
-    return list(map(jnp.asarray, kept)), closed.replace(constvars=[], invars=needed, eqns=later)
 
 
 def _trace_alone(take: Any, axis_name: str, *args: Any) -> Jaxpr:

@@ -62,7 +62,7 @@ class Rows:
 
     def guarded(self, graph: Graph) -> Graph:
         """Returns the graph for a worker that may have no targets, which is `graph` itself if it divides by no count."""
-        return guard_divisions(graph, self._batch(graph), self.state(graph))
+        return guard_divisions(graph, self._batch(graph), self.state(graph), self.backward(graph))
 
     def combinations(self, results: Sequence[Any]) -> list[Combination]:
         """Returns how each of one worker's results is combined with the others'."""

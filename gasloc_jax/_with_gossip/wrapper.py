@@ -326,6 +326,6 @@ class GossipStep:
             program = program._replace(jitted=local.jit(constant), constant=constant)
         order = sorted(range(len(local.how)), key=lambda i: isinstance(local.how[i], int))  # statistics first
         how, pooled = [local.how[i] for i in order], list(map(order.index, local.pooled))
-        return program._replace(how=how, pooled=pooled, pool_all=local.pool_all), manager.find_roles(
-            *local.jaxpr
-        )
+        return program._replace(
+            how=how, pooled=pooled, pool_all=local.pooling.across_processes
+        ), manager.find_roles(*local.jaxpr)

@@ -128,8 +128,10 @@ class ShardMapDispatcher:
     def call(self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
         """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
         step, returns_mean = extra.pop("in_step", None), _returns_mean(state)
-        if _has_several_workers(updates, self.workers) or (self.workers and not is_bound(self.workers)):
-            chain_checks.check_before_exchange(updates, params, self.axis_name, returns_mean)
+        if (has_several := _has_several_workers(updates, self.workers)) or self.workers:
+            chain_checks.check_before_exchange(
+                updates, params, self.axis_name, returns_mean, is_local=has_several
+            )
         if step is not None:  # make_train_step calls it through wrappers
             return step.run(self.optimizer, self.workers, updates, state, params, extra)
         results, new_state = self._dispatch(method, updates, state, params, extra)

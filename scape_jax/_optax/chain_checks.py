@@ -63,14 +63,16 @@ def mark_exchange(grads: Grads, results: Grads, returns_mean: bool, skips_alone:
     return attach_check(results, mark)
 
 
-def check_before_exchange(grads: Grads, params: Params, axis_name: AxisName, returns_mean: bool) -> None:
-    """Raises ValueError if one worker's traced gradient went through what does not commute with the mean.
+def check_before_exchange(
+    grads: Grads, params: Params, axis_name: AxisName, returns_mean: bool, *, is_local: bool
+) -> None:
+    """Raises ValueError if a gradient that `is_local` to one of several workers went through a non-linear operation.
 
     Warns if it is the mean already, from `compress`.
     """
     leaves, advice = jax.tree.leaves(grads), _COMPRESS_ADVICE if returns_mean else _OPTIMIZER_ADVICE
     if not leaves or not (readers := trace_readers(leaves[0])):
-        if not is_traced(leaves) and find_nodes(grads, was_changed_outside_jit):
+        if is_local and not is_traced(leaves) and find_nodes(grads, was_changed_outside_jit):
             raise ValueError(
                 "per-worker gradients were changed before the exchange, which is right only if the change is elementwise "
                 f"and linear. Put the step under jax.jit, where that can be checked. {advice}"
@@ -87,7 +89,7 @@ def check_before_exchange(grads: Grads, params: Params, axis_name: AxisName, ret
     shapes, known = set(map(shape_of, inputs)) - {()}, set(map(tracer_variable, jax.tree.leaves(params)))
     sources = {x for x in sources if shape_of(x) in shapes and x not in known}
     flow = GradientFlow(sources, bool(find_nodes(grads, is_per_worker_gradient)), {}, is_quantized=False)
-    for eqn in between:
+    for eqn in between if is_local else ():
         flow.visit(eqn, eqn)
     if misuses := flow.misuses + ([] if flow.combines_flags else flow.finite_checks):
         raise ValueError(
