@@ -63,8 +63,11 @@ class _Flow:
         for eqn in (x for x in eqns if "jvp(" not in str(x.source_info.name_stack)):
             operands, check = list(map(self.read, eqn.invars)), check_of(eqn)
             if isinstance(check, _Descent):
+                own = _Sign(-0.5, _UPDATE) if check is self._check else None
+                # Another optimizer has negated its inputs, however it computes.
                 other = _Sign(math.nan if check.is_outer else -0.5, _ARRAY)
-                results = [_Sign(-0.5, _UPDATE) if check is self._check else other] * len(eqn.outvars)
+                given = [_Sign(-x.number, _UPDATE) for x in map(self.read, check.grads) if x.rank == _UPDATE]
+                results = [own or (given[0] if given and not check.is_outer else other)] * len(eqn.outvars)
             elif eqn.primitive.name in ("jit", "closed_call", "custom_jvp_call", "cond", "scan"):
                 branches = [self._call(body, operands) for body in jaxprs_in_params(eqn.params)]
                 results = list(map(_merge, zip(*branches, strict=True)))
@@ -119,6 +122,7 @@ def has_optimizer_before(grads: Grads) -> bool:
 class _Descent:
     """Refuses a trace in which an optimizer's updates are reversed before they reach the parameters, or are returned."""
 
+    grads: list[Var]
     params: list[Var]
     message: str
     is_outer: bool
@@ -137,10 +141,12 @@ class _Descent:
             raise ValueError(self.message)
 
 
-def refuse_if_reversed(updates: Grads, params: Params, message: str, *, is_outer: bool = False) -> Any:
+def refuse_if_reversed(
+    updates: Grads, grads: Grads, params: Params, message: str, *, is_outer: bool = False
+) -> Any:
     """Tags an optimizer's traced updates, so that lowering raises ValueError if later lines reverse them."""
     leaves = jax.tree.leaves(updates)
     if not leaves or not (readers := trace_readers(leaves[0])):
         return updates
-    variables = list(filter(None, map(tracer_variable, jax.tree.leaves(params))))
-    return attach_check(updates, _Descent(variables, message, is_outer, readers[0]))
+    inputs, weights = (list(filter(None, map(tracer_variable, jax.tree.leaves(x)))) for x in (grads, params))
+    return attach_check(updates, _Descent(inputs, weights, message, is_outer, readers[0]))

@@ -61,8 +61,10 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
                 )
             if has_optimizer_before(updates):
                 raise ValueError(chained_message(mixer.axis_name))
-            updates, state = update(updates, state, params, **extra)
-            return refuse_if_reversed(updates, params, chained_message(mixer.axis_name), is_outer=True), state
+            new, state = update(updates, state, params, **extra)
+            return refuse_if_reversed(
+                new, updates, params, chained_message(mixer.axis_name), is_outer=True
+            ), state
 
         optimizer = cls(init_with_checks, update_with_checks)
         optimizer.mixer = mixer

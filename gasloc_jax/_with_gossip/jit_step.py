@@ -126,7 +126,7 @@ class LocalProgram:
             # A shard_map that was given the global mesh has the right body only for the global batch.
             program = rows.part or _whole_program(rows, error)
         else:
-            if not rows.needs_trace():
+            if not rows.needs_trace() or rows.part is None:
                 return as_it_is, [], False
             program = rows.part
         _check_no_outer_references(program.trace.written)
@@ -178,7 +178,7 @@ class LocalProgram:
                     _share(x, lax.axis_size(name)) if kind == "sum" else x
                     for x, kind in zip(results, self.how, strict=True)
                 ]
-            results, kept, self.pooled = combine(results, self.how, name, groups), [], []
+            results, kept, self.pooled = combine(results, self.how, name, groups), list[Any](), []
             if totals:
                 self.pooled = [i - len(leaves) for i in totals.pooled]
                 inputs = [*consts[: len(totals.final.liveness.graph.consts)], *leaves, *values]

@@ -58,6 +58,10 @@ def combine(xs: Sequence[Any], how: Sequence[Combination], axis_name: str, group
     return list(map(reduce, xs, how, strict=True))
 
 
+def _pick(compute: Callable[[], list[Any]], index: int) -> Any:
+    return compute()[index]
+
+
 class HostShare:
     """Stands for a sum over the batch of which a process has only its workers' part. `step.all_reduce` completes it.
 
@@ -95,12 +99,16 @@ class Statistics:
         self._program = functools.cache(self._make_program)
 
     def remember(
-        self, results: PyTree, how: Sequence[Combination], pooled: dict[int, Callable[[], Any]]
+        self,
+        results: PyTree,
+        how: Sequence[Combination],
+        pooled: Sequence[int],
+        of_all: Callable[[], list[Any]],
     ) -> Any:
-        """Returns the results with shares in place of sums. `pooled` has, by position, what computes others for all."""
+        """Returns the results with shares in place of sums. `of_all` computes the `pooled` ones for all processes."""
         leaves, treedef = jax.tree.flatten(results)
         for i, (x, kind) in enumerate(zip(leaves, how, strict=True)):
-            self._how[id(x)] = pooled.get(i, kind)
+            self._how[id(x)] = functools.partial(_pick, of_all, pooled.index(i)) if i in pooled else kind
             weakref.finalize(x, self._how.pop, id(x), None)
             leaves[i] = HostShare(x) if self._groups and kind == "sum" else x
         return treedef.unflatten(leaves)

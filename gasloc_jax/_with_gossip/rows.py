@@ -90,7 +90,7 @@ class Rows:
             # The number of rows is a sum too.
             is_statistic = kind == "sum" or x in reduced
             if x.axis is not None or (is_statistic and x not in gradients):
-                return kind
+                return "mean" if kind == "first" else kind
             return "first" if not x.aval.shape and not is_float(x) and x not in reduced else None
 
         return list(map(kind_of, graph.outputs, classify_results(self.whole), strict=True))[self.num_state :]

@@ -194,8 +194,8 @@ class GossipStep:
             leaves, gossip = manager.exchange(leaves, gossip)
         manager.remember(leaves, gossip, count + 1)
         of_all = functools.cache(lambda: jax.block_until_ready(program.pool_all(kept)))
-        pooled = {i: lambda n=n: of_all()[n] for n, i in enumerate(program.pooled if kept else ())}
-        results = self._statistics.remember(results, program.how, pooled)
+        pooled = program.pooled if kept else ()
+        results = self._statistics.remember(results, program.how, pooled, of_all)
         return assemble_result(results, manager.write_back(args[: manager.count], structure, leaves, gossip))
 
     def all_reduce(self, results: PyTree) -> Any:

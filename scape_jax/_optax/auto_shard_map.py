@@ -139,7 +139,7 @@ class ShardMapDispatcher:
             # Our own steps compute `nonfinite` from all gradients.
             results = chain_checks.mark_exchange(updates, results, returns_mean, "nonfinite" not in extra)
         if method == "update" and self.learning_rate is not None:
-            results = self._check_descent(results, params, state, new_state)
+            results = self._check_descent(results, updates, params, state, new_state)
         return results, new_state
 
     def _dispatch(self, method: str, updates: Grads, state: OptState, params: Params, extra: Any) -> Any:

@@ -122,11 +122,13 @@ class DescentCheck:
         self._last: tuple[Any, int, jax.Array, jax.Array] | None = None
         self._has_passed = False
 
-    def __call__(self, updates: Grads, params: Params, state: OptState, new_state: OptState) -> Any:
+    def __call__(
+        self, updates: Grads, grads: Grads, params: Params, state: OptState, new_state: OptState
+    ) -> Any:
         """Returns the updates, which lowering or the next call will check."""
         directions, weights = jax.tree.leaves(updates), jax.tree.leaves(params)
         if is_traced(directions):
-            return refuse_if_reversed(updates, params, _REVERSED)
+            return refuse_if_reversed(updates, grads, params, _REVERSED)
         if self._has_passed or not weights or len(weights) != len(directions):
             return updates
         if self._last and self._last[0] is jax.tree.leaves(state)[0]:

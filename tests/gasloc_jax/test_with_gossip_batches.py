@@ -67,7 +67,7 @@ def check_masked(train, rows=8):
         assert_close(jax.tree.map(lambda x, i=i: np.asarray(x)[i], new.inner), wanted, "params")
 
 
-@pytest.mark.parametrize("name", marked_long(MEANS, *list(MEANS)[2:]))
+@pytest.mark.parametrize("name", marked_long(MEANS, *list(MEANS)[1:]))
 def test_masked_statistics_are_those_of_the_batch_and_a_worker_without_targets_stays(name):
     check_masked(masked_step(MEANS[name]))
 

@@ -77,6 +77,7 @@ SECOND = {
     "one leaf": optax.masked(optax.adam(0.1), {"w": False, "b": True}),
     "guarded": optax.apply_if_finite(optax.adam(0.1), 3),
     "accumulated": optax.MultiSteps(optax.adam(0.1), 2),
+    "ours": scape(None),
     "muon": optax.contrib.muon(0.1),
 } | {
     name: getattr(optax, name)(0.1)
