@@ -1,7 +1,7 @@
 """Checks that a function that cuts its rows into chunks would give the same results for other chunks.
 
 A part cuts its own rows, so its chunks are not the batch's. That is right if every chunk gets the same operations, and
-their results are only added up or put together again. The backward pass is trusted to be the derivative of that.
+their results are only added up or put together again.
 """
 
 import collections
@@ -36,20 +36,17 @@ class Share(NamedTuple):
     kind: Kind | None = None
 
 
-def check_chunks(liveness: Liveness, results: Sequence[Value]) -> None:
-    """Raises SplitError unless `results`, which are all but the gradients, are the same for any chunks."""
-    graph = liveness.graph
-    if not any(x.is_cut for x in graph.values):
-        return
+def check_chunks(liveness: Liveness, results: Sequence[Value]) -> bool:
+    """Returns whether `results` come from chunks. Raises SplitError unless they are the same for any chunks."""
     needed = reachable(results, lambda x: x.inputs)
-    if not any(x.is_cut for x in needed):  # A custom gradient has cut the rows.
-        results = graph.outputs
-        needed = reachable(results, lambda x: x.inputs)
+    if not any(x.is_cut for x in needed):
+        return False
     chunks = _Chunks(liveness, needed)
     for x in results:
         if x in chunks.shares:
             cut = min((y for y in reachable([x], lambda y: y.inputs) if y.is_cut), key=lambda y: y.id)
             raise refusal(cut, _why_cut(cut))
+    return True
 
 
 class _Chunks:

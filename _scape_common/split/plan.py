@@ -60,7 +60,9 @@ class Plan:
         accumulates = graph.sizes.part * graph.num_workers < graph.sizes.whole
         with_rows, without_rows = [x for x in results if x.has_rows], [x for x in results if not x.has_rows]
 
-        check_chunks(self._liveness, [linear[0], *results])
+        # The backward pass of chunks is trusted to be their derivative. Without them, it is a custom rule that cuts.
+        if not check_chunks(self._liveness, [linear[0], *results]):
+            check_chunks(self._liveness, linear)
         late = self._reductions_in(self._liveness.make_pass(without_rows, given=graph.reductions).live)
         self.exact = self._exact_reductions(linear, [*with_rows, *(y for x in late for y in x.inputs)])
         of_loss = self._reductions_in(self._liveness.make_pass(linear[:1]).live)

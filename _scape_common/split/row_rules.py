@@ -20,6 +20,8 @@ def degree(name: str, params: Params, inputs: Sequence[Value]) -> float:
     data = row_indices.data_inputs(name, inputs)
     # Integers beside floats are indices or sizes, as a kernel takes them.
     degrees = [x.degree for x in data if is_float(x) or not any(map(is_float, data))]
+    if name in ("add", "add_any") and inputs[0].scalar == 0:  # with which a sum begins
+        return inputs[1].degree
     if name in PRODUCTS:
         return sum(degrees)
     if name == "div":

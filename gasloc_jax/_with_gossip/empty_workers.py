@@ -6,9 +6,8 @@ from typing import Any
 import jax.numpy as jnp
 from jax import lax
 
-from _scape_common.split.graph import Apply, Bind, Graph, Nested, Op, Value, reachable
+from _scape_common.split.graph import Apply, Bind, Graph, Nested, Op, Value, is_float, reachable
 from _scape_common.split.liveness import Liveness
-from _scape_common.split.row_rules import is_float
 
 
 def guard_divisions(graph: Graph, batch: list[Value], state: list[Value], backward: set[Value]) -> Graph:

@@ -7,9 +7,8 @@ import collections
 import math
 from typing import Any
 
-from _scape_common.split.graph import Graph, Scan, Value, While, reachable
+from _scape_common.split.graph import Graph, Scan, Value, While, is_float, reachable
 from _scape_common.split.liveness import Liveness
-from _scape_common.split.row_rules import is_float
 from gasloc_jax._with_gossip.rows import Rows
 
 
@@ -23,7 +22,8 @@ def check_split_axis(rows: Rows, axis_name: str) -> None:
         graph, backward = rows.whole.graph, rows.backward(rows.whole.graph)
         used = reachable(graph.outputs[: rows.num_state], lambda x: x.inputs)
         scans = [op for op in graph.ops if isinstance(op, Scan) and op.length != op.eqn.params["length"]]
-        carries_state = any(x.refusal and is_float(x) and x in used for op in scans for x in op.carries)
+        carries = [x for op in scans for x in op.carries if x in used and x.axis is None]
+        carries_state = any(x.is_cut and is_float(x) for x in carries)
         accumulates = any("jvp(" not in str(op.names) and backward.intersection(op.inner) for op in scans)
         is_wrong = carries_state or _reads_past_end(graph, used) or (accumulates and _has_fixed_divisor(rows))
     if is_wrong:

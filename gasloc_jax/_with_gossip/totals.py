@@ -7,6 +7,7 @@ terms of each reduction. These are added over the workers, and the few operation
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from _scape_common.split.chunks import check_chunks
 from _scape_common.split.evaluator import ById, Evaluator
 from _scape_common.split.graph import Reduction, SplitError, Value, reachable
 from _scape_common.split.liveness import Liveness, Pass
@@ -60,6 +61,7 @@ def plan_totals(rows: Rows) -> Totals | None:
 
     def can_run(values: list[Value]) -> bool:
         try:
+            check_chunks(liveness, values)
             found = [graph.reductions.get(x) for x, _ in liveness.make_pass(values).live]
         except SplitError:
             return False

@@ -7,7 +7,7 @@ passes through leafwise maps, but fails wherever it is combined with a parameter
 import functools
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import jax
 import numpy as np
@@ -26,7 +26,10 @@ UNARY_LINEAR = {
 _ADVICE = (
     "Give it to an optimizer of scape_jax with the same axis_name, before any transformation that reads parameters or a "
     "state. For an optimizer of optax, chain scape_jax.compress(axis_name) or scape_jax.all_reduce_gradients(axis_name) "
-    "before it. To add up micro-batches, use accumulate= of value_and_grad."
+    "before it. To add up micro-batches, replace your loop over batches of the shape (k, rows, ...) by these lines:\n"
+    "    batch = jax.tree.map(lambda x: x.swapaxes(0, 1).reshape(-1, *x.shape[2:]), batches)\n"
+    "    loss, grads = scape_jax.value_and_grad(loss_fn, axis_name=axis_name, accumulate=k)(params, batch)\n"
+    "They give the means over all k micro-batches, so do not divide by k."
 )
 
 # The gradients that were computed outside of jit, where no trace shows what happens to them.
@@ -94,6 +97,11 @@ class PerWorkerGradient(metaclass=_AdviceInRepr):
         if _is_zero(self.stacked):
             return parameter
         raise ValueError(f"a per-worker gradient was added to a replicated array. {_ADVICE}")
+
+    def _refuse(self, _: Any) -> NoReturn:
+        raise TypeError(f"a per-worker gradient was taken for an array. {_ADVICE}")
+
+    __add__ = __sub__ = __mul__ = __rmul__ = __truediv__ = astype = _refuse
 
 
 def is_per_worker_gradient(x: object) -> bool:

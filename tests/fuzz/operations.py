@@ -191,6 +191,7 @@ S = lax.fori_loop(0, L, lambda i, s: s + jnp.sin(lax.dynamic_slice_in_dim($F, i 
 S = lax.fori_loop(0, L, lambda i, s: s + jnp.sin($F.reshape(L, -1, D)[i] @ w).sum(), 0.0) / mask.sum()
 S = lax.fori_loop(0, len(x), lambda i, s: s + jnp.sin(«lax.dynamic_slice_in_dim($F, i * L, L)|$T[i]» @ w).sum(), 0.0) / mask.sum()
 S = lax.scan(lambda s, f: (s + jnp.sin(f @ w).sum(), None), 0.0, $F.reshape(«L, -1|-1, L», D))[0] / mask.sum()
+S = lax.scan(lambda s, v: (s + v / len(x), None), 0.0, $V)[0]
 S = $S «+|-» «$S / 2|jnp.sum(w**2)|1.0»
 """
 

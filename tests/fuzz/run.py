@@ -123,10 +123,11 @@ def _try(seed: int) -> Outcome:
     route, loss_fn, (w, batch) = route_of(program), program.loss_fn(), program.inputs()
     outcome = Outcome(seed, route, "right", "MIXING" not in program.groups)
     with jax.numpy_rank_promotion("allow"), warnings.catch_warnings(action="ignore"):
+        warnings.filterwarnings("error", "the loss function")  # which local_statistics makes of a refusal
         try:
             found, draws = ROUTES[route](loss_fn, w, batch)
         except Exception as error:
-            is_refusal = isinstance(error, ValueError) and "jax" not in traceback.extract_tb(
+            is_refusal = isinstance(error, ValueError | UserWarning) and "jax" not in traceback.extract_tb(
                 error.__traceback__
             )[-1].filename.split(os.sep)
             detail = str(error) if is_refusal else "".join(traceback.format_exception(error)[-4:])
