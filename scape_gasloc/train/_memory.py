@@ -143,11 +143,13 @@ def _scale_to_workers(
     waiting = members if members > 1 and not together else 0
     # Update and exchange work in the memory that the activations have left, the exchange leaf by leaf.
     update = busy_islands * members * one.update_bytes if kind.compresses or config._bits else 0
+    density = config.outer.payload_density  # Sparse gossip holds each worker's messages to all of its peers.
+    messages = int(islands * config.outer.peers * density * model_bytes) if density < 1 else 0
     return MemoryEstimate(
         parameters_bytes=copies * model_bytes,
         gradients_bytes=computing * one.gradients_bytes + waiting * model_bytes,
         optimizer_bytes=copies * state_of_island,
-        update_bytes=max(one.update_bytes, update - computing * one.activations_bytes),
+        update_bytes=max(one.update_bytes, update - computing * one.activations_bytes) + messages,
         activations_bytes=computing * one.activations_bytes,
         outer_bytes=copies * one.outer_bytes,
     )

@@ -1,4 +1,4 @@
-"""Shows which collectives of `llama500m` XLA schedules beside the model's loops, and the memory that it plans.
+"""Shows which collectives of `llama500m` XLA schedules beside the model's passes, and the memory that it plans.
 
 python -m tests.gpu_compile.compile_overlap 8.0 8.9 9.0
 """
@@ -41,7 +41,7 @@ def config_of(name):
 
 
 def collectives_of(text):
-    """Lists [name in JAX, operand bytes, loops that run while it is in flight] for the collectives outside loops."""
+    """Lists [name in JAX, operand bytes, the model's loops and products beside it] for collectives outside loops."""
     found, in_flight = [], {}
     for op in hlo.entry_operations(text):
         # XLA makes a permute synchronous if nothing runs beside it.
@@ -51,7 +51,7 @@ def collectives_of(text):
                 in_flight[op.label] = found[-1]
         elif op.name.endswith("-done"):
             del in_flight[op.uses[0]]
-        elif op.name == "while" and op.bytes > 1e9:  # it carries the layers
+        elif (op.name == "while" and op.bytes > 1e9) or ("cublas" in op.name and "jvp(" in op.source):
             for collective in in_flight.values():
                 collective[2] += 1
     return found

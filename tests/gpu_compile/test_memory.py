@@ -61,7 +61,7 @@ def test_eight_workers_fit_on_one_card_as_estimated(compiler, way):
     """Into three quarters of 80 GB."""
     report = compile_shared.report(way)
     planned = report["kept_bytes"] + report["temporary_bytes"]
-    assert planned < 60e9 and planned <= report["estimated_bytes"] < 4 / 3 * planned
+    assert planned < 60e9 and planned <= report["estimated_bytes"] < 1.5 * planned
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The collectives of llama500m run beside its loops on all generations of GPUs, with no flag from the user."""
+"""The collectives of llama500m run beside its passes on all generations of GPUs, with no flag from the user."""
 
 import pytest
 

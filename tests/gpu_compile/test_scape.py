@@ -112,8 +112,8 @@ def test_masks_are_gathered_beside_all_micro_batches(reports):
 
 
 def test_the_default_rule_needs_less_memory_than_adamw_in_a_users_own_step(compiler):
-    """Beside 22 bytes for the update, 4 are read for the norm and 2 for the ages."""
+    """Beside 22 bytes for the update, 4 are read for the norm, 2 for the ages and 3 to select. Slices count in full."""
     tenth, sparse = deviceless.run("tests.gpu_compile.compile_compensated")
     assert max(tenth["peaks"] + sparse["peaks"]) < 0.95
     assert tenth["waits"] == sparse["waits"] == 0
-    assert sparse["moved"] < 32
+    assert sparse["moved"] < 36
