@@ -29,6 +29,7 @@ from _scape_common.split.graph import (
     Reduction,
     SplitError,
     Value,
+    is_backward,
     is_float,
     is_integer,
 )
@@ -90,7 +91,7 @@ class Builder:
         return (*self.calls, eqn)
 
     def is_forward(self, eqn: JaxprEqn) -> bool:
-        return not self.is_backward and "transpose(" not in str(self.names + eqn.source_info.name_stack)
+        return not self.is_backward and not is_backward(self.names + eqn.source_info.name_stack)
 
     def add_jaxpr(self, jaxpr: Jaxpr, twin: Jaxpr, arguments: Sequence[Value]) -> list[Value]:
         """Adds the equations of a jaxpr, and returns its outputs."""

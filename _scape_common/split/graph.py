@@ -129,6 +129,11 @@ class Value:
         return Fraction(number) if math.isfinite(number) else None
 
 
+def is_backward(names: Any) -> bool:
+    """Returns whether a name stack is that of a backward pass, and not of a gradient inside the differentiated function."""
+    return "transpose(" in str(names).partition("jvp(")[0]
+
+
 def is_integer(x: Value) -> bool:
     return jnp.issubdtype(getattr(x.aval, "dtype", float), jnp.integer)
 

@@ -19,9 +19,8 @@ def degree(name: str, params: Params, inputs: Sequence[Value]) -> float:
     """Returns the power of the batch size with which a primitive's result grows, apart from any sum over rows in it."""
     data = row_indices.data_inputs(name, inputs)
     # Integers beside floats are indices or sizes, as a kernel takes them.
-    degrees = [x.degree for x in data if is_float(x) or not any(map(is_float, data))]
-    if name in ("add", "add_any") and inputs[0].scalar == 0:  # with which a sum begins
-        return inputs[1].degree
+    data = [x for x in data if is_float(x)] or data
+    degrees = [x.degree for x in data]
     if name in PRODUCTS:
         return sum(degrees)
     if name == "div":
@@ -30,7 +29,8 @@ def degree(name: str, params: Params, inputs: Sequence[Value]) -> float:
         return degrees[0] * float(inputs[1].constant[0])
     if power := {"integer_pow": params.get("y"), "square": 2, "sqrt": 0.5, "rsqrt": -0.5}.get(name):
         return degrees[0] * power
-    return 0.0 if name in _COMPARISONS else max(degrees, default=0.0)
+    # Zeros, with which a sum begins or a mask fills, fit any power.
+    return 0.0 if name in _COMPARISONS else max((x.degree for x in data if x.scalar != 0), default=0.0)
 
 
 def input_forms(name: str, params: Params, inputs: Sequence[Value], is_kernel: bool) -> dict[int, Form]:

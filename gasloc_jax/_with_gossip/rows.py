@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from _scape_common.adapters.model_state import is_key, is_raw_key
-from _scape_common.split.graph import Graph, Nested, Op, Value, is_float, is_integer
+from _scape_common.split.graph import Graph, Nested, Op, Value, is_backward, is_float, is_integer
 from _scape_common.split.liveness import Liveness
 from _scape_common.split.loss import classify_results
 from _scape_common.split.stages import Combination
@@ -54,7 +54,7 @@ class Rows:
         """Returns the values of backward passes. The names inside a loop do not repeat those around it."""
 
         def find(op: Op) -> list[Value]:
-            if "transpose(" in str(op.names):
+            if is_backward(op.names):
                 return op.inner if isinstance(op, Nested) else op.outputs
             return [x for body in getattr(op, "bodies", ()) for inner in body for x in find(inner)]
 

@@ -115,7 +115,6 @@ E = $E * draw(lambda k: «random.poisson(k, 50.0,|random.randint(k, minval=0, ma
 T = $T * draw(lambda k: random.bernoulli(k, 0.5, (len(x), 64)))[:, None, :D]
 V = $V * draw(lambda k: jax.vmap(random.normal)(random.split(k, len(x))))
 V = $V * draw(lambda k: jax.vmap(lambda i: random.normal(random.fold_in(k, i)))(jnp.arange(len(x))))
-V = $V * draw(lambda k: lax.rng_bit_generator(random.bits(k, (4,)), (len(x),))[1] / 2.0**32)
 """
 
 # Rows use their position or their number. Under gossip these are the worker's own, so that route is not compared.
@@ -125,6 +124,7 @@ V = $V * table[«jnp.arange(len(x))|step * len(x) + jnp.arange(len(x))|$I[:, 0]|
 V = $V * «lax.dynamic_slice_in_dim(table, step * len(x), len(x))|table[3 : len(x) + 3]»
 V = $V + «jnp.ones(len(x))|jnp.full(len(x), w[0, 0])|jnp.zeros_like($V)|(jnp.arange(len(x)) < 5)»
 V = {_BINARY}($V, len(x) / 8)
+V = $V * draw(lambda k: lax.rng_bit_generator(random.bits(k, (4,), "uint32"), (len(x),))[1] / 2.0**32)
 """
 
 # Rows use a statistic of all rows. With micro-batches or gossip that is the part's own, so those routes are not compared.
