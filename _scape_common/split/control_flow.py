@@ -197,7 +197,7 @@ def _cond(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) 
     results = [body.add_jaxpr(branch, other, inputs[1:]) for body, branch, other in branches]
     outputs = [
         builder.derive(
-            max(choices, key=lambda x: (x.has_rows, x.degree)),
+            max(choices, key=lambda x: (x.has_rows, x.scalar != 0, x.degree)),
             name="cond",
             inputs=[*choices, index],
             forms={len(choices): Form.GLOBAL},

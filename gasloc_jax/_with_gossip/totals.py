@@ -70,11 +70,12 @@ def plan_totals(rows: Rows) -> Totals | None:
         )
 
     # What grows with the batch would be W times as large in the graph as on the worker's rows.
-    growing = [old for old, new in zip(rows.state(graph), outputs, strict=False) if new.degree]
-    gradients = reachable(backward, lambda x: liveness.readers[x] if x.has_rows else ()) & set(
-        graph.reductions
-    )
-    apart = liveness.followers([*growing, *gradients])
+    growing = {old: new for old, new in zip(rows.state(graph), outputs, strict=False) if new.degree}
+    of_backward = reachable(backward, lambda x: liveness.readers[x] if x.has_rows else ())
+    gradients = of_backward & set(graph.reductions)
+    # A counter in the state is each worker's own. The weights may be read, as by a penalty, however their gradients grow.
+    apart = liveness.followers(gradients)
+    apart |= liveness.followers(old for old, new in growing.items() if new not in apart)
     statistics = [i for i, kind in enumerate(rows.kinds, count) if isinstance(kind, str)]
     pooled = [i for i in statistics if outputs[i] not in apart and outputs[i].aval.shape != (1,)]
     # A variance, or a sum of rows that were divided by their count, is computed again. The model's layers are not.

@@ -42,6 +42,7 @@ def masked_step(mean):
             "loss": loss,
             "perplexity": jnp.exp(loss / 100),
             "accuracy": ((y > 0) & mask).sum() / jnp.maximum(mask.sum(), 1),
+            "with a penalty": (y * mask).sum() / mask.sum() + (state["params"] ** 2).sum(),
             "by position": (y * mask).sum(0) / mask.sum(0),
             "spread": y.std(),
             "range": y.max() - y.min(),
