@@ -63,10 +63,8 @@ class Decoder(nnx.Module):
             x_BxLxD += self.positions(positions_BxL, config.dtype)
 
         graphdef, stacked = nnx.split(self.layers)
-        # Columns that are sharded would have to be exchanged to stand side by side.
-        fused = self.division is None or not (
-            self.division.mesh_axis("heads") or self.division.mesh_axis("ff")
-        )
+        # Sharded columns would have to be exchanged to stand side by side, and gathered weights would then be kept.
+        fused = self.division is None or not any(map(self.division.mesh_axis, ("heads", "ff", "batch")))
 
         def run(x: Array, one_layer: nnx.State) -> tuple[Array, None]:
             if self.division is not None:

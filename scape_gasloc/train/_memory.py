@@ -211,9 +211,9 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
         saved = itemsize * (3 * ff + 5 * width + 3 * queries + 2 * keys + normed)
         saved += 2 * _F32 * scores
     else:
-        # A loop stacks all that JAX's derivatives ask for: about seven values around the activation, three in float32 of
-        # each norm, and the scores before and after the softmax, which for grouped heads are also transposed.
-        saved = itemsize * (7 * ff + 2 * width + 3 * queries + 2 * keys) + 3 * _F32 * (2 * width + normed)
+        # A loop stacks all that JAX's derivatives ask for: six values around the activation, three in float32 of each norm,
+        # and the scores before and after the softmax, which for grouped heads are also transposed.
+        saved = itemsize * (6 * ff + 2 * width + 3 * queries + 2 * keys) + 3 * _F32 * (2 * width + normed)
         saved += scores * (itemsize + _F32 * (2 if is_grouped else 1))
     return saved, fused + 3 * _F32 * scores
 
