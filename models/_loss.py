@@ -96,7 +96,9 @@ def _chunked_loss_jvp(primals: tuple[Array, ...], tangents: tuple[Array, ...]) -
         return d_kernel, (loss, (d_NxV @ aligned.T).reshape(x_BxLxD.shape), d_weight)
 
     zeros = jnp.zeros_like(aligned, jnp.float32)
-    d_kernel, (losses, d_x, d_weight) = jax.lax.scan(add_chunk, zeros, (x, targets, weight))
+    stacked: _Triple
+    d_kernel, stacked = jax.lax.scan(add_chunk, zeros, (x, targets, weight))
+    losses, d_x, d_weight = stacked
     pairs = (d_kernel[:, :vocab_size], tangents[0]), (d_x, tangents[1]), (d_weight, tangents[3])
     terms = [jnp.sum(grad.astype(jnp.float32) * tangent.astype(jnp.float32)) for grad, tangent in pairs]
     return jnp.sum(losses), terms[0] + terms[1] + terms[2]

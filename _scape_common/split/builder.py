@@ -68,6 +68,7 @@ class Builder:
       calls, predicates: of the jitted functions and of the branches around them.
       is_per_device: whether they run on one device's or one iteration's rows, so that they reduce nothing.
       worker_sizes: inside a `shard_map`, the sizes of the workers' axes that it maps.
+      has_varying_types: whether that `shard_map` says in its values' types which of them differ between devices.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Builder:
         self.names = source_info_util.NameStack()
         self.calls: tuple[JaxprEqn, ...] = ()
         self.predicates: tuple[Value, ...] = ()
-        self.is_per_device = self.is_backward = self.in_while = False
+        self.is_per_device = self.is_backward = self.in_while = self.has_varying_types = False
         self.worker_sizes: dict[str, int] | None = None
 
     def enter(self, **changes: Any) -> Builder:
@@ -89,6 +90,11 @@ class Builder:
 
     def source(self, eqn: JaxprEqn) -> tuple[JaxprEqn, ...]:
         return (*self.calls, eqn)
+
+    def may_differ(self, carry: Any) -> bool:
+        """Returns whether a loop's carry may come to differ between the devices of a `shard_map`, or between iterations."""
+        is_equal = self.has_varying_types and not carry.aval.manual_axis_type.varying & set(self.graph.axes)
+        return self.is_per_device and not is_equal
 
     def is_forward(self, eqn: JaxprEqn) -> bool:
         return not self.is_backward and not is_backward(self.names + eqn.source_info.name_stack)
@@ -112,10 +118,9 @@ class Builder:
             outputs = self._add_equation(eqn, other, read(eqn.invars, other.invars))
             values.update(zip(eqn.outvars, outputs, strict=True))
             for x, y in zip(eqn.outvars, other.outvars, strict=False):
-                if 0 in getattr(x.aval, "shape", ()) and is_float(
-                    values[x]
-                ):  # as `jnp.pad` cuts from the first row
-                    values[x] = self._constant(x, y, np.zeros(x.aval.shape), np.zeros(y.aval.shape))
+                # An empty array needs no rows, though `jnp.pad` cuts one from the first.
+                if is_float(values[x]) and 0 in (shape := values[x].aval.shape):
+                    values[x] = self._constant(x, y, np.zeros(shape), np.zeros(shape))
         return read(jaxpr.outvars, twin.outvars)
 
     def new_value(self, var: Any, twin: Any, **fields: Any) -> Value:

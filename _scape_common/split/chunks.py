@@ -70,6 +70,7 @@ class _Chunks:
                     self.shares[x] = share
         for loop in self._chunked:
             self._check_loop(loop, liveness)
+        self._check_backward(liveness)
 
     def _describe(self, x: Value) -> Hashable:
         """Returns what is equal for two values only if they come from the same operations, on whichever chunk."""
@@ -202,18 +203,18 @@ class _Chunks:
         kind = self.shares[marked[0]].kind
         terms = [term for y in marked for term in self.shares[y].terms]
         is_scaled = len(marked) == 1 and (x.name == "mul" or (x.name == "div" and marked[0] is x.inputs[0]))
-        is_linear = x.name in MOVES or (kind == "sum" and (is_scaled or x.name in ("neg", "reduce_sum")))
-        is_added = ACCUMULATING.get(x.name) == kind or (x.name == "sub" and kind == "sum")
-        is_mixed = len({(self.shares[y].kind, _STACKED in self._chunks_of(y)) for y in marked}) > 1
-        if x.has_rows or is_mixed or not (is_linear or is_added):
+        is_linear = x.name in (*MOVES, "concatenate", "stack") or (
+            kind == "sum" and (is_scaled or x.name in ("neg", "reduce_sum"))
+        )
+        if x.has_rows or len({(self.shares[y].kind, _STACKED in self._chunks_of(y)) for y in marked}) > 1:
             raise refusal(x, GROUPS)
-        if x.name == "sub":
+        if x.name == "sub" and kind == "sum":
             first = len(self.shares[marked[0]].terms) * (marked[0] is x.inputs[0])
             terms[first:] = [t._replace(operations=(t.operations, "neg")) for t in terms[first:]]
-        elif not is_added and x.name not in COPIES:
-            factors = [self._operations[y] for y in x.inputs if y not in marked]
-            step = x.name, str(self._ops[x].eqn.params), *factors
-            terms = [t._replace(operations=(t.operations, step)) for t in terms]
+        elif is_linear and len({t.chunk for t in terms}) == 1:
+            terms = [terms[0]._replace(operations=self._operations[x])]
+        elif ACCUMULATING.get(x.name) != kind and x.name not in COPIES:
+            raise refusal(x, GROUPS)
         found = collections.Counter(terms)
         is_complete = lambda t: all(found[t._replace(chunk=i)] == found[t] for i in range(t.num_chunks))  # noqa: E731
         return Share(tuple(t for t in terms if not is_complete(t)), kind)
@@ -232,6 +233,29 @@ class _Chunks:
         for x in carried + scanned:
             if reachable([x], readers) & set(loop.outputs) & self._needed:
                 raise refusal(x, _SCANS_ROWS if x.is_cut else GROUPS)
+
+    def _check_backward(self, liveness: Liveness) -> None:
+        """Refuses custom gradients that take statistics of a chunk, or that only some of the chunks have."""
+
+        def rows_after(chunks: list[Value]) -> set[Value]:
+            is_chunk = lambda y: y.axis is not None and (y.layout.cycles or 1) % 1  # noqa: E731
+            return reachable(chunks, lambda x: filter(is_chunk, liveness.readers[x]))
+
+        rows = [x for x in self.shares if x.axis is not None]
+        sums = {y for x in rows_after(rows) for y in liveness.readers[x] if y.axis is None} - self._needed
+        totals = liveness.followers(
+            y for x in sums for y in liveness.readers[x] if y in self._graph.reductions
+        )
+        for x in (y for total in totals for y in liveness.readers[total] if y.axis is not None):
+            raise refusal(x, GROUPS)
+        numbered = [x for x in rows if isinstance(self.shares[x].terms[0].chunk, int)]
+        counts = {self.shares[x].terms[0].num_chunks for x in numbered}
+        found = collections.defaultdict(list)
+        for x in rows_after(numbered) - self._needed:
+            if not (x.axis and x.aval.shape[0] in counts):  # a stack of them
+                found[x.name, x.aval.shape].append(x)
+        for alike in (xs for xs in found.values() if len(xs) % math.gcd(*counts)):
+            raise refusal(alike[0], GROUPS)
 
 
 def _moved(share: Share, chunk: Any, count: int | None = None) -> Share:

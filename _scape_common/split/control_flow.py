@@ -5,7 +5,7 @@ from fractions import Fraction
 from typing import Any
 
 from jax import lax
-from jax.extend.core import JaxprEqn
+from jax.extend.core import JaxprEqn, mapped_aval
 
 from _scape_common.jaxpr_interpreter import scan_counts
 from _scape_common.split import row_rules
@@ -74,8 +74,8 @@ def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) 
         ops=[], is_per_device=builder.is_per_device or over_rows, is_backward=not builder.is_forward(eqn)
     )
     carries = [
-        body.derive(x, source=builder.source(eqn), is_per_device=x.is_per_device or body.is_per_device)
-        for x in starts
+        body.derive(x, source=builder.source(eqn), is_per_device=x.is_per_device or body.may_differ(var))
+        for x, var in zip(starts, eqn.outvars, strict=False)
     ]
     slices = [body.derive(x, **_slice_fields(x, over_rows)) for x in xs]
     results = body.add_jaxpr(eqn.params["jaxpr"], twin.params["jaxpr"], [*consts, *carries, *slices])
@@ -108,7 +108,7 @@ def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) 
 def _slice_fields(x: Value, over_rows: bool) -> dict[str, Any]:
     """Returns how one iteration's slice differs from the array that is scanned over."""
     fields = {
-        "aval": x.aval.update(shape=x.aval.shape[1:], sharding=None),
+        "aval": mapped_aval(x.aval.shape[0], 0, x.aval),
         "axis": None if not x.axis else x.axis - 1,
     }
     return fields | ({"is_per_device": True, "layout": Layout()} if over_rows else {})
@@ -146,8 +146,8 @@ def _while(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value])
     first_inner, num_reductions = len(builder.graph.values), len(builder.graph.reductions)
     starts = inputs[num_cond + num_body :]
     carries = [
-        builder.derive(x, name="while", is_per_device=x.is_per_device or builder.is_per_device)
-        for x in starts
+        builder.derive(x, name="while", is_per_device=x.is_per_device or builder.may_differ(var))
+        for x, var in zip(starts, eqn.outvars, strict=True)
     ]
     cond, body = builder.enter(ops=[], in_while=True), builder.enter(ops=[], in_while=True)
     (predicate,) = cond.add_jaxpr(

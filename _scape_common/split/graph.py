@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
+from jax.dtypes import float0
 from jax.extend.core import JaxprEqn
 from jax.sharding import PartitionSpec
 
@@ -52,12 +53,19 @@ class Sizes(NamedTuple):
         return base + (twin - base) * (self.part - self.base) // (self.twin - self.base)
 
 
+class Sort(NamedTuple):
+    """Names a sort by the place that calls it, which `remat` does not change. One by integers `makes_groups`."""
+
+    place: Any
+    makes_groups: bool
+
+
 class Layout(NamedTuple):
     """Says which row of the batch lies where along a value's row axis. None fits anything, as a broadcast does.
 
     Attributes:
       cycles: how often the axis runs through the batch: 2 after `concatenate([x, y])`, and 1/2 after `x.reshape(2, -1)`.
-      order: ORIGINAL, BY_GROUP, or the sort that has permuted the rows.
+      order: ORIGINAL, BY_GROUP, or the `Sort` that has permuted the rows.
       points_to: for indices of rows, the order of the rows that they index, or OWN_ROW.
       span: the number of rows over which these indices range.
       column: where they lie on the last axis, if that has other indices too.
@@ -123,7 +131,7 @@ class Value:
         """Returns the finite literal of which it is a broadcast, or None."""
         if self.name in ("copy", "convert_element_type", "broadcast_in_dim") and len(self.inputs) == 1:
             return self.inputs[0].scalar
-        if self.constant is None or self.constant[0].size != 1:
+        if self.constant is None or self.constant[0].size != 1 or self.aval.dtype == float0:
             return None
         number = self.constant[0].item().real
         return Fraction(number) if math.isfinite(number) else None

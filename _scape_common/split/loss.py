@@ -92,7 +92,7 @@ def split_loss(
             f"the loss function {error}. Each worker and micro-batch has only {whole // split.parts} of the {whole} rows, "
             "so the results could differ from those of the whole batch. If the rows lie along another axis than the first, "
             "move it there, or name it by batch_axis= of value_and_grad. If it adds up chunks, cut them along the sequence, "
-            "or by jnp.split into a fixed number that divides those rows' tokens. What is meant for one worker's rows "
+            "or by jnp.split into a fixed number that divides those rows' tokens. What is meant for those rows alone "
             "goes into a jax.shard_map."
         ) from error
 

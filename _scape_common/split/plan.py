@@ -60,7 +60,7 @@ class Plan:
         accumulates = graph.sizes.part * graph.num_workers < graph.sizes.whole
         with_rows, without_rows = [x for x in results if x.has_rows], [x for x in results if not x.has_rows]
 
-        # The backward pass of chunks is trusted to be their derivative. Without them, it is a custom rule that cuts.
+        # If the forward pass has no chunks, a custom gradient may have.
         if not check_chunks(self._liveness, [linear[0], *results]):
             check_chunks(self._liveness, linear)
         late = self._reductions_in(self._liveness.make_pass(without_rows, given=graph.reductions).live)

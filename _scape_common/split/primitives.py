@@ -35,6 +35,11 @@ def _last(count: int) -> Rule:
     return Rule(lambda params, position, rank: range(rank - count, rank))
 
 
+def _solved(params: Params, position: int, rank: int) -> list[int]:
+    """Leaves out the axis along which the right-hand sides lie."""
+    return [rank - 2, rank - 1] if position == 0 else [rank - 1 - params["left_side"]]
+
+
 def _windows(params: Params, position: int, rank: int) -> list[int]:
     sizes, strides, padding = (params[key] for key in ("window_dimensions", "window_strides", "padding"))
     return [axis for axis in range(rank) if (sizes[axis], strides[axis], *padding[axis]) != (1, 1, 0, 0)]
@@ -74,7 +79,8 @@ _BY_NAMES = {
     "conv_general_dilated": Rule(
         lambda params, position, rank: params["dimension_numbers"][position][2:], "sum"
     ),
-    "cholesky eig eigh hessenberg lu qr schur svd triangular_solve tridiagonal": _last(2),
+    "cholesky eig eigh hessenberg lu qr schur svd tridiagonal": _last(2),
+    "triangular_solve": Rule(_solved),
     "lu_pivots_to_permutation": _last(1),
     """call_exported cudnn_fusion custom_partitioning ffi_call pallas_call cpu_kernel pallas_kernels_divided
     dot_product_attention_fwd_wrapper dot_product_attention_bwd_wrapper dot_product_attention_fp8_fwd_wrapper
@@ -82,10 +88,11 @@ _BY_NAMES = {
     check debug_callback debug_print inspect_sharding io_callback pure_callback""": Rule(
         fills=True, is_kernel=True
     ),
-    # Between the devices of one worker. `shard_maps` follows those between workers.
-    """all_gather all_gather_invariant all_gather_reduced all_to_all pbroadcast pmax pmin ppermute psum psum_invariant
-    ragged_all_to_all reduce_scatter unreduced_pmax unreduced_pmin unreduced_psum unreduced_reduce_scatter""": Rule(
-        is_kernel=True
-    ),
+    # Under vmap, or between the devices of one worker. `shard_maps` follows those between workers.
+    "psum psum_invariant unreduced_psum": Rule(reduces="sum"),
+    "pmax unreduced_pmax": Rule(reduces="max"),
+    "pmin unreduced_pmin": Rule(reduces="min"),
+    """all_gather all_gather_invariant all_gather_reduced all_to_all pbroadcast ppermute ragged_all_to_all reduce_scatter
+    unreduced_reduce_scatter""": Rule(is_kernel=True),
 }
 RULES = {name: rule for names, rule in _BY_NAMES.items() for name in names.split()}

@@ -5,7 +5,18 @@ from fractions import Fraction
 
 import numpy as np
 
-from _scape_common.split.graph import BY_GROUP, ORIGINAL, OWN_ROW, Form, Layout, Sizes, Value, is_integer
+from _scape_common.split.graph import (
+    BY_GROUP,
+    ORIGINAL,
+    OWN_ROW,
+    Form,
+    Layout,
+    Sizes,
+    Sort,
+    Value,
+    is_float,
+    is_integer,
+)
 from _scape_common.split.primitives import Params
 
 COPIES = ("copy", "convert_element_type", "reshard", "sharding_constraint")
@@ -48,8 +59,17 @@ def row_column(name: str, params: Params, inputs: Sequence[Value]) -> int | None
     return axes.index(inputs[0].axis) if inputs[0].axis in axes else None
 
 
-def follow_arithmetic(name: str, params: Params, inputs: Sequence[Value], out: Value, sizes: Sizes) -> None:
-    """Lets a result be indices of rows if its inputs are, and it cannot name a row of another part."""
+def follow_arithmetic(
+    name: str, params: Params, inputs: Sequence[Value], out: Value, position: int, sizes: Sizes
+) -> None:
+    """Lets the result at `position` be indices of rows if its inputs are, and it cannot name a row of another part."""
+    if (
+        name in ("slice", "unstack")
+        and inputs[0].name == "stack"
+        and out.aval.size == inputs[0].inputs[0].aval.size
+    ):
+        axis = inputs[0].source[-1].params["axis"]  # of the arrays of `jnp.indices`
+        inputs = [inputs[0].inputs[params["start_indices"][axis] if name == "slice" else position]]
     indices = [x for x in inputs if x.layout.points_to is not None and x.layout.span]
     if not indices or not is_integer(out):
         return
@@ -62,17 +82,27 @@ def follow_arithmetic(name: str, params: Params, inputs: Sequence[Value], out: V
         span *= factor
     elif name == "div" and (factor := inputs[1].scalar):
         span /= factor
-    elif name == "add" and len(indices) == 1:
-        # arange(n) * width + i is a flat index. An i from the batch is trusted to be in bounds, as in x[arange(n), i].
-        width, offset = span / index.length, others[0]
-        is_inside = offset.layout.order if offset.scalar is None else 0 <= offset.scalar < width
-        span *= bool(width > 1 and is_inside and not offset.degree)
+    elif name in ("add", "sub") and others and len(indices) == 1:
+        span *= _stays_in_row(name, index, others[0]) and (name == "add" or inputs[0] is index)
+    elif name in ("max", "min") and others:  # which clip to the bounds
+        span *= others[0].scalar == (0 if name == "max" else span - 1)
     elif name == "select_n":
         span *= all(map(is_alike, inputs[1:])) or unwrapped(out) is index
     else:
         span *= name in MOVES or (name in _JOINS and all(map(is_alike, inputs)))
     if span and span * sizes.part % sizes.base == 0:
         out.layout = out.layout._replace(points_to=index.layout.points_to, span=span, column=column)
+
+
+def _stays_in_row(name: str, index: Value, offset: Value) -> bool:
+    """Returns whether `arange(n) * width + i - 1` is a flat index. An i from the batch is trusted to be in bounds."""
+    width = (index.layout.span or 0) / index.length
+    if offset.degree or width <= 1:
+        return False
+    if offset.scalar is None:
+        return name == "add" and offset.layout.order is not None
+    has_offset = index.name == "add" and all(x.scalar is None for x in index.inputs)
+    return 0 <= offset.scalar < width and (name == "add" or has_offset)
 
 
 def unwrapped(x: Value) -> Value:
@@ -89,10 +119,9 @@ def unwrapped(x: Value) -> Value:
 def follow_sort(inputs: Sequence[Value], outputs: Sequence[Value]) -> None:
     """Follows a sort along the rows. Each part sorts alone, which is right if its rows are restored afterwards."""
     key = inputs[0].layout
-    # A sort is known by the place that calls it, which stays the same when `remat` repeats it.
-    place = tuple(eqn.source_info.traceback for eqn in outputs[0].source)
+    sort = Sort(tuple(eqn.source_info.traceback for eqn in outputs[0].source), not is_float(inputs[0]))
     # Sorting a permutation restores the order that it indexes.
-    order = place if key.points_to in (None, OWN_ROW) else key.points_to
+    order = sort if key.points_to in (None, OWN_ROW) else key.points_to
     for x, out in zip(inputs, outputs, strict=True):
         is_argsort = x.layout.points_to == OWN_ROW
         out.layout = Layout(key.cycles, order, key.order if is_argsort else x.layout.points_to, x.layout.span)
@@ -113,7 +142,7 @@ def follow_indexing(inputs: Sequence[Value], out: Value, column: int) -> None:
     else:
         updates = inputs[2].layout
         is_inverse = updates.points_to == OWN_ROW  # as in zeros.at[permutation].set(arange)
-        order = updates.order if is_identity else index.points_to
+        order = (updates.order or operand.order) if is_identity else index.points_to
         updates_fit = is_identity or is_inverse or updates.order in (None, BY_GROUP, index.order)
         fits = updates_fit and operand.order in (None, order)
         cycles = operand.cycles or (updates.cycles if is_identity else None)

@@ -5,7 +5,17 @@ from collections.abc import Sequence
 from fractions import Fraction
 
 from _scape_common.split import row_indices
-from _scape_common.split.graph import BY_GROUP, ORIGINAL, Form, Layout, Sizes, Value, is_float, is_integer
+from _scape_common.split.graph import (
+    BY_GROUP,
+    ORIGINAL,
+    Form,
+    Layout,
+    Sizes,
+    Sort,
+    Value,
+    is_float,
+    is_integer,
+)
 from _scape_common.split.primitives import RULES, Params
 
 PRODUCTS = ("mul", "dot_general", "ragged_dot_general", "conv_general_dilated")
@@ -55,7 +65,7 @@ def follow_rows(
         return row_indices.follow_sort(inputs, outputs)
     column = row_indices.row_column(name, params, inputs)
     mixes = any(x.axis in rule.along(params, i, x.aval.ndim) for i, x in enumerate(inputs) if x in rows)
-    for out in outputs:
+    for position, out in enumerate(outputs):
         if name == "iota" and out.axis == params["dimension"]:
             out.layout = row_indices.arange_layout(out)
         elif not rows:
@@ -68,7 +78,7 @@ def follow_rows(
             row_indices.follow_indexing(inputs, out, column)
         else:
             _follow_aligned(name, params, inputs, out, is_forward)
-            row_indices.follow_arithmetic(name, params, inputs, out, sizes)
+            row_indices.follow_arithmetic(name, params, inputs, out, position, sizes)
         if rows and out.axis is None and not (rule.reduces or rule.is_kernel):
             out.refusal = out.refusal or (SLICES if rule.resizes else f"reduces the rows by {name}")
         # Neighbours may be grouped only if each group stays inside one part, and inside one cycle through the batch.
@@ -102,8 +112,9 @@ def _follow_aligned(name: str, params: Params, inputs: Sequence[Value], out: Val
         if not row_indices.is_count(inputs[2], may_be_scalar=True):
             out.refusal = "gives ragged_dot sizes of groups that it has not counted from the rows"
     is_resized = out.axis is not None and any(x.length != out.length for x in rows)
-    is_mismatch = len(orders - {BY_GROUP}) > 1 or orders == {ORIGINAL, BY_GROUP}
-    if is_mismatch or (len(cycles) > 1 and not is_resized):
+    if any(isinstance(order, Sort) and order.makes_groups for order in orders):
+        orders.discard(BY_GROUP)
+    if len(orders) > 1 or (len(cycles) > 1 and not is_resized):
         out.global_refusal = PAIRS
     if name == "dynamic_update_slice" and len(rows) == 1:
         out.refusal = SLICES

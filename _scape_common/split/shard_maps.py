@@ -16,11 +16,10 @@ from _scape_common.jaxpr_interpreter import all_equations, named_axes
 from _scape_common.mesh.replica import axes_in, drop_axes
 from _scape_common.split import row_rules
 from _scape_common.split.builder import OTHER_OPERATIONS, Builder
-from _scape_common.split.graph import Layout, ShardMap, SplitError, Value, is_float
-from _scape_common.split.primitives import Kind
+from _scape_common.split.graph import Layout, ShardMap, SplitError, Value, is_float, reachable
+from _scape_common.split.primitives import RULES, Kind
 
 _COLLECTIVES: dict[Kind, Any] = {"sum": lax.psum, "max": lax.pmax, "min": lax.pmin}
-_KINDS: dict[str, Kind] = {"psum": "sum", "psum_invariant": "sum", "pmax": "max", "pmin": "min"}
 
 
 def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
@@ -36,6 +35,7 @@ def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[
 
     first_inner = len(graph.values)
     body = builder.enter(ops=[], worker_sizes=workers, is_per_device=builder.is_per_device or is_split)
+    body.has_varying_types = is_split and params["check_vma"] and not builder.is_per_device
     operands = [_take_shard(builder, eqn, x, dim) for x, dim in zip(inputs, in_dims, strict=True)]
     matches = zip(operands, in_dims, jaxpr.invars, twin_jaxpr.invars, strict=True)
     arguments = [_argument(body, eqn, *match) for match in matches]
@@ -53,17 +53,22 @@ def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[
         ShardMap, eqn, outputs, [body.ops], graph.values[first_inner:], arguments, inner_axes, *specs
     )
     return [
-        _mean_if_unequal(builder, eqn, x) if dim is None else x
+        _mean_if_unequal(builder, eqn, x, graph.values[first_inner:]) if dim is None else x
         for x, dim in zip(outputs, out_dims, strict=True)
     ]
 
 
-def _mean_if_unequal(builder: Builder, eqn: JaxprEqn, x: Value) -> Value:
+def _mean_if_unequal(builder: Builder, eqn: JaxprEqn, x: Value, inner: list[Value]) -> Value:
     """Averages an output that is declared replicated but is each device's own. JAX differentiates it as that mean."""
     if not x.is_per_device or builder.is_per_device:
         return x
     if not is_float(x):
         x.refusal = "returns integers that differ between workers from a shard_map as if they were replicated"
+    sizes, sources = builder.graph.sizes, reachable([x], lambda y: y.inputs if y.is_per_device else ())
+    if sizes.base < sizes.whole and sources & set(inner) & set(builder.graph.reductions):
+        x.refusal = (
+            "adds up a psum in a loop of a shard_map, which micro-batches can share only with check_vma=True"
+        )
     return builder.reduce(eqn, builder.apply(eqn, lambda _, x: x / builder.graph.num_workers, x), "sum")
 
 
@@ -154,7 +159,7 @@ def add_collective(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list
     """Adds a collective. One over the workers is, inside a `shard_map`, a reduction over rows like any other."""
     name, workers = eqn.primitive.name, builder.worker_sizes
     crossed = [a for a in named_axes(eqn) if a in builder.graph.axes]
-    kind = _KINDS.get(name.removeprefix("unreduced_"))
+    kind = RULES[name].reduces if name in RULES else None
     if workers is None or not set(crossed) <= set(workers) or not (crossed or kind):
         builder.graph.communicates |= bool(crossed)
         return builder.add_primitive(eqn, twin, inputs)

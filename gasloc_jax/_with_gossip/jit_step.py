@@ -14,7 +14,7 @@ from jax import lax
 from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from _scape_common._compat import discharge_references
+from _scape_common._compat import discharge_references, warn
 from _scape_common.adapters.model_state import per_worker_key
 from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
@@ -93,6 +93,14 @@ class LocalProgram:
         rows = self._rows = self._rows or self._analyze(args[0], args[2])
         check_split_axis(rows, self._axis_name)
         local, consts, estimates_totals = self._choose_local(rows, args)
+        if (
+            isinstance(rows.whole, SplitError)
+            and rows.part
+            and rows.guarded(rows.part.graph) is not rows.part.graph
+        ):
+            warn(
+                f"the step {rows.whole}, so a masked mean among its results is the mean of the workers' own."
+            )
         if (totals := plan_totals(rows)) is None:
             return self._map(local, consts, args, estimates_totals)
         assert isinstance(rows.whole, Program)
@@ -134,9 +142,13 @@ class LocalProgram:
         guarded = program._replace(graph=rows.guarded(program.graph))
 
         def take(*args: Any) -> Any:
-            return results.unflatten(
-                guarded.run_alone(jax.tree.leaves(args), lax.axis_index(self._axis_name), draws)
-            )
+            try:
+                outputs = guarded.run_alone(jax.tree.leaves(args), lax.axis_index(self._axis_name), draws)
+            except SplitError as error:
+                raise ValueError(
+                    f"the step {error}. Give each worker a batch on which the step runs alone."
+                ) from error
+            return results.unflatten(outputs)
 
         return take, program.consts(), program is not rows.part
 

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from _scape_common.adapters.model_state import is_key, is_raw_key
-from _scape_common.split.graph import Graph, Nested, Op, Value, is_backward, is_float, is_integer
+from _scape_common.split.graph import Graph, Nested, Op, Value, is_backward, is_float, is_integer, reachable
 from _scape_common.split.liveness import Liveness
 from _scape_common.split.loss import classify_results
+from _scape_common.split.row_indices import COPIES
 from _scape_common.split.stages import Combination
 from _scape_common.split.tracing import Program, Tracing
 from gasloc_jax._with_gossip.empty_workers import guard_divisions
@@ -96,11 +97,14 @@ class Rows:
         return list(map(kind_of, graph.outputs, classify_results(self.whole), strict=True))[self.num_state :]
 
     def _guess_kinds(self) -> list[Combination | None]:
-        """Takes the integer scalars that follow from the batch for counts."""
+        """Takes for counts the scalars that follow from the batch, if they are integers or only add up its entries."""
         assert self.part is not None
-        graph = self.part.graph
-        from_batch = Liveness(graph).followers(self._batch(graph), through_rows=True)
-        is_count = lambda x: is_integer(x) and not x.aval.shape and x in from_batch  # noqa: E731
+        graph, liveness = self.part.graph, Liveness(self.part.graph)
+        from_batch = liveness.followers(self._batch(graph), through_rows=True)
+        of_model = liveness.followers(self.state(graph), through_rows=True)
+        sums = {x for x in from_batch - of_model if x.name == "reduce_sum"}
+        sums = reachable(sums, lambda x: [y for y in liveness.readers[x] if y.name in ("add", *COPIES)])
+        is_count = lambda x: not x.aval.shape and (x in sums or (is_integer(x) and x in from_batch))  # noqa: E731
         return ["sum" if is_count(x) else None for x in graph.outputs[self.num_state :]]
 
     def needs_trace(self) -> bool:

@@ -59,9 +59,12 @@ def plan_totals(rows: Rows) -> Totals | None:
     graph, count = rows.whole.graph, rows.num_state
     liveness, outputs, backward = Liveness(graph), graph.outputs, rows.backward(graph)
 
-    def can_run(values: list[Value]) -> bool:
+    def can_run(values: list[Value], is_pooled: bool = False) -> bool:
         try:
-            check_chunks(liveness, values)
+            if (
+                not is_pooled
+            ):  # The totals of chunks that we cannot follow still say more than a mean of ratios.
+                check_chunks(liveness, values)
             found = [graph.reductions.get(x) for x, _ in liveness.make_pass(values).live]
         except SplitError:
             return False
@@ -78,6 +81,7 @@ def plan_totals(rows: Rows) -> Totals | None:
     apart |= liveness.followers(old for old, new in growing.items() if new not in apart)
     statistics = [i for i, kind in enumerate(rows.kinds, count) if isinstance(kind, str)]
     pooled = [i for i in statistics if outputs[i] not in apart and outputs[i].aval.shape != (1,)]
+    pooled = [i for i in pooled if not outputs[i].has_rows]  # as the last state of a scan over the rows has
     # A variance, or a sum of rows that were divided by their count, is computed again. The model's layers are not.
     again = reachable(
         set(graph.reductions) - gradients,
@@ -85,9 +89,9 @@ def plan_totals(rows: Rows) -> Totals | None:
     ) - liveness.followers(gradients, through_rows=True)
     given = {x for x in graph.reductions if x.inputs[0] not in again or len(x.inputs) > 1}
     inexact = liveness.followers([*_nonlinear(liveness), *set(graph.reductions) - given])
-    if not any(outputs[i] in inexact and can_run([outputs[i]]) for i in pooled):
+    if not any(outputs[i] in inexact and can_run([outputs[i]], True) for i in pooled):
         return None
-    pooled = [i for i in pooled if can_run([outputs[i]])]
+    pooled = [i for i in pooled if can_run([outputs[i]], True)]
     final = liveness.make_pass([outputs[i] for i in pooled], given)
 
     others, unlike = set(range(len(outputs))) - set(pooled), liveness.followers(growing, through_rows=True)

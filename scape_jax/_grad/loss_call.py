@@ -194,7 +194,7 @@ class _Static:
 
     @staticmethod
     def wrap(aux: Any) -> Any:
-        is_traced = lambda x: isinstance(x, jax.Array) or type(x) in (int, float)  # noqa: E731
+        is_traced = lambda x: isinstance(x, jax.Array | np.number) or type(x) in (int, float)  # noqa: E731
         return jax.tree.map(lambda x: x if is_traced(x) else _Static(x), aux)
 
 

@@ -74,6 +74,20 @@ def test_masked_statistics_are_those_of_the_batch_and_a_worker_without_targets_s
 
 
 @long
+def test_chunks_that_cannot_be_followed_keep_their_count_and_warn():
+    def train(w, x, mask):
+        chunks = [(x[i : i + 2], mask[i : i + 2]) for i in range(0, len(x), 2)]
+        count = sum(mask.sum() for _, mask in chunks)
+        return w - jax.grad(lambda w: sum(jnp.vdot((x @ w) ** 2, mask) for x, mask in chunks) / count)(
+            w
+        ), count
+
+    step = gossip(train)
+    with pytest.warns(UserWarning, match="mean of the workers' own"):
+        assert step(step.init(W), X, np.float32(MASK))[1] == MASK.sum()
+
+
+@long
 def test_one_row_for_each_worker_and_explicit_axes():
     check_masked(masked_step(MEANS["plain"]), rows=4)
     with jax.set_mesh(mesh_of(True, data=4, model=2)):

@@ -104,6 +104,18 @@ MEANS = {
     "bounded": lambda e, m: jnp.minimum(masked(e, m), 4.0),
     "nanmean": lambda e, m: jnp.nanmean(jnp.where(m, e, jnp.nan)),
     "the last position by flat indices": lambda e, m: e.ravel()[jnp.arange(len(e)) * 6 + 5].mean(),
+    "the last token": lambda e, m: e.ravel()[jnp.arange(len(e)) * 6 + (m.sum(1) | 1) - 1].mean(),
+    "clipped indices": lambda e, m: e.ravel()[jnp.clip(jnp.arange(len(e)) * 6 + 2, 0, e.size - 1)].mean(),
+    "dense indices": lambda e, m: jnp.stack([e, -e], 2)[(*jnp.indices(e.shape), m.astype(int))].mean(),
+    "ones added by index": lambda e, m: jnp.sin(e.at[jnp.arange(len(e)), m.sum(1) % 6].add(1.0)).mean(),
+    "rows as right-hand sides": lambda e, m: jnp.linalg.solve(jnp.eye(6) + W[:6, :6], e.T).mean(),
+    "a stack of sum and count": lambda e, m: jnp.divide(
+        *lax.scan(
+            lambda s, x: (s + jnp.stack([jnp.vdot(*x), x[1].sum()]), None),
+            jnp.zeros(2),
+            (e.reshape(2, -1), m.reshape(2, -1) * 1.0),
+        )[0]
+    ),
     "padded with the edge": lambda e, m: masked(jnp.pad(e, [(0, 0), (1, 0)], "edge")[:, :6], m),
     "a kernel for each row": lambda e, m: jax.vmap(jnp.convolve)(e, e[:, :2]).mean(),
     "plain": lambda e, m: e.mean(),
@@ -152,7 +164,13 @@ MEANS = {
 def logged(w, batch):
     e, m = errors(w, batch), batch["mask"]
     loss = masked(e, m) + jnp.sum(w**2)
-    counts = [m.sum(), len(e), jnp.ones_like(e).sum(), jnp.bincount((e > 0.3).ravel().astype(int), length=2)]
+    counts = [
+        m.sum(),
+        len(e),
+        np.float32(np.log(len(e))),
+        jnp.ones_like(e).sum(),
+        jnp.bincount((e > 0.3).ravel().astype(int), length=2),
+    ]
     extremes = jnp.stack([e.max() / 2, m.sum(1).min().astype(float)]), e.min(0), (e > 1).any(), m.all()
     rows = e, e.reshape(-1), jnp.stack([e, 2 * e])
     return loss, (jnp.exp(loss / 8), masked(e, e > 0.3), e.T @ e, counts, extremes, rows)
@@ -307,6 +325,8 @@ COUPLED = {
     "a gradient of norm 1": lambda w, b: (errors(clipped(w), b).mean() + clipped(errors(w, b)).std(), ()),
 }
 
+reverse = jax.custom_vjp(lambda x: x)
+reverse.defvjp(lambda x: (x, None), lambda _, g: (-g,))
 UNKNOWN = Primitive("unknown")
 UNKNOWN.def_abstract_eval(lambda x: x)
 
@@ -331,7 +351,7 @@ REFUSED = {
     "weighted chunks": (lambda e, m: sum((i + 1) * x.sum() for i, x in enumerate(halves(e))), "slice"),
     "chunks with other functions": (
         lambda e, m: jnp.sin(halves(e)[0]).sum() + jnp.cos(halves(e)[1]).sum(),
-        "slice",
+        "groups",
     ),
     "chunks with other columns": (
         lambda e, m: e[: len(e) // 2, :3].sum() + e[len(e) // 2 :, 3:].sum(),
@@ -353,6 +373,18 @@ REFUSED = {
     "a loop that leaves a chunk out": (
         lambda e, m: lax.fori_loop(0, 1, lambda i, total: total + e.reshape(2, -1)[i].sum(), 0.0),
         "slice",
+    ),
+    "a gradient that is clipped in each chunk": (
+        lambda e, m: sum(jnp.sin(clipped(x)).sum() for x in halves(e)),
+        "groups",
+    ),
+    "a gradient that is reversed in one chunk": (
+        lambda e, m: jnp.sin(halves(e)[0]).sum() + jnp.sin(reverse(halves(e)[1])).sum(),
+        "groups",
+    ),
+    "as many hard rows as positives": (
+        lambda e, m: jnp.sort(e[:, 0]) @ (jnp.arange(len(e)) < m.sum(0)[5]),
+        "compares rows",
     ),
     "offsets from the batch": (lambda e, m: e[jnp.arange(len(e)) + m[:, 0]].mean(), "picks rows"),
     "the first row by index": (

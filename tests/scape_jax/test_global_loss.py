@@ -11,6 +11,7 @@ from flax import linen as nn
 from flax import nnx
 from flax.training.train_state import TrainState
 from jax import lax
+from jax.experimental import checkify
 from jax.sharding import PartitionSpec as P
 
 import gasloc_jax
@@ -87,6 +88,22 @@ def test_what_is_meant_for_one_workers_rows_runs_in_a_shard_map():
     contrast = jax.shard_map(lambda e: jax.nn.logsumexp(e @ e.T, 1), in_specs=P("data"), out_specs=P("data"))
     with jax.set_mesh(mesh_of()):
         assert_as_jax(of_errors(lambda e, m: masked(contrast(e), m[:, 0])), W, BATCH, has_aux=True)
+
+
+@pytest.mark.parametrize("check_vma", [True, pytest.param(False, marks=long)])
+def test_a_shard_map_may_scan_over_its_rows(check_vma):
+    by_row = lambda w, x: lax.map(lambda row: jnp.sin(row @ w), x)  # noqa: E731
+    mapped = jax.shard_map(by_row, in_specs=(P(), P("data")), out_specs=P("data"), check_vma=check_vma)
+    with jax.set_mesh(mesh_of()):
+        traffic = assert_as_jax(lambda w, x: mapped(w, x).mean(), W, BATCH["x"], accumulate=2)
+    assert traffic["data"] <= 64, "no gradient is sent"
+
+
+@long
+def test_a_loss_may_be_checked_for_nan():
+    checked = checkify.checkify(of_errors(masked), checkify.float_checks)
+    with jax.set_mesh(mesh_of()):
+        assert_as_jax(lambda w, batch: checked(w, batch)[1][0], W, BATCH | {"mask": ~BATCH["mask"]})
 
 
 @pytest.mark.sampled
