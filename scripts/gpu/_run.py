@@ -12,7 +12,6 @@ import jax
 
 from pallas_kernels._arg_specs import Call
 from pallas_kernels._dispatch import unavailable_reason
-from scape_gasloc.train._gpu_memory import device_bytes
 from scripts.gpu._calls import Op
 
 KERNELS = ("pallas", "triton")
@@ -52,7 +51,7 @@ def quick_shape(op: Op) -> str:
 
 def memory_limit() -> float:
     """Returns the bytes that JAX may allocate on the device, or infinity if it does not say."""
-    return device_bytes() or math.inf
+    return (jax.devices()[0].memory_stats() or {}).get("bytes_limit") or math.inf
 
 
 def brief(error: BaseException) -> str:
