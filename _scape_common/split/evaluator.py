@@ -45,7 +45,7 @@ class Evaluator:
       part: the index of this worker's micro-batch among all, of which a worker has `accumulate`.
       estimate: (a reduction, the part's result of it) -> what stands for its total.
       totals: of the reductions that are already complete.
-      own_draws: the random bits that each part draws anew, besides those for its rows.
+      own_draws: the random numbers that each part draws anew. By default they are those for its rows.
     """
 
     task: Pass
@@ -53,7 +53,7 @@ class Evaluator:
     accumulate: int = 1
     estimate: Callable[[Reduction, Any], Any] = lambda _, x: x
     totals: ById = dataclasses.field(default_factory=dict)
-    own_draws: Collection[Value] = ()
+    own_draws: Collection[Value] | None = None
     arrays: MutableMapping[Key, Any] = dataclasses.field(default_factory=dict)
     mark: Callable[[Any], Any] = lambda x: x
 
@@ -138,7 +138,7 @@ class Evaluator:
         params = {key: localize_param(x, self.liveness.graph.axes) for key, x in op.params().items()}
         for form, key in {form: (x, form) for x, form in self._live_keys(op.outputs)}.items():
             operands = self._read_all(self.liveness.input_keys(key))
-            if op.draws or any(x in self.own_draws for x in op.outputs):
+            if op.draws if self.own_draws is None else op.outputs[0] in self.own_draws:
                 part = on_context_mesh(self.part)
                 operands[0] = per_worker_keys(
                     operands[0], part % self.accumulate if op.draws == "micro-batch" else part

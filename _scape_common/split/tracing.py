@@ -42,7 +42,7 @@ class Program(NamedTuple):
         """Returns the arrays that the function closes over, with the current value in place of each reference."""
         return [x[...] if isinstance(x, jax.Ref) else x for x in self.graph.consts]
 
-    def run_alone(self, inputs: Sequence[Any], part: Any = 0, own_draws: Collection[Value] = ()) -> list[Any]:
+    def run_alone(self, inputs: Sequence[Any], part: Any, own_draws: Collection[Value]) -> list[Any]:
         """Returns the outputs for a part that communicates with nobody, and takes all other parts to have its rows."""
         graph = self.graph
         parts = graph.sizes.whole // graph.sizes.part
