@@ -43,6 +43,7 @@ def masked_step(mean):
             "perplexity": jnp.exp(loss / 100),
             "accuracy": ((y > 0) & mask).sum() / jnp.maximum(mask.sum(), 1),
             "with a penalty": (y * mask).sum() / mask.sum() + (state["params"] ** 2).sum(),
+            "by index": y[jnp.arange(len(y)), mask.sum(1) % 6].mean(),
             "by position": (y * mask).sum(0) / mask.sum(0),
             "spread": y.std(),
             "range": y.max() - y.min(),
