@@ -83,7 +83,7 @@ WHOLE = CHOICE='-m "not weekly"'
 REPORT = PYTEST_FLAGS='--junitxml=$(CURDIR)/.test-all/$@.xml --durations=20 $(subst ','\'',$(PYTEST_FLAGS))'
 # The long files come first, so that all cores are busy to the end. Other jobs have the notebooks and the stub.
 MAIN_TESTS = tests/gpu_compile tests/scripts $(wildcard tests/test_*.py) \
-	tests/scape_gasloc tests/scape_jax tests/gasloc_jax tests/pallas_kernels tests/common
+	tests/scape_gasloc tests/scape_jax tests/gasloc_jax tests/pallas_kernels tests/common tests/fuzz
 test-all:
 	@$(MAKE) --keep-going $(addprefix job-,$(JOBS))
 job-main: dev ecosystem gpu-compile s3-server sphinx
