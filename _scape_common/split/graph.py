@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+import functools
 import itertools
 import math
 from collections.abc import Callable, Iterable
@@ -19,6 +20,7 @@ from _scape_common.split.primitives import RULES, Kind
 ORIGINAL = "the batch's order"
 BY_GROUP = "the order of whichever sort has put the groups together"
 OWN_ROW = "the row's own position"
+_is_subtype = functools.cache(jnp.issubdtype)  # which is asked for each operand
 
 
 class SplitError(ValueError):
@@ -143,11 +145,11 @@ def is_backward(names: Any) -> bool:
 
 
 def is_integer(x: Value) -> bool:
-    return jnp.issubdtype(getattr(x.aval, "dtype", float), jnp.integer)
+    return _is_subtype(getattr(x.aval, "dtype", float), jnp.integer)
 
 
 def is_float(x: Value) -> bool:
-    return jnp.issubdtype(getattr(x.aval, "dtype", int), jnp.inexact)
+    return _is_subtype(getattr(x.aval, "dtype", int), jnp.inexact)
 
 
 @dataclasses.dataclass(eq=False)
