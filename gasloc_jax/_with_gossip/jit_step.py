@@ -155,11 +155,20 @@ class LocalProgram:
     def _analyze(self, leaves: Sequence[Any], values: Sequence[Any]) -> Rows:
         name, workers = self._axis_name, self._mesh.shape[self._axis_name]
         state = [_struct_like(x, x.shape[1:], s[1:]) for x, s in zip(leaves, self._state_specs, strict=True)]
-        values = [_struct_like(x, x.shape, s) for x, s in zip(values, self._value_specs, strict=True)]
         of_values = [batch_axis(s, name) if name in axes_in(s) else None for s in self._value_specs]
         row_axes = [None] * len(state) + of_values
-        tracing = Tracing(self._step, (state, values), row_axes, {name: workers}, self._mesh.abstract_mesh)
-        return Rows(tracing, row_axes, len(state), workers)
+
+        def analyze(specs: Sequence[Any]) -> Rows:
+            batch = [_struct_like(x, x.shape, s) for x, s in zip(values, specs, strict=True)]
+            tracing = Tracing(self._step, (state, batch), row_axes, {name: workers}, self._mesh.abstract_mesh)
+            return Rows(tracing, row_axes, len(state), workers)
+
+        rows = analyze(self._value_specs)
+        if isinstance(rows.whole, Program | SplitError) or name not in self._mesh.explicit_axes:
+            return rows
+        # A step that was written for one device may not type-check with sharded rows, as `x[arange(n), labels]` does not.
+        replicated = analyze([drop_axes(s, (name,)) for s in self._value_specs])
+        return replicated if isinstance(replicated.whole, Program) else rows
 
     def _map(
         self,
