@@ -93,11 +93,7 @@ class LocalProgram:
         rows = self._rows = self._rows or self._analyze(args[0], args[2])
         check_split_axis(rows, self._axis_name)
         local, consts, estimates_totals = self._choose_local(rows, args)
-        if (
-            isinstance(rows.whole, SplitError)
-            and rows.part
-            and rows.guarded(rows.part.graph) is not rows.part.graph
-        ):
+        if isinstance(rows.whole, SplitError) and rows.divides_by_count:
             warn(
                 f"the step {rows.whole}, so a masked mean among its results is the mean of the workers' own."
             )

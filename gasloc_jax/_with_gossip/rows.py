@@ -65,6 +65,11 @@ class Rows:
         """Returns the graph for a worker that may have no targets, which is `graph` itself if it divides by no count."""
         return guard_divisions(graph, self._batch(graph), self.state(graph), self.backward(graph))
 
+    @functools.cached_property
+    def divides_by_count(self) -> bool:
+        """Returns whether the step on one worker's rows trains on a masked mean, or the like."""
+        return self.part is not None and self.guarded(self.part.graph) is not self.part.graph
+
     def combinations(self, results: Sequence[Any]) -> list[Combination]:
         """Returns how each of one worker's results is combined with the others'."""
 
@@ -115,9 +120,7 @@ class Rows:
                 return False
         if self.part is None:
             return False
-        return (
-            bool(self.shared_draws(self.part.graph)) or self.guarded(self.part.graph) is not self.part.graph
-        )
+        return bool(self.shared_draws(self.part.graph)) or self.divides_by_count
 
     def shared_draws(self, graph: Graph) -> set[Value]:
         """Returns the draws of a graph that would give all workers the same noise.

@@ -72,4 +72,4 @@ def _has_fixed_divisor(rows: Rows, growth: float = 0) -> bool:
 
     few, many = rows.part.graph, dense.graph
     grows = len(rows.backward(many)) > growth * len(rows.backward(few))
-    return grows and factors(few) == factors(many) and rows.guarded(few) is few
+    return grows and factors(few) == factors(many) and not rows.divides_by_count

@@ -4,6 +4,7 @@ Each worker runs the graph of the global batch, and takes all others to have its
 terms of each reduction. These are added over the workers, and the few operations that follow them are run again.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -59,11 +60,9 @@ def plan_totals(rows: Rows) -> Totals | None:
     graph, count = rows.whole.graph, rows.num_state
     liveness, outputs, backward = Liveness(graph), graph.outputs, rows.backward(graph)
 
-    def can_run(values: list[Value], is_pooled: bool = False) -> bool:
+    def can_run(values: list[Value], checks_chunks: bool = True) -> bool:
         try:
-            if (
-                not is_pooled
-            ):  # The totals of chunks that we cannot follow still say more than a mean of ratios.
+            if checks_chunks:
                 check_chunks(liveness, values)
             found = [graph.reductions.get(x) for x, _ in liveness.make_pass(values).live]
         except SplitError:
@@ -89,9 +88,11 @@ def plan_totals(rows: Rows) -> Totals | None:
     ) - liveness.followers(gradients, through_rows=True)
     given = {x for x in graph.reductions if x.inputs[0] not in again or len(x.inputs) > 1}
     inexact = liveness.followers([*_nonlinear(liveness), *set(graph.reductions) - given])
-    if not any(outputs[i] in inexact and can_run([outputs[i]], True) for i in pooled):
+    # The totals of chunks that we cannot follow still say more than a mean of ratios.
+    can_pool = functools.cache(lambda i: can_run([outputs[i]], checks_chunks=False))
+    if not any(outputs[i] in inexact and can_pool(i) for i in pooled):
         return None
-    pooled = [i for i in pooled if can_run([outputs[i]], True)]
+    pooled = list(filter(can_pool, pooled))
     final = liveness.make_pass([outputs[i] for i in pooled], given)
 
     others, unlike = set(range(len(outputs))) - set(pooled), liveness.followers(growing, through_rows=True)
