@@ -9,6 +9,7 @@ import numpy as np
 from jax.extend import source_info_util
 
 from _scape_common.split.graph import OWN_ROW, Form, Graph, SplitError, Value, is_float, reachable
+from _scape_common.split.row_rules import PRODUCTS
 
 Key = tuple[Value, Form]
 BOUNDS = ("min", "max", "clamp")
@@ -53,11 +54,23 @@ class Liveness:
         value, form = key
         keys = [(x, value.forms.get(i, form)) for i, x in enumerate(value.inputs)]
         # The parts' masked means add up to the batch's if they divide by its count, but each is near it only with its own.
-        if form == Form.GLOBAL and value in self._curved:
-            is_near = lambda x, y: y == Form.GLOBAL and (x in self._estimates or not value.has_rows)  # noqa: E731
-            near = [(x, Form.ESTIMATED if is_near(x, y) else y) for x, y in keys]
+        is_curved = form == Form.GLOBAL and value in self._curved
+        if is_curved or (form == Form.ESTIMATED and value in self._estimates):
+            # A count that is only stacked with an estimate, and does not scale it, stays the batch's.
+            scales = value.name in (*PRODUCTS, "div") and not value.has_rows
+            near = [
+                (
+                    x,
+                    y
+                    if y == Form.LOCAL
+                    else Form.ESTIMATED
+                    if scales or x in self._estimates
+                    else Form.GLOBAL,
+                )
+                for x, y in keys
+            ]
             # A bound takes both: those to choose by, and those to choose from.
-            keys = near + keys if value.name in BOUNDS and not value.has_rows else near
+            keys = near + keys if is_curved and value.name in BOUNDS and not value.has_rows else near
         return [(x, form if x in self._with_form.get(form, ()) else Form.GLOBAL) for x, form in keys]
 
     def make_pass(

@@ -104,7 +104,7 @@ MEANS = {
     "bounded": lambda e, m: jnp.minimum(masked(e, m), 4.0),
     "nanmean": lambda e, m: jnp.nanmean(jnp.where(m, e, jnp.nan)),
     "the last position by flat indices": lambda e, m: e.ravel()[jnp.arange(len(e)) * 6 + 5].mean(),
-    "the last token": lambda e, m: e.ravel()[jnp.arange(len(e)) * 6 + (m.sum(1) | 1) - 1].mean(),
+    "the last token": lambda e, m: e.ravel()[jnp.arange(len(e)) * 6 + jnp.maximum(m.sum(1), 1) - 1].mean(),
     "clipped indices": lambda e, m: e.ravel()[jnp.clip(jnp.arange(len(e)) * 6 + 2, 0, e.size - 1)].mean(),
     "dense indices": lambda e, m: jnp.stack([e, -e], 2)[(*jnp.indices(e.shape), m.astype(int))].mean(),
     "ones added by index": lambda e, m: jnp.sin(e.at[jnp.arange(len(e)), m.sum(1) % 6].add(1.0)).mean(),
@@ -115,6 +115,9 @@ MEANS = {
             jnp.zeros(2),
             (e.reshape(2, -1), m.reshape(2, -1) * 1.0),
         )[0]
+    ),
+    "a count that is stacked with its sum": lambda e, m: jnp.divide(
+        *jnp.stack([(e * m).sum(), m.sum() * 1.0])
     ),
     "padded with the edge": lambda e, m: masked(jnp.pad(e, [(0, 0), (1, 0)], "edge")[:, :6], m),
     "a kernel for each row": lambda e, m: jax.vmap(jnp.convolve)(e, e[:, :2]).mean(),
