@@ -121,9 +121,8 @@ class _Chunks:
         if not marked:
             return None
         share, chunks = self.shares[marked[0]], self._chunks_of(marked[0])
-        if (
-            loop and x in loop.carries and not x.has_rows
-        ):  # It may only add up, which nothing in the loop sees.
+        # It may only add up, which nothing in the loop sees.
+        if loop and x in loop.carries and not x.has_rows:
             if marked != x.inputs[1:] or loop.kinds[loop.carries.index(x)] != share.kind:
                 raise refusal(x, GROUPS)
             return None

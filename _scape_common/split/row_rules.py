@@ -132,9 +132,8 @@ def _follow_resizing(name: str, params: Params, rows: Sequence[Value], out: Valu
     if x.layout.cycles is None and (not is_forward or (name == "reshape" and x.scalar is not None)):
         return
     keeps_neighbours = name == "reshape" or _is_strided(params, x)
-    if (
-        name == "reshape"
-    ):  # A (6, rows) array that is flattened has six cycles, and a (rows, 6) array has one.
+    # A (6, rows) array that is flattened has six cycles, and a (rows, 6) array has one.
+    if name == "reshape":
         axes = list(params["dimensions"] or range(x.aval.ndim))
         new_cycles = cycles * math.prod(x.aval.shape[i] for i in axes[: axes.index(x.axis or 0)])
         new_cycles /= math.prod(out.aval.shape[: out.axis])

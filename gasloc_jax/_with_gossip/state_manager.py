@@ -181,9 +181,8 @@ class StateManager:
             self._raise_mismatch(describe_mismatch(state_args.array_trees(structure, leaves), wanted))
         if all(self._is_last(i, x) for i, x in enumerate([*leaves, *jax.tree.leaves(gossip)])):
             return structure, leaves, gossip, self._steps
-        if (
-            self._was_traced
-        ):  # a tracer does not show how it is sharded over Auto axes, but a restored array does
+        # A tracer does not show how it is sharded over Auto axes, but a restored array does.
+        if self._was_traced:
             self._was_traced, pairs = False, zip(leaves, self._specs, strict=True)
             self._set_specs(
                 [PartitionSpec(*array_spec(x)[1:]) if placement(x) else spec for x, spec in pairs]

@@ -23,9 +23,8 @@ from scape_gasloc.config._config import restarts_optimizer
 from scape_gasloc.migrations import migrate_checkpoint
 
 _ITEMS = ("params", "opt_state")
-MEAN = (
-    "mean"  # a further item: the workers' mean parameters, at the end of a run in rounds with separate disks
-)
+# A further item: the workers' mean parameters, at the end of a run in rounds with separate disks.
+MEAN = "mean"
 _RESUME = (
     "Resume with the saved settings, or start a new run; --checkpoint.parameters_from RUN takes over the parameters "
     "alone."

@@ -20,9 +20,8 @@ class LostText:
         self._backend = backend
         named = model.get("unk_token")
         self.unknown: int | None = backend.tokenizer.token_to_id(named) if named else model.get("unk_id")
-        self._loses_words = (
-            isinstance(model["vocab"], dict) and "merges" not in model
-        )  # Others lose characters.
+        # Other models lose characters.
+        self._loses_words = isinstance(model["vocab"], dict) and "merges" not in model
         self._is_lost = functools.lru_cache(2**16)(self._try_to_encode)
 
     def __call__(self, text: str, ids: NDArray[np.integer]) -> int:

@@ -45,7 +45,7 @@ class Supervisor:
         self._gathered = time.monotonic() + _GATHER_SECS
         self._trainer: Trainer | None = None
         self._standby: Trainer | None = None
-        self._saved = Save()  # the newest checkpoint while a trainer runs
+        self._saved: Save | None = None  # the newest checkpoint while a host waits to join
         self._looked = 0.0  # when that was read
         self._signal = 0
         self._others_code: int | None = None  # with which the run has ended on another host
@@ -150,20 +150,24 @@ class Supervisor:
 
     def _should_take_in(self, group: Group, statuses: Statuses) -> bool:
         """Returns whether a checkpoint has just been committed while a host waits."""
-        if time.monotonic() < self._looked + _LOOK_SECS:
+        waiting = connected_with(group.hosts, statuses)[len(group.hosts) :]
+        if not waiting:  # Listing a bucket costs money, so the folder is read only while a host waits.
+            self._saved = None
+        if not waiting or time.monotonic() < self._looked + _LOOK_SECS:
             return False
         before, self._looked = self._saved, time.monotonic()
         with contextlib.suppress(OSError):
             self._saved = newest_save(self._folder / CHECKPOINT_FOLDER)
-        if self._saved == before or self._saved.is_final or self._is_ending() or deserters(group, statuses):
+        if self._saved is None or before in (None, self._saved) or self._saved.is_final:
             return False
-        if waiting := connected_with(group.hosts, statuses)[len(group.hosts) :]:
-            self._say(f"restarting from step {self._saved.step}, to take in {self._names(waiting)}")
-        return bool(waiting)
+        if self._is_ending() or deserters(group, statuses):
+            return False
+        self._say(f"restarting from step {self._saved.step}, to take in {self._names(waiting)}")
+        return True
 
     def _start_trainer(self, group: Group) -> Trainer:
         self._announce(group=group)
-        self._saved = self._roster.own.save
+        self._saved = None
         self._say(f"training on {self._names(group.hosts)}. The first of them prints the progress.")
         flags = ["--processes", str(len(group.hosts))]
         if len(group.hosts) > 1:

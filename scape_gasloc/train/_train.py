@@ -208,9 +208,7 @@ def _check_starting_point(run: Run, checkpoints: Checkpoints, resume: bool, rewi
     if rewind_to is not None:
         from_first(lambda: str(require_step(run.folder, rewind_to)))
         _require_steps(run.setup.config.run.steps, rewind_to)
-    elif (
-        resume and run.held.disks.are_separate and not supervised_members()
-    ):  # which have put the newest first
+    elif resume and run.held.disks.are_separate and not supervised_members():  # They put the newest first.
         require_first_is_newest(checkpoints.folder, checkpoints.steps, run.held.disks)
     if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
         run.progress.note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")

@@ -58,9 +58,8 @@ class WorkerFigures:
         metrics, telemetry, times = (_join_workers([x.get(key, {}) for x in parts]) for key in _PER_WORKER)
         healthy = _healthy_workers(metrics)
         if self._updates is not None:
-            healthy &= (
-                metrics["updates"] > self._updates
-            )  # A worker that skipped all its steps made no update.
+            # A worker that skipped all its steps made no update.
+            healthy &= metrics["updates"] > self._updates
         self._updates = metrics["updates"]
         lost_now = np.flatnonzero(~healthy).tolist()
         unhealthy.update(lost_now)
