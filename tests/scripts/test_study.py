@@ -121,3 +121,7 @@ def test_a_folder_keeps_to_its_text(tmp_path):
         bind_to_text(tmp_path / "out", tmp_path)
     with pytest.raises(ValueError, match="has runs on another text"):
         bind_to_text(RESULTS / "whitening", tmp_path)
+    renumbered = json.loads((RESULTS / "whitening/text.json").read_text())
+    renumbered["train"]["blake2b"]["tokens"] = "0" * 32
+    (tmp_path / "manifest.json").write_text(json.dumps({"parts": renumbered}))
+    bind_to_text(RESULTS / "whitening", tmp_path)

@@ -3,6 +3,7 @@
 import json
 import math
 import pathlib
+from typing import Any
 
 from scripts.bench._lib.common import save
 
@@ -45,7 +46,12 @@ def bind_to_text(out: pathlib.Path, text: pathlib.Path) -> None:
     parts = json.loads((text / "manifest.json").read_text(encoding="utf-8"))["parts"]
     if not (noted := out / "text.json").exists():
         save(noted, parts, indent=1)
-    elif json.loads(noted.read_text()) != parts:
+    elif _without_ids(json.loads(noted.read_text())) != _without_ids(parts):
         raise ValueError(
             f"{out} has runs on another text than {text}, and their losses do not compare. Use another --out."
         )
+
+
+def _without_ids(parts: dict[str, Any]) -> dict[str, Any]:
+    """Keeps the sizes and each document's length. Trainers of BPE may number equally frequent tokens in another order."""
+    return {name: x | {"blake2b": x.get("blake2b", {}).get("documents")} for name, x in parts.items()}
