@@ -25,7 +25,10 @@ def make_optimizer(
     tx = tx if factor == 1 else _with_embedding_factor(tx, factor)
     backend: Any = "xla" if config.optimizer.implementation == "xla" else None
     tx = chain_with_metadata(scape_jax.compress(axis_name, bits, implementation=backend), tx) if bits else tx
-    return chain_with_metadata(scape_jax.whiten(axis_name=axis_name), tx) if config.optimizer.whiten else tx
+    tx = chain_with_metadata(scape_jax.whiten(axis_name=axis_name), tx) if config.optimizer.whiten else tx
+    # These are known to keep the replicas equal. A start would trace them twice to prove that.
+    tx.update.exchanges_over = axis_name
+    return tx
 
 
 def with_methods(tx: Any, update: Callable[..., Any], apply: Callable[..., Any]) -> scape_jax.Optimizer:

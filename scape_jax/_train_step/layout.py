@@ -183,7 +183,7 @@ class StepLayout:
         """
         state, param_specs = self._unchecked_state, self.param_specs
         if getattr(self._tx.update, "exchanges_over", None) == self.axis_name:
-            return state  # the check would trace SCAPE once more, which takes a sixth of a restart
+            return state  # the check would trace it once more, which takes up to a third of a restart
         extra = {"level": getattr(self.tx, "final_level", 0) or None, "parts": self.parts}
         update = functools.partial(
             self.update, **{name: value for name, value in extra.items() if value is not None}
