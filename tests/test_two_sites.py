@@ -65,5 +65,6 @@ def test_the_second_site_is_lost_and_returns_and_then_exports(tmp_path):
         assert "to take in" in run.output(0)
     summary = read_run(sites[1].home / "runs/llama1b").summary
     assert summary["tokens"] == 1500 * 8 * 32 and summary["epochs"] > 2
-    assert f"{summary['validation_loss']:.3f}" in run_on(sites[1], *command("evaluate"))
+    loss = re.search(r"loss +\S +([\d.]+)", run_on(sites[1], *command("evaluate")))[1]
+    assert float(loss) == pytest.approx(summary["validation_loss"], abs=2e-4)
     assert "mean of 2 workers" in run_on(sites[1], *command("export"))

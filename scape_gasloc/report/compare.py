@@ -167,7 +167,7 @@ def figure(runs: Sequence[RunResults]) -> Figure:
             values, losses = ([r[key] for r in points] for key in (over, "validation_loss"))
             axes.plot(values, losses, **style, marker="o", markersize=3)
             anything_sent |= axes is by_bytes and bool(points)
-    titles = "validation loss", "validation loss minus the first run's", "training loss"
+    titles = "validation loss", "validation loss minus the blue run's", "training loss"
     for axes, title in zip((validation, gaps, training), titles, strict=True):
         axes.set(title=title, xlabel="tokens")
         axes.xaxis.set_major_formatter(EngFormatter())
@@ -182,7 +182,7 @@ def figure(runs: Sequence[RunResults]) -> Figure:
     for axes in panels:
         axes.set_ylabel("nats per token")
         axes.grid(alpha=0.3)
-    add_legend(drawing, training.lines, labels(runs), loc="outside lower center", ncols=min(2, len(runs)))
+    add_legend(drawing, training.lines, labels(runs), loc="outside upper center", ncols=min(2, len(runs)))
     return drawing
 
 
