@@ -20,7 +20,7 @@ from _scape_common.typing import OptState, Params
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, place, write_whole
 from scape_gasloc.checkpoint import _integrity, _parameters, _shared_fs
-from scape_gasloc.checkpoint._common_step import FOLLOWS, GENERATION, newest_common, newest_save, verify
+from scape_gasloc.checkpoint._common_step import FOLLOWS, newest_common, newest_save, verify
 from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.checkpoint._integrity import FILE as SUMS
 from scape_gasloc.checkpoint._integrity import META, newest_intact, seal
@@ -36,7 +36,7 @@ from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted
 from scape_gasloc.distributed._host_collectives import from_first, is_first
 from scape_gasloc.distributed._peer_errors import lost_peer
-from scape_gasloc.distributed._peers import supervised_members
+from scape_gasloc.distributed._peers import first_of_hosts, supervised_members
 from scape_gasloc.migrations import RUN_FORMAT
 from scape_gasloc.report import CONFIG_FILE, metrics
 from scape_jax._scape.migration import from_stored_layout, to_stored_layout
@@ -98,7 +98,10 @@ class Checkpoints:
             self.folder, lambda: self.steps, keep=keep, keep_every=keep_every, own=own, held=held
         )
         self.look()
-        self._generation = int(from_first(lambda: str(newest_save(self.folder).generation + 1))) if own else 0
+        self._ancestry: dict[str, Any] = {}
+        if own:
+            text = from_first(lambda: json.dumps(newest_save(self.folder).successor(first_of_hosts())))
+            self._ancestry = json.loads(text)
 
     def _prepare_folder(self, own: bool) -> None:
         if isinstance(self.folder, Path):
@@ -242,7 +245,7 @@ class Checkpoints:
             "data": dict(data_state),
             "totals": dict(totals),
             "processes": jax.process_count(),
-            GENERATION: self._generation,
+            **self._ancestry,
         }
         if self._disks.are_separate:
             meta[FOLLOWS] = None if is_first() else max(self.steps, default=-1)

@@ -22,17 +22,35 @@ from scape_gasloc.checkpoint._stores import open_store
 from scape_gasloc.distributed._peers import supervised_members
 
 FOLLOWS = "follows"  # in the metadata on the disks that commit before rank 0: the step saved before, or -1
-GENERATION = (
-    "generation"  # in the metadata: one more than that of the newest checkpoint when the run last started
-)
+GENERATION = "generation"  # in the metadata, as is the next: the fields of `Save`
+LINEAGE = "lineage"
 
 
 class Save(NamedTuple):
-    """Orders the checkpoints of a run on different disks. After a rewind, the later one has the lower step."""
+    """Orders the checkpoints of a run on different disks. After a rewind, the later one has the lower step.
+
+    Attributes:
+      generation: one more than that of the newest checkpoint when the run last started.
+      first_host: the first of --hosts, or "" without them. A quorum rules out a second history only while it stays.
+      since: the generation with which `first_host` changed, or the run last started without --hosts.
+    """
 
     generation: int = 0
     step: int = -1
     is_final: bool = False
+    first_host: str = ""
+    since: int = 0
+
+    def successor(self, first_host: str) -> dict[str, Any]:
+        """Returns the metadata for the checkpoints of a trainer that starts from this one."""
+        generation = self.generation + 1
+        since = self.since if first_host and first_host == self.first_host else generation
+        return {GENERATION: generation, LINEAGE: [first_host, since]}
+
+    def has_forked_from(self, other: Save) -> bool:
+        """Returns whether this history left the other's quorum, and the other has trained on as well."""
+        is_apart = (self.first_host, self.since) != (other.first_host, other.since)
+        return is_apart and other.since <= self.since <= other.generation
 
 
 def newest_save(folder: Place) -> Save:
@@ -40,7 +58,8 @@ def newest_save(folder: Place) -> Save:
     for step in reversed(open_store(folder).committed_steps()):
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
             meta = _read_meta(folder / str(step))
-            return Save(int(meta.get(GENERATION, 0)), step, step == meta["config"]["run.steps"])
+            is_final = step == meta["config"]["run.steps"]
+            return Save(int(meta.get(GENERATION, 0)), step, is_final, *meta.get(LINEAGE, ()))
     return Save()
 
 

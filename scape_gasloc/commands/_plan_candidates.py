@@ -20,6 +20,7 @@ from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.config._resolver import resolve
 from scape_gasloc.simulate._plan import Plan
 from scape_gasloc.simulate._time_to_loss import ROUND_LENGTHS, Candidate, steps_to_loss
+from scape_gasloc.supervise._survivors import require_survivable
 from scape_gasloc.train._gpu_memory import usable_bytes
 from scape_gasloc.train._hardware import DEVICES, Device
 from scape_gasloc.train._memory import _needed_bytes, what_fits
@@ -45,6 +46,7 @@ class Search:
     Attributes:
       gpu: the card on which a run must fit, if it is known.
       local_steps: the only length of a round to try, if the user gave one.
+      hosts: how many --hosts must be able to lose one of them, or 0.
       left_out: why each method that is no candidate cannot run, as found so far.
     """
 
@@ -52,6 +54,7 @@ class Search:
     arguments: list[str]
     gpu: Device | None
     local_steps: int | None
+    hosts: int = 0
     left_out: dict[str, str] = dataclasses.field(default_factory=dict)
 
     @functools.cached_property
@@ -152,6 +155,8 @@ class Search:
         arguments = [*_without(arguments, replaced), *shlex.split(as_flags(changes))]
         try:
             config = config_on(self.gpu, arguments)
+            if self.hosts and label != ALONE:
+                require_survivable(config, self.hosts)
         except ValueError as error:  # `train` refuses this method with the user's other settings
             self.left_out[label] = str(error).partition(". ")[0]
             return []

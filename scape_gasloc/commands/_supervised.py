@@ -9,6 +9,7 @@ from _scape_common.hosts.sockets import split_address
 from scape_gasloc._files import Place, place
 from scape_gasloc.config import Config
 from scape_gasloc.evaluate import trained
+from scape_gasloc.report import CONFIG_FILE
 from scape_gasloc.supervise import Supervisor
 
 _EXAMPLE = "--hosts FIRST:12345 SECOND:12345"
@@ -82,7 +83,15 @@ def _new_folder(config: Config) -> Place:
         raise ValueError("a swarm goes on without a member by itself. Leave out --hosts.")
     if not config.run.folder:
         raise ValueError("--hosts needs a --run.folder, in which a host that returns finds its run.")
-    return place(config.run.folder)
+    folder = place(config.run.folder)
+    # The command continues the run that it finds there, with the settings stored in it.
+    if (folder / CONFIG_FILE).is_file() and (
+        stored := Config.load(folder / CONFIG_FILE).run.name
+    ) != config.run.name:
+        raise ValueError(
+            f"{folder} holds a run of {stored}, but this command is for {config.run.name}. Name another --run.folder."
+        )
+    return folder
 
 
 def _resumed_folder(resume: str, of_new_run: list[str]) -> Place:

@@ -189,7 +189,8 @@ def _show_candidates(
 
 def _make_search(arguments: Sequence[str], plan: planning.Plan, added: Changes) -> Search:
     options, rest = _split_arguments(arguments)
-    return Search(plan, [*rest, *as_flags(added).split()], _gpu_spec(options), options.local_steps)
+    flags = [*rest, *as_flags(added).split()]
+    return Search(plan, flags, _gpu_spec(options), options.local_steps, len(options.hosts))
 
 
 def _memory_text(
@@ -342,8 +343,9 @@ def _validate_options(options: Settings, workers: int, local_steps: int, delay: 
     if options.bandwidth is None and (workers > 1 or options.curve):
         raise ValueError("--bandwidth must be given for several workers, for example --bandwidth 400gbit.")
     if options.nodes is not None and (options.nodes < 2 or workers % options.nodes):
+        what = "the number of --hosts" if options.hosts else "--nodes"
         raise ValueError(
-            f"--nodes must be at least 2 and divide the {workers} --workers, got {options.nodes}. For one machine leave it "
+            f"{what} must be at least 2 and divide the {workers} --workers, got {options.nodes}. For one machine leave it "
             "out, and give the --bandwidth between its devices."
         )
     if options.curve and (not options.curve_workers or min(options.curve_workers) < 1):

@@ -27,12 +27,17 @@ _USER_TIMEOUT_MS = 30_000  # for data that was sent and not acknowledged
 
 Handler = Callable[[int, dict[str, Any]], Any]
 _STARTS = "SCAPE_STARTS"
-MEMBERS = "SCAPE_MEMBERS"  # set by the supervisor
+MEMBERS, FIRST_HOST = "SCAPE_MEMBERS", "SCAPE_FIRST_HOST"  # set by the supervisor
 
 
 def supervised_members() -> list[bool]:
     """Returns for each of --hosts whether it trains now, or [] if this process has no supervisor."""
     return json.loads(os.environ.get(MEMBERS, "[]"))
+
+
+def first_of_hosts() -> str:
+    """Returns the first address of --hosts, or "" if this process has no supervisor."""
+    return os.environ.get(FIRST_HOST, "")
 
 
 def restart_count() -> int:

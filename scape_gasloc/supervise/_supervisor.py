@@ -68,7 +68,8 @@ class Supervisor:
     def _train_with_each_group(self) -> int:
         last_hosts, failures, has_saved = set[int](), 0, False
         while group := self._await_group(pause_secs=failures * _PAUSE_SECS):
-            before, code = self._roster.own.save, self._train(group)
+            _, before = self._reread_folder()  # A shared one has changed while this host waited.
+            code = self._train(group)
             if code in _ENDS_RUN:
                 self._announce(exit_code=code)
                 time.sleep(_LOOK_SECS)  # so that the others hear of it
@@ -93,8 +94,9 @@ class Supervisor:
         total, began = len(self._addresses), time.monotonic()
         reminder = began + _GATHER_SECS + _LOOK_SECS
         while not self._is_ending():
-            self._standby = self._standby or Trainer()
+            self._standby = self._standby or Trainer(self._addresses[0])
             statuses, now = self._roster.statuses(), time.monotonic()
+            self._refuse_fork(statuses)
             group = next_group(self._me, statuses, total)
             is_invited = any(status.group for status in statuses.values())
             if group and (
@@ -108,6 +110,17 @@ class Supervisor:
             time.sleep(PERIOD_SECS)
         return None
 
+    def _refuse_fork(self, statuses: Statuses) -> None:
+        """Raises ValueError if a person has let this copy of the run go on, while another one went on too."""
+        own = statuses[self._me].save
+        for host, status in statuses.items():
+            if own.has_forked_from(status.save):
+                raise ValueError(
+                    f"{self._folder} has two histories: it went on to step {own.step} here, and to step "
+                    f"{status.save.step} or further on {self._names([host])}. Nothing was changed. Stop the host "
+                    "whose steps you give up, move its folder away, and start the command on both."
+                )
+
     def _why_idle(self) -> str:
         statuses = self._roster.statuses()
         if any(status.group for status in statuses.values()):
@@ -117,7 +130,10 @@ class Supervisor:
             for host, why in self._roster.problems.items()
             if host not in statuses
         )
-        needs = "A new run needs all of them, and a resumed one a majority, or half with the first"
+        needs = (
+            "A new run needs all of them, and a resumed one a majority, or half with the first of --hosts. If that one "
+            "will stay down, name another first"
+        )
         return f"waiting for more hosts. {'. '.join([needs, *lost])}."
 
     def _train(self, group: Group) -> int:
@@ -144,7 +160,7 @@ class Supervisor:
                 time.sleep(3 * PERIOD_SECS)
                 break
             if now >= began + _STANDBY_SECS:
-                self._standby = self._standby or Trainer()
+                self._standby = self._standby or Trainer(self._addresses[0])
         trainer.end()
         return trainer.returncode
 
@@ -188,10 +204,14 @@ class Supervisor:
     def _become_idle(self) -> None:
         with self._port:  # until the new one is taken, so that the two differ
             self._port = _reserve_port()
-        has_run, save = self._roster.own.has_run, self._roster.own.save
-        with contextlib.suppress(OSError):  # as in a bucket's outage, which the next trainer reports
-            has_run, save = self._read_folder()
+        has_run, save = self._reread_folder()
         self._announce(port=self._port.getsockname()[1], has_run=has_run, save=save, group=None)
+
+    def _reread_folder(self) -> tuple[bool, Save]:
+        try:
+            return self._read_folder()
+        except OSError:  # as in a bucket's outage, which the next trainer reports
+            return self._roster.own.has_run, self._roster.own.save
 
     def _read_folder(self) -> tuple[bool, Save]:
         return (self._folder / CONFIG_FILE).is_file(), newest_save(self._folder / CHECKPOINT_FOLDER)

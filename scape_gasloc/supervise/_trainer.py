@@ -9,7 +9,7 @@ import threading
 from collections.abc import Sequence
 
 from _scape_common.hosts.group import ADDRESS, COUNT, INDEX
-from scape_gasloc.distributed._peers import EXIT_CODE, MEMBERS
+from scape_gasloc.distributed._peers import EXIT_CODE, FIRST_HOST, MEMBERS
 
 _PROGRAM = """
 import sys
@@ -22,10 +22,12 @@ run("train", "await_supervisor")
 class Trainer(subprocess.Popen[str]):
     """Is a process that trains once `begin` is called, and that does not outlive this one."""
 
-    def __init__(self) -> None:
+    def __init__(self, first_host: str) -> None:
         environment = {name: x for name, x in os.environ.items() if name not in (ADDRESS, COUNT, INDEX)}
+        environment[FIRST_HOST] = first_host
+        # Python would warn of the semaphores that it frees after each kill.
+        command = [sys.executable, "-W", "ignore:resource_tracker", "-c", _PROGRAM, *sys.path]
         # In a session of its own it gets no Ctrl-C but the one that the supervisor passes on.
-        command = [sys.executable, "-c", _PROGRAM, *sys.path]
         super().__init__(command, stdin=subprocess.PIPE, text=True, env=environment, start_new_session=True)
 
     def begin(self, arguments: Sequence[str], members: Sequence[bool]) -> None:

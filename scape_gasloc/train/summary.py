@@ -147,7 +147,7 @@ def worse_warning(summary: dict[str, Any], config: Config) -> str | None:
 def resume_hint(folder: Place) -> str:
     """Returns the command that resumes the run with this interpreter."""
     if supervised_members():
-        return "the run goes on while enough hosts have started their command"
+        return "to resume, repeat the command on each host on which it has ended"
     count = jax.process_count()
     command = here(f"scape-gasloc train --resume {quote_path(folder)}")
     if count == 1:

@@ -160,3 +160,13 @@ def test_the_advised_run_comes_first_and_whole(capsys):
         and f"{config.run.steps:,}" in rows["tokens"]
     )
     assert (hosts, config.run.folder) == ("a:1 b:1", "runs/llama1b")
+
+
+@long
+def test_no_run_is_advised_that_hosts_would_refuse(capsys):
+    flags = (
+        "--config llama1b --workers 16 --hosts a:1,b:1 --device h100 --bandwidth 1gbit --checkpoint.every 0"
+    )
+    assert plan.main(flags.split()) == 0
+    out = capsys.readouterr().out
+    assert "Take alone" in out and "goes on from its checkpoints" in " ".join(out.split())

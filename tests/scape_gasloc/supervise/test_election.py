@@ -56,6 +56,27 @@ def test_the_newest_checkpoint_leads_also_after_a_rewind():
     assert group.hosts == [2, 1, 0] and group.ports == [1002, 1001, 1000]
 
 
+def after(save, *first_hosts):
+    """Returns the newest checkpoint after a start under each of these first hosts."""
+    for first_host in first_hosts:
+        meta = save.successor(first_host)
+        save = Save(meta["generation"], save.step + 10, False, *meta["lineage"])
+    return save
+
+
+@pytest.mark.parametrize("by_hand", ["b", ""])
+def test_a_fork_is_found_whichever_side_has_started_more_often(by_hand):
+    common = after(Save(), "a", "a")
+    for here, there in itertools.product((1, 2, 5), repeat=2):
+        taken_over, unaware = after(common, *[by_hand] * here), after(common, *["a"] * there)
+        assert taken_over.has_forked_from(unaware) and not unaware.has_forked_from(taken_over)
+
+
+def test_a_host_that_was_only_away_has_not_forked():
+    history = list(itertools.accumulate(["", "a", "a", "b", "b", "", "", "a"], after, initial=Save()))
+    assert not any(x.has_forked_from(y) for x, y in itertools.product(history, repeat=2))
+
+
 def test_a_host_follows_an_invitation_only_once_and_a_latecomer_waits():
     (group,) = proposals(statuses := idle([0, 1]), 3)
     statuses = idle([0, 1, 2]) | {0: dataclasses.replace(statuses[0], hears=[0, 1, 2], group=group)}
@@ -108,3 +129,11 @@ def test_wrong_flags_are_refused_before_any_wait(flags, problem, capsys, tmp_pat
     (tmp_path / "x/checkpoints/4").mkdir(parents=True)
     assert pretrain.main(flags.split()) == 2
     assert problem in capsys.readouterr().err
+
+
+def test_the_folder_of_another_configuration_is_refused(capsys, tmp_path):
+    preset("tiny").save(tmp_path / "config.json")
+    assert (
+        pretrain.main(f"--config demo --run.folder {tmp_path} --hosts 127.0.0.1:1 127.0.0.1:2".split()) == 2
+    )
+    assert "holds a run of tiny, but this command is for demo" in capsys.readouterr().err

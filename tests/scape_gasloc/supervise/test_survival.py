@@ -95,3 +95,34 @@ def test_of_two_hosts_only_the_first_goes_on_alone(is_shared, corpus, tmp_path):
         send(run, 0, signal.SIGINT)
         assert run.codes(SECS) == [130]
     assert_each_batch_once(tmp_path / ("run" if is_shared else "host0/run"), stride=2)
+
+
+def test_the_second_host_takes_over_and_a_fork_is_refused(corpus, tmp_path):
+    config = tiny(corpus, **ENDLESS, **DILOCO, mesh__worker=2, mesh__data=1)
+    hosts, addresses = (
+        [Host(tmp_path / x, outside=MORTAL) for x in "ab"],
+        [f"127.0.0.1:{free_port()}" for _ in "ab"],
+    )
+    usual = Supervised(hosts, addresses, options(config), environment())
+    swapped = Supervised(hosts[::-1], addresses[::-1], options(config), environment())
+    with usual, swapped:
+        usual.start(0), usual.start(1)
+        train_on(usual, {0, 1})
+        usual.kill(1)
+        swapped.start(0)
+        train_on(usual, {0}), train_on(swapped, {0})
+        usual.kill(0), swapped.kill(0)
+        before = [finished_steps(host.home / "run") for host in hosts]
+        # Beside the first host, which waits, the one that took over finds the fork.
+        swapped.start(1), swapped.wait_until(lambda: "waiting for more hosts" in swapped.output(1), SECS)
+        swapped.start(0)
+        assert swapped.processes.pop(0).wait(SECS) == 2 and "has two histories" in swapped.output(0)
+        assert [finished_steps(host.home / "run") for host in hosts] == before
+        swapped.kill(1)
+        (hosts[0].home / "run").rename(tmp_path / "given up")
+        swapped.start(0), swapped.start(1)
+        train_on(swapped, {0, 1})
+        send(swapped, 0, signal.SIGINT)
+        assert swapped.codes(SECS) == [130, 130]
+    assert finished_steps(hosts[0].home / "run")[-1] > before[1][-1]
+    assert_each_batch_once(hosts[0].home / "run", stride=2)
