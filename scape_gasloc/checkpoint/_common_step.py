@@ -31,26 +31,26 @@ class Save(NamedTuple):
 
     Attributes:
       generation: one more than that of the newest checkpoint when the run last started.
-      first_host: the first of --hosts, or "" without them. A quorum rules out a second history only while it stays.
-      since: the generation with which `first_host` changed, or the run last started without --hosts.
+      lineage: (generation, first of --hosts or "") of each start that no quorum kept from forking the run. These are the
+        starts without --hosts, and those with another first one.
     """
 
     generation: int = 0
     step: int = -1
     is_final: bool = False
-    first_host: str = ""
-    since: int = 0
+    lineage: list[Any] = []  # noqa: RUF012  # as it comes from JSON, with which it is compared
 
     def successor(self, first_host: str) -> dict[str, Any]:
         """Returns the metadata for the checkpoints of a trainer that starts from this one."""
-        generation = self.generation + 1
-        since = self.since if first_host and first_host == self.first_host else generation
-        return {GENERATION: generation, LINEAGE: [first_host, since]}
+        lineage = list(self.lineage)
+        if not (first_host and lineage and lineage[-1][1] == first_host):
+            lineage.append([self.generation + 1, first_host])
+        return {GENERATION: self.generation + 1, LINEAGE: lineage}
 
     def has_forked_from(self, other: Save) -> bool:
-        """Returns whether this history left the other's quorum, and the other has trained on as well."""
-        is_apart = (self.first_host, self.since) != (other.first_host, other.since)
-        return is_apart and other.since <= self.since <= other.generation
+        """Returns whether the two have trained on apart. Of the two it is true for one that a person has started anew."""
+        mine, theirs = self.lineage, other.lineage
+        return mine > theirs and [start for start in mine if start[0] <= other.generation] != theirs
 
 
 def newest_save(folder: Place) -> Save:
@@ -59,7 +59,7 @@ def newest_save(folder: Place) -> Save:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
             meta = _read_meta(folder / str(step))
             is_final = step == meta["config"]["run.steps"]
-            return Save(int(meta.get(GENERATION, 0)), step, is_final, *meta.get(LINEAGE, ()))
+            return Save(int(meta.get(GENERATION, 0)), step, is_final, meta.get(LINEAGE, []))
     return Save()
 
 

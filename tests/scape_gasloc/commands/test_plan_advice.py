@@ -44,7 +44,7 @@ def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys
     text = f"{RUNS[seed]} --workers {nodes * per_node} --nodes {nodes} --device {card} {link}"
     assert plan.main(text.split()) == 0
     name, total, command = re.search(
-        r"Take (\S+):\n(?:  .*\n)*  time +([^,\n]*).*\n.*\n.* train (.*)", capsys.readouterr().out
+        r"Take (\S+):\n(?:  .*\n)*  time +(.*?)(?:, and .*)?\n.*\n.* train (.*)", capsys.readouterr().out
     ).groups()
     config, (made, candidates) = pretrain.parse(shlex.split(command))[0], candidates_of(text)
     (timed,) = (x for x in candidates if x.config == config)
@@ -99,10 +99,10 @@ def test_one_bit_says_whose_steps_it_borrows(bits, steps):
 
 @long
 def test_both_tables_agree_if_the_advice_needs_rematerialization(capsys):
-    flags = "--config llama500m-compressed --workers 2 --device rtx3090-20gb --data.global_batch 4 --bandwidth 100gbit"
-    assert plan.main([*flags.split(), "--model.n_layers", "20"]) == 0
+    flags = "--config llama500m-compressed --workers 2 --device rtx3090-20gb --data.global_batch 4 --bandwidth 1gbit"
+    assert plan.main([*flags.split(), "--model.n_layers", "26"]) == 0
     text = capsys.readouterr().out
-    first, last = re.findall(r"(?m)^adamw +([\d,]+)", text)
+    first, last = re.findall(r"(?m)^scape_d0.01 +[\d,]+ +([\d,]+)", text)
     assert first == last and re.search(r" train .* --model.remat", text)
 
 

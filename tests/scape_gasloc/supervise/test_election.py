@@ -60,7 +60,7 @@ def after(save, *first_hosts):
     """Returns the newest checkpoint after a start under each of these first hosts."""
     for first_host in first_hosts:
         meta = save.successor(first_host)
-        save = Save(meta["generation"], save.step + 10, False, *meta["lineage"])
+        save = Save(meta["generation"], save.step + 10, False, meta["lineage"])
     return save
 
 
