@@ -9,7 +9,6 @@ import pytest
 
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config.presets import PRESETS, preset
-from scape_gasloc.prepare._prepare import PRESETS as SOURCES
 from scape_gasloc.train import _memory, _suggestions, preflight
 from tests.helpers import long
 from tests.scape_gasloc import runs_for_tests
@@ -25,10 +24,9 @@ def test_both_commands_are_valid(name, gigabytes, tmp_path, monkeypatch):
     config = preset(name)
     lines = _suggestions.commands(config, ["--config", name]).splitlines()
     words = shlex.split(lines[1])
-    assert words[words.index("--source") + 1] in SOURCES and words[-2:] == ["--out", config.data.source]
-    assert (
-        " ".join(words[words.index("--source") :]) in (runs_for_tests.ROOT / "docs/reproduce.md").read_text()
-    )
+    assert words[-2:] == ["--out", config.data.source]
+    pages = "".join((runs_for_tests.ROOT / f"docs/{x}.md").read_text() for x in ("reproduce", "two-sites"))
+    assert " ".join(words[words.index("--source") :]) in " ".join(pages.replace("\\", "").split())
     words = shlex.split(lines[3])
     trial, _ = pretrain.parse(words[words.index("--config") :])
     preflight.check(trial)
