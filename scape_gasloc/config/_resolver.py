@@ -155,14 +155,12 @@ def _tune_preset(now: Resolution) -> Resolution:
     # A preset that has a momentum keeps its step.
     if not now.preset or preset(now.preset).outer.momentum is None:
         now = now.derive(tuning.outer_step(now.config, now.given), "the length and number of the rounds")
-    if now.preset in _FULL_SIZE and _PEAK not in now.given and not now.config.checkpoint.parameters_from:
-        now = now.derive(
-            tuning.scaled_schedule(now.config, preset(now.preset), now.given), tuning.SCALING_RULE
-        )
-    if now.preset in _UNTUNED:
-        tuned = tuning.whitened_defaults(now.config, now.given)
-        now = now.derive(tuned, "this optimizer, width, batch and length")
-    return now
+    tuned = tuning.whitened_defaults(now.config, now.given) if now.preset in _UNTUNED else {}
+    has_rate = _PEAK in tuned or _PEAK in now.given
+    if now.preset in _FULL_SIZE and not has_rate and not now.config.checkpoint.parameters_from:
+        scaled = tuning.scaled_schedule(now.config, preset(now.preset), now.given)
+        now = now.derive(scaled, tuning.SCALING_RULE)
+    return now.derive(tuned, "this optimizer, width, batch and length")
 
 
 def layer(request: Request) -> Resolution:
