@@ -83,14 +83,14 @@ def _new_folder(config: Config) -> Place:
         raise ValueError("a swarm goes on without a member by itself. Leave out --hosts.")
     if not config.run.folder:
         raise ValueError("--hosts needs a --run.folder, in which a host that returns finds its run.")
-    folder = place(config.run.folder)
+    folder, name = place(config.run.folder), config.run.name
     # The command continues the run that it finds there, with the settings stored in it.
-    if (folder / CONFIG_FILE).is_file() and (
-        stored := Config.load(folder / CONFIG_FILE).run.name
-    ) != config.run.name:
-        raise ValueError(
-            f"{folder} holds a run of {stored}, but this command is for {config.run.name}. Name another --run.folder."
-        )
+    if (folder / CONFIG_FILE).is_file():
+        stored = Config.load(folder / CONFIG_FILE).run.name
+        if stored != name:
+            raise ValueError(
+                f"{folder} holds a run of {stored}, but this command is for {name}. Name another --run.folder."
+            )
     return folder
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config.presets import PRESETS, preset
+from scape_gasloc.prepare._prepare import PRESETS as SOURCES
 from scape_gasloc.train import _memory, _suggestions, preflight
 from tests.helpers import long
 from tests.scape_gasloc import runs_for_tests
@@ -24,7 +25,8 @@ def test_both_commands_are_valid(name, gigabytes, tmp_path, monkeypatch):
     config = preset(name)
     lines = _suggestions.commands(config, ["--config", name]).splitlines()
     words = shlex.split(lines[1])
-    assert words[-2:] == ["--out", config.data.source]
+    known = {*SOURCES, *(dataset for dataset, _, _ in SOURCES.values())}
+    assert words[words.index("--source") + 1] in known and words[-2:] == ["--out", config.data.source]
     pages = "".join((runs_for_tests.ROOT / f"docs/{x}.md").read_text() for x in ("reproduce", "two-sites"))
     assert " ".join(words[words.index("--source") :]) in " ".join(pages.replace("\\", "").split())
     words = shlex.split(lines[3])
