@@ -100,13 +100,16 @@ def compensated_step(
 ) -> tuple[Array, Array, Array, Array, Array]:
     """Takes step t = 1, 2, ... of `scape`'s default rule, and returns the new (theta, m, e, mask, tau).
 
-    It differs from `scape_step`, whose arguments it takes, in three lines:
+    It differs from `scape_step`, whose arguments it takes, in these lines:
 
         g^n = g^n min(1, c sqrt(W) / |g^n|)             each worker clips, so no residual is clipped away
-        v_t = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2        s = min(tau, sqrt(tau / (1-b1))) makes the step s times as long
-        M_t = the largest |mt^n| of each window of 1 / d entries, in shard (n + t) mod W of each worker n
+        z   = |sum_n x^n| / sqrt(sum_n (x^n)^2)         how far the workers agree, where x^n = mt^n - b1 m_{t-1}
+        s   = 1 + z (min(tau, sqrt(tau / (1-b1))) - 1)  makes up for the steps that an entry has missed
+        v_t = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2        so that the step is s times as long
+        m_t = m_t / (1 + min(1, 100 / t) (1-b1) (tau - 1))   after the update, since early momentum goes stale
+        M_t = the largest tau |mt^n| of each window of 1 / d entries, in shard (n + t) mod W of each worker n
 
-    The library also quantizes the values that it sends to int8.
+    Worker n computes its gradient at `look_ahead(...)[n]`. The library also quantizes the values that it sends to int8.
 
     Args:
       tau: for each entry the steps since it was last sent, 1 at first and at most 255.
@@ -126,17 +129,50 @@ def compensated_step(
     e = jnp.where(mask[None], 0.0, semi)
     m_new = jnp.where(mask, semi.mean(0), 0.0)
     ghat = (m_new - b1 * m) / (1 - b1)
-    v = b2 * m**2 + (1 - b2) * (ghat / jnp.minimum(tau, jnp.sqrt(tau / (1 - b1)))) ** 2
+    x = semi - b1 * m[None]
+    z = jnp.nan_to_num(jnp.abs(x.sum(0)) / jnp.linalg.norm(x, axis=0))
+    z = jnp.clip(0.3 + 0.7 * jnp.round((z - 0.3) / 0.7), 0.3, 2.4)  # in two bits
+    s = 1 + z * (jnp.minimum(tau, jnp.sqrt(tau / (1 - b1))) - 1)
+    v = b2 * m**2 + (1 - b2) * (ghat / s) ** 2
     u = m_new / (1 - b1**t) / (jnp.sqrt(v / (1 - b2**t)) + eps)
     theta = theta - learning_rate * (u + weight_decay * theta)
+    m_new /= 1 + jnp.minimum(1, 100 / t) * (1 - b1) * (tau - 1)
+    scores = jnp.abs(semi) * tau[None]
     tau = jnp.where(mask, 1, jnp.minimum(tau + 1, 255))
 
     shard, window = jnp.arange(len(g)), round(1 / density)
     padding = (0, 0), (0, -theta.size % (len(g) * window))
-    scores = jnp.pad(jnp.abs(semi).reshape(len(g), -1), padding, constant_values=-1)
+    scores = jnp.pad(scores.reshape(len(g), -1), padding, constant_values=-1)
     local = scores.reshape(len(g), len(g), -1, window)[(shard - t) % len(g), shard]
     mask = jax.nn.one_hot(local.argmax(-1), window, dtype=bool).reshape(-1)[: theta.size]
     return theta, m_new, e, mask.reshape(theta.shape), tau
+
+
+def look_ahead(
+    theta: Array,
+    e: Array,
+    tau: Array,
+    t: int | Array,
+    *,
+    learning_rate: float = 1e-3,
+    b1: float = 0.9,
+    b2: float = 0.95,
+) -> Array:
+    """Returns the points (W, *shape) at which the workers compute their gradients for step t of `compensated_step`.
+
+    Each worker moves an entry by up to half of the step that it would take now, if the mean had its own residual's sign.
+
+    Example:
+      >>> import jax.numpy as jnp
+      >>> from scape_jax.plain import look_ahead
+      >>> points = look_ahead(jnp.zeros(1), jnp.array([[2.0], [-1.0]]), jnp.array([11]), 200, learning_rate=1.0)
+      >>> [round(float(x), 2) for x in points[:, 0]]
+      [-1.12, 1.12]
+    """
+    waited = tau - 1
+    step = (1 - b1) / (1 - b2) ** 0.5 * jnp.minimum(waited, jnp.sqrt(waited / (1 - b1)))
+    share = 0.5 * (1 - jnp.minimum(1, 100 / t))
+    return theta[None] - share * learning_rate * step[None] * jnp.sign(e)
 
 
 def onebit_step(

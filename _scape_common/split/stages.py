@@ -112,6 +112,14 @@ class SplitLoss(abc.ABC):
     def inputs(self, model: PyTree) -> list[Any]:
         return [*(self.program.consts() if self.program else ()), *jax.tree.leaves(model)]
 
+    def trained(self, inputs: list[Any]) -> PyTree:
+        return self._unflatten_model(inputs)[0]
+
+    def at_point(self, inputs: list[Any], point: PyTree) -> list[Any]:
+        """Replaces the trained parameters by a worker's own, for the passes. `finish` needs the replicated ones."""
+        model = point, self._unflatten_model(inputs)[1]
+        return [*inputs[: len(inputs) - self._model.num_leaves], *jax.tree.leaves(model)]
+
     @abc.abstractmethod
     def sum_counts(self, inputs: list[Any], batch: Batch, share: Any = None) -> Any:
         """Returns what the passes must know of the whole batch, such as its number of targets, and communicates that.
@@ -145,11 +153,14 @@ class SplitLoss(abc.ABC):
             reference[...] = x
         return self._results.unflatten(leaves[:count])
 
-    def __call__(self, model: PyTree, batch: Batch, share: Any = None) -> tuple[jax.Array, Any, Any]:
-        """Runs all stages, and returns the worker's loss and gradients, and the other results of all workers."""
+    def __call__(
+        self, model: PyTree, batch: Batch, share: Any = None, point: PyTree = None
+    ) -> tuple[jax.Array, Any, Any]:
+        """Runs all stages, and returns the worker's loss and gradients at `point`, and the other results of all workers."""
         inputs = self.inputs(model)
-        counts = self.sum_counts(inputs, batch, share)
-        passes = self.differentiate(inputs, counts, batch)
+        local = inputs if point is None else self.at_point(inputs, point)
+        counts = self.sum_counts(local, batch, share)
+        passes = self.differentiate(local, counts, batch)
         return passes.loss, passes.grads, self.unflatten(self.finish(inputs, counts, passes.pending)[1])
 
     def _unflatten_model(self, inputs: list[Any]) -> Any:
@@ -182,7 +193,7 @@ class SplitLoss(abc.ABC):
         mark = varying_marker(self.split.axes)
         zeros = (
             jnp.zeros((), jnp.float32),
-            jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), self._unflatten_model(inputs)[0]),
+            jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), self.trained(inputs)),
         )
         middle = count // 2 if halves else count
         total, pending = lax.scan(

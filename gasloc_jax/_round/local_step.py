@@ -10,6 +10,7 @@ import jax
 import optax
 
 from _scape_common.adapters.gradients import split_model_loss
+from _scape_common.adapters.look_ahead import look_ahead_on_worker
 from _scape_common.adapters.micro_batches import scale_by_share
 from _scape_common.adapters.partition import EMPTY_REST, Rest, apply_changes
 from _scape_common.checks import check_integer
@@ -109,20 +110,20 @@ def make_local_step(
     options: Any = {"accumulate": accumulate, "has_aux": has_aux, "local_statistics": local_statistics}
 
     def compute_gradients(
-        params: Params, rest: Rest, batch: Batch, share: Scalar
+        params: Params, point: Params, rest: Rest, batch: Batch, share: Scalar
     ) -> tuple[jax.Array, Any, Any]:
-        """Returns (loss, gradients, (auxiliary values, state changes))."""
+        """Returns (loss, gradients, (auxiliary values, state changes)) at `point`, to which the optimizer looks ahead."""
         if not has_custom_grad:
             with jax.named_scope(NO_GRADIENTS) if _island.get() else contextlib.nullcontext():
                 split = split_model_loss(loss_fn, params, rest, batch, _island.get(), **options)
-                return split((params, rest), batch, share)
+                return split((params, rest), batch, share, point)
         if jax.tree.leaves(rest):
             raise ValueError(
                 "value_and_grad does not work for a model with state or frozen parameters. Leave it out, and use "
                 "accumulate for micro-batches."
             )
         loss_of_params = functools.wraps(loss_fn)(lambda params, batch: loss_fn(rest.join(params), batch))
-        loss, grads = value_and_grad(loss_of_params)(params, batch)
+        loss, grads = value_and_grad(loss_of_params)(point, batch)
         if share is not None:
             loss, grads = scale_by_share((loss, grads), share)
         return loss, grads, ({}, [])
@@ -131,7 +132,8 @@ def make_local_step(
         rest, opt_state = EMPTY_REST, state
         if isinstance(state, InnerState):
             opt_state, rest = state.opt_state, jax.tree.map(lambda x: x[0], state.rest)
-        loss, grads, (aux, changes) = compute_gradients(params, rest, batch, share)
+        point = look_ahead_on_worker(tx, opt_state, params)
+        loss, grads, (aux, changes) = compute_gradients(params, point, rest, batch, share)
         value = loss
         if _island.get() and reads_loss(opt_state):  # its devices must all decide alike
             with jax.named_scope(NO_GRADIENTS):

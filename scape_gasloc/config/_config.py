@@ -186,8 +186,11 @@ class Config(Settings):
     def _density_warmup_steps(self) -> int:
         follows_switch = self.optimizer.name == "scape" and self.optimizer.switched_at
         if (self.optimizer._compensates or follows_switch) and not self.optimizer.density_warmup_fraction:
+            start = self.optimizer.switched_at
             # A short run reaches its density too.
-            return min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - self.optimizer.switched_at, 0) // 2)
+            default = min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - start, 0) // 2)
+            rate_warmup = round(self.schedule.warmup_fraction * self.run.steps) - start
+            return max(default, rate_warmup) if self.optimizer._compensates else default
         return round(self.optimizer.density_warmup_fraction * self.run.steps)
 
     @property

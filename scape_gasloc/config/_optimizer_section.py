@@ -57,8 +57,8 @@ class OptimizerConfig(Settings):
     payload_dtype: Literal["auto", "float32", "bfloat16"] = "auto"
     """Dtype of the exchanged values. auto is int8 for SCAPE's rule compensated, and else float32."""
     density_warmup_fraction: float = 0.0
-    """Fraction of the run in which the density falls from 1 to its final value. The rule compensated needs such a warm-up,
-    so for it 0 stands for the default of `scape_jax.scape`, or half of the run if that is shorter."""
+    """Fraction of the run in which the density falls to its final value. The rule compensated needs such a warm-up, so for
+    it 0 stands for the default of `scape_jax.scape` or half of a shorter run, and at least the learning rate's warm-up."""
     rule: Literal["compensated", "paper"] = "compensated"
     """SCAPE's update rule. compensated is ours, and takes dense AdamS's settings. paper is the published one."""
     skip_nonfinite: bool = True

@@ -144,7 +144,7 @@ PANELS = (
     Panel(
         "density of the mask",
         (("density", "density"),),
-        "Fraction of the entries sent in a step. Falls from 1 during the warm-up to a little above optimizer.density, "
+        "Fraction of the entries sent in a step. Falls during the warm-up to a little above optimizer.density, "
         "since some leaves are sent uncompressed.",
         unit="fraction of the entries",
     ),

@@ -41,6 +41,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
       final_count: steps of the density warm-up.
       loops: whether the warm-up is a loop, so that a program for `final_level` gains nothing on CPUs.
       learning_rate: as it was given; None for a bare rule.
+      pending_steps: (zeros like the parameters, state) -> the answer to a `Probe`; None if it holds no entries back.
       sharded: functions that `make_train_step` needs if the step takes a working copy of the parameters; else None.
       in_front: whether it only preprocesses local gradients, which a later optimizer exchanges.
       is_injected: whether it makes an optimizer anew in each update, as optax.inject_hyperparams does.
@@ -52,6 +53,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
     final_count: int = 0
     loops: bool = False
     learning_rate: Any = None
+    pending_steps: Callable[[Grads, OptState], Grads] | None = None
     sharded: MasterWeightFns | None = None
     in_front: bool = False
     is_injected: bool = False
@@ -128,6 +130,8 @@ def chain_with_metadata(front: optax.GradientTransformationExtraArgs, tx: Optimi
     def call(
         method: Any, grads: Grads, state: OptState, params: Params = None, **extra: Any
     ) -> tuple[Any, Any]:
+        if "probe" in extra:
+            return method(grads, state[1], params, **extra)[0], state
         # An exchange in `front` takes the local loss and non-finite flag. `tx` then gets the mean loss and no local flag,
         # so that all workers skip the same steps.
         control = {x: extra[x] for x in ("value", "nonfinite", "overlap") if front_exchanges and x in extra}

@@ -9,6 +9,7 @@ from jax import lax
 from jax.ad_checkpoint import checkpoint_name
 from jax.sharding import AbstractMesh, PartitionSpec
 
+from _scape_common.adapters.look_ahead import with_points
 from _scape_common.mesh.user_mesh import (
     constant_specs,
     find_mesh,
@@ -27,13 +28,18 @@ from scape_jax._optax.per_worker_gradient import SOURCE
 from scape_jax._optax.placement import check_replicated_over_workers
 
 
-def differentiate_on_workers(call: LossCall, arrays: Arrays) -> tuple[jax.Array, list[jax.Array], Any]:
-    """Returns the results of `call.differentiate`, with local gradients. Outside `shard_map` these have a worker axis."""
-    axes = call.loss.axes
+def differentiate_on_workers(
+    call: LossCall, arrays: Arrays, points: list[Any] | None = None
+) -> tuple[jax.Array, list[jax.Array], Any]:
+    """Returns the results of `call.differentiate`, with local gradients. Outside `shard_map` these have a worker axis.
+
+    `points` has for each trained array None, or the workers' own values (W, *shape) at which they differentiate.
+    """
+    axes, points = call.loss.axes, points or [None] * len(arrays.trained)
     if is_bound(axes):
         model = [mark_varying(x, axes) for x in arrays.trained], (arrays.overwritten, arrays.shared)
         split = _split_loss(call, model, arrays.batch, {a: lax.axis_size(a) for a in axes}, None)
-        loss, grads, results = _on_worker(split, split.inputs(model), arrays.batch)
+        loss, grads, results = _on_worker(split, split.inputs(model), _for_workers(points, 1), arrays.batch)
         # An identity, which marks them in the trace.
         return loss, [checkpoint_name(g, SOURCE) for g in grads], split.unflatten(results)
     mesh = find_mesh(axes, arrays)
@@ -44,8 +50,14 @@ def differentiate_on_workers(call: LossCall, arrays: Arrays) -> tuple[jax.Array,
     split = _split_loss(call, model, arrays.batch, {a: mesh.shape[a] for a in axes}, mesh)
     on_all = functools.partial(_on_all_workers, split, mesh)
     on_all.__name__ = SOURCE  # type: ignore[attr-defined]
-    loss, grads, results = jax.jit(on_all)(split.inputs(model), arrays.batch)
+    points = _for_workers(points, split.split.num_workers)
+    loss, grads, results = jax.jit(on_all)(split.inputs(model), points, arrays.batch)
     return loss, grads, split.unflatten(results)
+
+
+def _for_workers(points: list[Any], count: int) -> list[Any]:
+    """Drops the points from a state of another number of workers. The optimizer's update explains that mistake."""
+    return [x if x is not None and len(x) == count else None for x in points]
 
 
 def _split_loss(
@@ -75,28 +87,32 @@ def _split_loss(
 
 
 def _on_worker(
-    split: SplitLoss, inputs: list[Any], batch: list[Any]
+    split: SplitLoss, inputs: list[Any], points: list[Any], batch: list[Any]
 ) -> tuple[jax.Array, list[Any], list[Any]]:
-    counts = split.sum_counts(inputs, batch)
-    passes = split.differentiate(inputs, counts, batch)
+    local = split.at_point(inputs, with_points(split.trained(inputs), points))
+    counts = split.sum_counts(local, batch)
+    passes = split.differentiate(local, counts, batch)
     loss, results = split.finish(inputs, counts, passes.pending, passes.loss)
     return loss, passes.grads, results
 
 
-def _on_all_workers(split: SplitLoss, mesh: AbstractMesh, inputs: list[Any], batch: list[Any]) -> Any:
+def _on_all_workers(
+    split: SplitLoss, mesh: AbstractMesh, inputs: list[Any], points: list[Any], batch: list[Any]
+) -> Any:
     """Differentiates the loss under `shard_map`, giving each gradient a leading worker axis."""
     axes = split.split.axes
 
-    def on_one(inputs: list[Any], batch: list[Any]) -> Any:
-        loss, grads, results = _on_worker(split, inputs, batch)
+    def on_one(inputs: list[Any], points: list[Any], batch: list[Any]) -> Any:
+        loss, grads, results = _on_worker(split, inputs, points, batch)
         pairs = list(enumerate(zip(results, split.row_axes, strict=True)))
         replicated = {i: x for i, (x, axis) in pairs if axis is None}
         rows = {i: jnp.moveaxis(x, axis, 0) for i, (x, axis) in pairs if axis is not None}
         return (loss, replicated), ([g[None] for g in grads], rows)
 
-    in_specs = constant_specs(inputs, axes), [prepend_worker_axes(typed_spec(x), axes) for x in batch]
+    local_specs = jax.tree.map(lambda x: prepend_worker_axes(typed_spec(x), axes), (points, batch))
+    in_specs = constant_specs(inputs, axes), *local_specs
     with on_mesh(mesh):
         mapped = shard_map_workers(on_one, axes, in_specs, (PartitionSpec(), PartitionSpec(axes)))
-        (loss, replicated), (grads, rows) = mapped(inputs, batch)
+        (loss, replicated), (grads, rows) = mapped(inputs, points, batch)
     results = replicated | {i: jnp.moveaxis(x, 0, split.row_axes[i]) for i, x in rows.items()}  # type: ignore[arg-type]
     return loss, grads, [results[i] for i in range(len(results))]

@@ -97,6 +97,11 @@ class LossCall:
         positions = self._positions.trained + self._positions.overwritten
         return jax.tree.map(dict(zip(positions, gradients + overwritten, strict=True)).get, self._trained)
 
+    def select_trained(self, leaves: list[Any]) -> list[Any]:
+        """Returns those leaves of a tree like the gradients that belong to `arrays.trained`, in that order."""
+        by_position = dict(zip(jax.tree.leaves(self._trained), leaves, strict=True))
+        return [by_position[i] for i in self._positions.trained]
+
     def differentiate(self, model: tuple[list[Any], Any], batch: list[Any]) -> Any:
         """Maps ((trained, (overwritten, shared)), batch) to (loss, gradients, (aux, (overwritten, changed variables)))."""
         trained, (overwritten, shared) = model

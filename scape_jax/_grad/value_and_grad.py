@@ -12,6 +12,7 @@ from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._grad.check import check
 from scape_jax._grad.data_parallel import differentiate_on_workers
 from scape_jax._grad.loss_call import LossCall, LossSpec, unwrap_aux
+from scape_jax._grad.points import find_points
 from scape_jax._optax.per_worker_gradient import PerWorkerGradient
 
 
@@ -21,6 +22,7 @@ def value_and_grad(
     has_aux: bool = False,
     *,
     axis_name: AxisName,
+    look_ahead: Any = None,
     accumulate: int = 1,
     batch_argnums: int | str | Sequence[int | str] | None = None,
     batch_axis: Any = 0,
@@ -40,6 +42,9 @@ def value_and_grad(
         nnx.Modules, whose nnx.Params are; `nnx.DiffState(place, filter)` trains others.
       has_aux: loss_fn returns (loss, any tree).
       axis_name: mesh axis (or axes) of the workers, as the optimizer has it.
+      look_ahead: the step's nnx.Optimizer or TrainState, or the pair (tx, opt_state). With SCAPE's default rule, each worker
+        then computes the loss, its gradient and the auxiliary values where its unsent entries are about to take the
+        parameters, which lowers the final loss. The parameters stay as they are. Other optimizers ignore it.
       accumulate: micro-batches that each worker takes one after the other, with the memory of one. Sums, counts, maxima
         and a module's state are still the whole batch's. Statistics that the gradient needs are each micro-batch's, and
         those that only other results need take one more forward pass.
@@ -66,9 +71,9 @@ def value_and_grad(
       >>> import jax, jax.numpy as jnp, optax, scape_jax
       >>> tx = optax.chain(scape_jax.scape(1e-3, density=0.1, axis_name="data"))
       >>> loss_fn = lambda params, batch: jnp.mean((batch @ params["w"]) ** 2)
-      >>> grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data")
       >>> @jax.jit
       ... def step(params, state, batch):
+      ...     grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data", look_ahead=(tx, state))
       ...     loss, grads = grad_fn(params, batch)
       ...     updates, state = tx.update(grads, state, params)
       ...     return optax.apply_updates(params, updates), state, loss
@@ -92,7 +97,8 @@ def value_and_grad(
     @functools.wraps(loss_fn)
     def grad_fn(*args: Any, **kwargs: Any) -> Any:
         call = LossCall(loss, args, kwargs)
-        value, grads, (aux, (overwritten, variables)) = differentiate_on_workers(call, call.arrays)
+        points = find_points(look_ahead, call)
+        value, grads, (aux, (overwritten, variables)) = differentiate_on_workers(call, call.arrays, points)
         call.write(variables, jnp.isfinite(value))
         grads = grads if is_bound(loss.axes) else [PerWorkerGradient(x, loss.axes) for x in grads]
         return ((value, unwrap_aux(aux)) if has_aux else value), call.unflatten_gradients(grads, overwritten)

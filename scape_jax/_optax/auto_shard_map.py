@@ -12,6 +12,7 @@ import optax
 from jax.sharding import PartitionSpec
 
 from _scape_common.adapters.flatten import find_nodes, is_equinox
+from _scape_common.adapters.look_ahead import Probe
 from _scape_common.mesh.replica import axes_in
 from _scape_common.mesh.user_mesh import find_mesh, is_bound, typed_spec
 from _scape_common.typing import Grads, OptState, Params, PyTree
@@ -127,6 +128,8 @@ class ShardMapDispatcher:
 
     def call(self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
         """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
+        if "probe" in extra:
+            return self._answer(extra["probe"], updates, state), state
         step, returns_mean = extra.pop("in_step", None), _returns_mean(state)
         if (has_several := _has_several_workers(updates, self.workers)) or self.workers:
             chain_checks.check_before_exchange(
@@ -141,6 +144,13 @@ class ShardMapDispatcher:
         if method == "update" and self.learning_rate is not None:
             results = self._check_descent(results, updates, params, state, new_state)
         return results, new_state
+
+    def _answer(self, probe: Probe, zeros: Grads, state: OptState) -> Grads:
+        """Returns the lengths of the pending steps, without communicating."""
+        if self.optimizer.pending_steps is None:
+            return zeros
+        probe.is_answered = True
+        return self.optimizer.pending_steps(zeros, state)
 
     def _dispatch(self, method: str, updates: Grads, state: OptState, params: Params, extra: Any) -> Any:
         if _has_overwritten(updates):

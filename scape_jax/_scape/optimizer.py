@@ -23,6 +23,7 @@ from scape_jax._optax.auto_shard_map import auto_shard_map
 from scape_jax._scape import sharded as sharded_parameters
 from scape_jax._scape import step as published
 from scape_jax._scape.compensated import step as compensated
+from scape_jax._scape.compensated.waits import pending_steps
 from scape_jax._scape.options import ClipOrder, Codec, Rule, ScapeOptions, Score
 from scape_jax._scape.state import init
 from scape_jax._scape.types import OutputSpec
@@ -51,7 +52,9 @@ def scale_by_scape(density: float | None = None, **options: Any) -> optax.Gradie
     return _wrap_with_metadata(rule, opts, None)
 
 
-def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: optax.ScalarOrSchedule) -> Optimizer:
+def _wrap_with_metadata(
+    tx: Any, opts: ScapeOptions, learning_rate: optax.ScalarOrSchedule | None
+) -> Optimizer:
     optimizer = auto_shard_map(
         tx,
         opts.axis_name,
@@ -60,6 +63,7 @@ def _wrap_with_metadata(tx: Any, opts: ScapeOptions, learning_rate: optax.Scalar
         final_level=min(compensated.STEADY, opts.densities.last) if opts.compensates else opts.densities.last,
         loops=opts.compensates,
         final_count=opts.densities.final_count,
+        pending_steps=functools.partial(pending_steps, opts, learning_rate),
     )
     optimizer.update.exchanges_over = opts.axis_name  # on the function, which every wrapper replaces
     return optimizer
@@ -161,10 +165,12 @@ def scape(
 
       \theta \leftarrow \theta - \eta\,(m_t/(\sqrt{v_t}+\epsilon) + \lambda\theta)
 
-    where s lengthens the step of an entry that has waited. On the others only the decay acts. Step 1 exchanges everything.
+    where s lengthens the step of an entry that has waited, the more the better the workers agree on it. On the others only
+    the decay acts. Step 1 exchanges everything. `make_train_step` computes each worker's gradient where its residual is
+    about to take the parameters, and so does `value_and_grad` if you give it `look_ahead`.
 
-    An entry that is sent costs one byte each way and log2(1/density) bits for its position; `scape_jax.wire_bytes` gives the
-    exact counts. The state has 5 bytes per parameter.
+    An entry that is sent costs one byte each way, two bits for the agreement and log2(1/density) bits for its position;
+    `scape_jax.wire_bytes` gives the exact counts. The state has 5 bytes per parameter.
 
     Args:
       learning_rate: number or optax schedule of the step count; the first update uses schedule(0).
@@ -185,13 +191,14 @@ def scape(
       payload_dtype: type of the exchanged values, int8, bfloat16 or float32. The default is int8, and float32 for the
         published rule, which has no int8.
       dense: returns True for the path of each leaf to be sent densely, as scalars, vectors, norm scales and biases are.
-      density_warmup_steps: T of d_t = d^min(1, t/T). The default is 800, which the rule needs even in a short run. The
-        published rule has none by default, and rounds d_t up to a few levels.
+      density_warmup_steps: steps in which the density falls geometrically from 1/4 to d. The default is 800, and they should
+        not end before the learning rate's warm-up. The published rule has none by default, starts at 1, and rounds the
+        density up to a few levels.
       rule: "compensated" is ours, and written above. "paper" is the published Algorithm 1, which clips the mean with its
         residuals, has s = 1, and selects a top-k in rows (docs/algorithms.md). It needs 4 bytes of state per parameter.
-      score: (moment, tau) -> the scores by which each window's entry is selected, the largest first; abs(moment) by default.
-        Both have a row for each window: a worker's float32 first moment with its residual, and as uint8 the steps since an
-        entry was sent. It is not for the published rule.
+      score: (moment, tau) -> the scores by which each window's entry is selected, the largest first; tau * abs(moment) by
+        default. Both have a row for each window: a worker's float32 first moment with its residual, and as uint8 the steps
+        since an entry was sent. It is not for the published rule.
       skip_nonfinite: a non-finite gradient on any worker makes all workers skip the step, bit for bit. False takes the step:
         such entries count as zero, and the norm in the stats is NaN. With False the published rule passes on those that it
         sends, and with "kept" it checks only these, which saves a read of the gradients.

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
+from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Params
 from scape_jax._core import collectives
 from scape_jax._core.exchange import StepStats
@@ -74,6 +75,12 @@ class ShardedScapeState(NamedTuple):
     _resize, _convert = resize_scape_state, convert_scape_state  # type: ignore[misc]
 
 
+def _sparse_residuals(state: Any) -> dict[str, jax.Array]:
+    """Returns h of the sparse leaves by their names, for the look-ahead. Where it holds m_t, no step is pending."""
+    ages = dict(named_leaves(state.age))
+    return {name: h for name, h in named_leaves(state.h) if name in ages}
+
+
 class CompensatedState(NamedTuple):
     """Holds the state of the compensated rule. Its shapes do not depend on the density.
 
@@ -98,6 +105,7 @@ class CompensatedState(NamedTuple):
 
     per_worker = ("h", "next_mask")  # type: ignore[misc]
     _resize, _convert = resize_scape_state, convert_scape_state  # type: ignore[misc]
+    residuals = _sparse_residuals  # type: ignore[misc]
 
 
 class CompensatedMasterState(NamedTuple):
@@ -114,6 +122,7 @@ class CompensatedMasterState(NamedTuple):
 
     per_worker = ("h", "master")  # type: ignore[misc]
     _resize, _convert = resize_scape_state, convert_scape_state  # type: ignore[misc]
+    residuals = _sparse_residuals  # type: ignore[misc]
 
 
 SCAPE_STATES = ScaleByScapeState, ShardedScapeState, CompensatedState, CompensatedMasterState

@@ -62,6 +62,8 @@ def make_train_step(
         loss_fn an attribute `compute_dtype`, which maps a path such as "mlp/kernel" to its prediction's dtype, or to None.
       local_statistics: as for `value_and_grad`.
 
+    With SCAPE's default rule each worker looks ahead, as `value_and_grad` describes. The step returns the true parameters.
+
     Each row draws its own random numbers from the model's keys, so a run that resumes from a checkpoint draws the same ones.
     A masked mean needs no `batch_weight`. With one, a batch without targets has the loss 0, and momentum and decay still
     act. Transformations before the exchange must be elementwise and linear, and all get the mean loss as `value`.

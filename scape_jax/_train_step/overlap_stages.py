@@ -12,6 +12,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import PartitionSpec
 
+from _scape_common.adapters.look_ahead import finite_or
 from _scape_common.arrays.finite import is_computed
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis, path_name
 from _scape_common.mesh.shared_mesh import SharedMesh
@@ -43,8 +44,7 @@ class Stages:
         """Returns the next parameters as each worker predicts them, and the counts of the global batch."""
 
         def on_worker(params: Params, state: OverlapState, rest: PyTree, batch: Batch) -> Any:
-            # A non-finite prediction would spoil the next gradient, and that the next prediction.
-            usable = lambda y, x: jnp.where(state.is_pending & jnp.isfinite(y), y, x)  # noqa: E731
+            usable = lambda y, x: jnp.where(state.is_pending, finite_or(y, x), x)  # noqa: E731
             predicted = self._cast(
                 jax.tree.map(usable, self._update(params, state, Overlap(predicts=True))[0], params)
             )

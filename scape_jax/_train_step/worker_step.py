@@ -10,6 +10,7 @@ import optax
 from jax import lax
 
 from _scape_common.adapters.gradients import split_model_loss
+from _scape_common.adapters.look_ahead import look_ahead_on_worker
 from _scape_common.adapters.partition import EMPTY_REST, Changes
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.replica import Parts
@@ -144,7 +145,8 @@ def worker_step(
     """
     sharded = getattr(tx, "sharded", None)
     weights = params if sharded is None else sharded.weights(params, opt_state)
-    loss, grads, (aux, changes) = split_loss(weights, rest, batch)((weights, rest), batch)
+    point = look_ahead_on_worker(tx, _fetch_offloaded(opt_state, offloaded, ()), weights)
+    loss, grads, (aux, changes) = split_loss(weights, rest, batch)((weights, rest), batch, point=point)
     params, new_state, metrics = update(params, _fetch_offloaded(opt_state, offloaded, grads), grads, loss)
     changes = changes_if(step_was_taken(opt_state, new_state), changes, rest)
     return params, new_state, changes, join_metrics(aux, metrics)
@@ -164,13 +166,13 @@ def join_metrics(aux: dict[str, jax.Array], metrics: dict[str, jax.Array]) -> di
     return aux | metrics
 
 
-def _fetch_offloaded(opt_state: OptState, offloaded: PyTree, grads: Grads) -> Any:
-    """Moves offloaded state to the device, behind a barrier that delays this until the gradients are computed."""
+def _fetch_offloaded(opt_state: OptState, offloaded: PyTree, after: PyTree) -> Any:
+    """Moves offloaded state to the device, behind a barrier that delays this until the arrays `after` are computed."""
 
     def fetch(x: jax.Array, on_host: bool) -> jax.Array:
         if not on_host:
             return x
-        x, _ = lax.optimization_barrier((x, grads))
+        x, _ = lax.optimization_barrier((x, after))
         return jax.device_put(x, jax.memory.Space.Device)
 
     return jax.tree.map(fetch, opt_state, offloaded)

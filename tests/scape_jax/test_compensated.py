@@ -8,7 +8,7 @@ import pytest
 
 import scape_jax
 from scape_jax._scape.compensated import codec
-from scape_jax.plain import compensated_step
+from scape_jax.plain import compensated_step, look_ahead
 from tests.helpers import assert_close, long, make_mesh
 from tests.reference import scape as reference
 from tests.reference.compensated import Compensated, quantize_int8
@@ -39,6 +39,8 @@ def test_plain_form_matches_the_reference():
         ref.step(worker_gradients(batch, 4))
         np.testing.assert_array_equal(np.flatnonzero(state[3]), ref.pending["w"])
         assert_close(state[0], ref.params["w"], "params", dtype=jnp.float32)
+    points = look_ahead(state[0], state[2], state[4], 300, learning_rate=0.01, b1=0.6)
+    assert_close(points, np.stack([x["w"] for x in ref.points(0.01, 300)]), "params", dtype=jnp.float32)
     # So both parts of the step length were used.
     assert ref.clip_factor < 1 and state[-1].max() > 1 / (1 - 0.6)
 
@@ -110,12 +112,12 @@ def test_the_warm_up_sends_the_entries_that_its_closed_form_counts():
     tx = scape_jax.scape(0.01, 0.05, block_size=64, density_warmup_steps=6, axis_name="data")
     step = scape_jax.make_train_step(linear_loss, tx, make_mesh(2), telemetry=True)
     records = run(step, make_params(shapes=shapes), make_batches(2, 8, shapes=shapes))
-    of_each_window = [20, 12, 7, 4, 3, 2, 1, 1]  # 20^(1 - t/6), rounded
+    of_each_window = [20, 4, 3, 2, 2, 1, 1, 1]  # all, and then 5^(1 - t/6), rounded
     assert [round(20 * float(x["density"])) for *_, x in records] == of_each_window
     assert [20 * step.wire_bytes(t).density for t in range(1, 9)] == pytest.approx(of_each_window)
     assert [x["wire_bytes"] for *_, x in records] == [step.wire_bytes(t).total_bytes for t in range(1, 9)]
     # Beyond its first exchange, a step repeats the branch without the control scalars.
-    again, more = step.collective_bytes(0), step.wire_bytes(6).all_gather_operand
+    again, more = step.collective_bytes(0), step.wire_bytes(5).all_gather_operand
     assert more - step.wire_bytes().all_gather_operand == again["all_gather"]
 
 

@@ -1,4 +1,4 @@
-"""Encodes blocks of values as bytes, in int8 or as they are.
+"""Encodes blocks of values as bytes, in int8 or as they are, and the workers' agreement on them in two bits.
 
 int8 holds the signed square root of a value, in units of one power of two for each block. AdamS scales every entry by
 itself, so a small one needs precision too. With the root, only values below 1/30,000 of their block's largest become zero.
@@ -13,6 +13,11 @@ from jax import lax
 BLOCK = 16
 _MANTISSA_BITS = 23
 _SQUARES_PER_UNIT = 8064  # a value is below two units, and the root of twice this is just below 127
+AGREEMENT_BYTES = BLOCK // 4  # of a block, at two bits an entry
+_LEAST_AGREEMENT, _AGREEMENT_STEP = (
+    0.3,
+    0.7,
+)  # so that 1, which a single worker has, is one of the four levels
 
 
 def block_bytes(dtype: Any) -> int:
@@ -37,6 +42,22 @@ def decode(data: jax.Array, dtype: Any) -> jax.Array:
         return lax.bitcast_convert_type(data.reshape(*data.shape[:-1], BLOCK, -1), dtype).astype(jnp.float32)
     roots = lax.bitcast_convert_type(data[..., :BLOCK], jnp.int8).astype(jnp.float32)
     return roots * jnp.abs(roots) * (1 / _SQUARES_PER_UNIT) * _unit(data[..., BLOCK:])
+
+
+def encode_agreement(of_workers: jax.Array) -> jax.Array:
+    """Encodes z = |sum of the workers' values| / their norm in two bits, from (W, ..., BLOCK) to uint8 (..., BLOCK / 4)."""
+    largest = jnp.max(jnp.abs(of_workers), axis=0, keepdims=True)
+    scaled = of_workers / jnp.where(largest > 0, largest, 1.0)  # or the squares could overflow
+    z = jnp.abs(scaled.sum(0)) / jnp.sqrt(jnp.maximum(jnp.square(scaled).sum(0), 1.0))
+    levels = jnp.clip(jnp.round((z - _LEAST_AGREEMENT) / _AGREEMENT_STEP), 0, 3).astype(jnp.uint8)
+    a, b, c, d = jnp.split(levels, 4, axis=-1)
+    return a | b << 2 | c << 4 | d << 6
+
+
+def decode_agreement(data: jax.Array) -> jax.Array:
+    """Decodes uint8 (..., BLOCK / 4) to float32 (..., BLOCK)."""
+    levels = jnp.concatenate([data >> 2 * i & 3 for i in range(4)], axis=-1)
+    return _LEAST_AGREEMENT + _AGREEMENT_STEP * levels.astype(jnp.float32)
 
 
 def _unit(exponent: jax.Array) -> jax.Array:

@@ -1,7 +1,8 @@
 """Averages one value of each window over the workers, and tells all of them which entries come next.
 
 That is one quantized all-reduce. Whole blocks are dealt to their owners across all leaves, and the offsets that a worker has
-selected travel in its all-gather. The first exchange of a step also carries the dense leaves and the control scalars.
+selected travel in its all-gather, as does the agreement that it has found among the values. The first exchange of a step
+also carries the dense leaves and the control scalars.
 """
 
 import functools
@@ -40,6 +41,15 @@ class Uncompressed(NamedTuple):
         return jax.tree.map(lambda x: jnp.zeros(x.shape, jnp.float32), self)
 
 
+class Exchanged(NamedTuple):
+    """Holds the results of an exchange, which are equal on all workers."""
+
+    means: jax.Array  # float32, for the slots of all leaves
+    agreement: jax.Array  # float32, z of each slot
+    offsets: list[jax.Array]  # for each leaf, of the entries that are sent next
+    averaged: Uncompressed  # zeros, except in a step's first exchange
+
+
 def exchange(
     opts: ScapeOptions,
     windows: list[Windows],
@@ -48,8 +58,8 @@ def exchange(
     rotation: jax.Array,
     uncompressed: Uncompressed,
     is_first: jax.Array | bool,
-) -> tuple[jax.Array, list[jax.Array], Uncompressed]:
-    """Returns the mean of `values`, each leaf's next offsets, and the mean of `uncompressed` if `is_first`, else zeros.
+) -> Exchanged:
+    """Runs one exchange. It leaves out `uncompressed` unless it `is_first` in its step.
 
     Args:
       values: float32, for the slots of all leaves.
@@ -62,7 +72,8 @@ def exchange(
     packed = lax.bitcast_convert_type(pack_offsets(jnp.concatenate(selected), length), jnp.uint8)
 
     def reduce(received: jax.Array) -> tuple[Any, None]:
-        return (codec.encode(codec.decode(received, dtype).mean(0), dtype), packed), None
+        of_workers = codec.decode(received, dtype)
+        return (codec.encode(of_workers.mean(0), dtype), codec.encode_agreement(of_workers), packed), None
 
     def send(leaves: list[jax.Array], control: jax.Array) -> tuple[Any, Uncompressed]:
         result, _ = all_reduce(Payload(blocks, leaves, [], control), reduce, axis_name, Overlap())
@@ -72,14 +83,17 @@ def exchange(
         return send([], jnp.zeros(0))[0], uncompressed.zeros()
 
     send_all = functools.partial(send, *uncompressed)
-    (means, words), averaged = (
+    (means, levels, words), averaged = (
         send_all() if is_first is True else lax.cond(is_first, send_all, send_blocks_alone)
     )
     words = jnp.roll(lax.bitcast_convert_type(words, jnp.uint32), rotation, axis=0)
     by_shard = jax.vmap(lambda x: unpack_offsets(x, sum(map(len, selected)), length))(words)
     by_leaf = split(by_shard, [len(x) for x in selected], axis=1)
     offsets = [resize(x.reshape(-1), leaf.slots) for x, leaf in zip(by_leaf, windows, strict=True)]
-    return codec.decode(means, dtype).reshape(-1)[: values.size], offsets, averaged
+    means, agreement = (
+        x.reshape(-1)[: values.size] for x in (codec.decode(means, dtype), codec.decode_agreement(levels))
+    )
+    return Exchanged(means, agreement, offsets, averaged)
 
 
 def resize(x: jax.Array, size: int) -> jax.Array:
@@ -101,6 +115,7 @@ def sent_bytes(opts: ScapeOptions, params: Params, *, num_workers: int, step: in
     # These are the bytes of one message to one other worker.
     blocks = math.ceil(sum(x.slots for x in windows) / codec.BLOCK / num_workers)
     values = times * blocks * codec.block_bytes(opts.payload_dtype)
+    agreement = times * blocks * codec.AGREEMENT_BYTES
     offsets = times * 4 * num_words(sum(x.per_shard for x in windows) * offset_bits(opts.window))
     dense = 4 * math.ceil(dense_entries / num_workers) + CONTROL_BYTES + LOCAL_NORM_BYTES
     weights = 0
@@ -112,8 +127,8 @@ def sent_bytes(opts: ScapeOptions, params: Params, *, num_workers: int, step: in
         num_workers,
         dense_entries + sum(min(x.size, times * x.count) for x in windows),
         reduce_scatter_operand=num_workers * (values + dense),
-        all_gather_operand=values + dense + offsets + weights,
-        values_bytes=(num_workers - 1) * (2 * values + weights),
+        all_gather_operand=values + agreement + dense + offsets + weights,
+        values_bytes=(num_workers - 1) * (2 * values + agreement + weights),
         mask_bytes=(num_workers - 1) * offsets,
         dense_bytes=(num_workers - 1) * 2 * dense,
     )

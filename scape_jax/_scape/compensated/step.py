@@ -4,13 +4,14 @@ The rule is our change to arXiv 2607.01678, Algorithm 1. With tau the steps sinc
 
     g^n  <- g^n min(1, c sqrt(W) / |g^n|)                  clipped before it joins the residual, so none is clipped away
     mt^n  = b1 m_{t-1} + (1-b1) g^n + e^n                  the first moment, as far as this worker knows it
-    ghat  = mean_n (g^n + e^n / (1-b1))                    in int8, at one entry of each window
+    ghat  = mean_n x^n,  x^n = g^n + e^n / (1-b1)          in int8, at one entry of each window
+    z     = |sum_n x^n| / sqrt(sum_n (x^n)^2)              how far the workers agree there, in two bits
     m_t   = b1 m_{t-1} + (1-b1) ghat                       there; elsewhere mt^n becomes the residual e^n
-    v_t   = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2             s = min(tau, sqrt(tau / (1-b1))) makes the step s times as long
+    v_t   = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2             s(tau, z) makes the step s times as long
+    m_t  <- k m_t                                          after the update; k(tau, t) forgets what is stale
 
-and selects the next entries, those with the largest |mt^n|, in a shard of the windows that rotates with every exchange.
-Dense AdamS moves an entry in a straight line for about 1 / (1-b1) steps and diffuses after that, so s is the distance that
-the entry has missed.
+and selects the next entries, those with the largest tau |mt^n|, in a shard of the windows that rotates with every exchange.
+`waits.py` has s and k, and the point at which a worker computes g^n.
 
 During the density warm-up a step repeats its exchange, for entries that it has not sent yet. So one loop serves all
 densities, and XLA updates the state in place. It would copy whatever passes through a conditional. The host of a GPU waits
@@ -39,7 +40,7 @@ from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape.checksum import Checksum, compute_checksum
-from scape_jax._scape.compensated import masters
+from scape_jax._scape.compensated import masters, waits
 from scape_jax._scape.compensated.exchange import Uncompressed, exchange, resize
 from scape_jax._scape.compensated.windows import Windows, count_exchanges, pack_offsets, unpack_offsets
 from scape_jax._scape.options import ScapeOptions
@@ -122,15 +123,15 @@ class _Step:
         values = self.clip_factor * g + jnp.where(tau == 1, 0.0, h) / (1 - opts.b1)
         is_due = tau != _SENT  # not so for padding, and once a short window has run out of entries
         is_first = self.is_steady or now.done == 0
-        ghat, offsets, averaged = exchange(
+        ghat, agreement, offsets, averaged = exchange(
             opts, self.windows, jnp.where(is_due, values, 0.0), selected, rotation, self.local, is_first
         )
         averaged = jax.tree.map(functools.partial(jnp.where, is_first), averaged, now.averaged)
         _, ok, _ = self.decide(averaged)
 
-        tau = jnp.maximum(tau, 1).astype(jnp.float32)
-        step_length = jnp.minimum(tau, jnp.sqrt(tau / (1 - opts.b1)))
-        m, u = _adams(opts, self.state.count, ghat, m_prev, step_length)
+        tau = jnp.maximum(tau, 1)
+        m, u = _adams(opts, self.state.count, ghat, m_prev, waits.step_length(opts, tau, agreement))
+        m *= waits.kept_momentum(opts, tau, self.state.count)
         results = materialize_on_cpu((jnp.where(ok & is_due, at, _NOWHERE), m, u))
         positions, ms, us = (split(x, [w.slots for w in self.windows]) for x in results)
         leaves = [write(*pair, *x) for pair, *x in zip(pairs, positions, ms, us, offsets, strict=True)]
@@ -145,7 +146,7 @@ class _Step:
         """Returns the next offsets in one shard. If the step `goes_on`, they avoid the entries that it has sent."""
         h, g, tau = (windows.take_shard(x, shard) for x in (leaf.h, leaf.g, leaf.tau))
         moment = self._local_moment(h, clip_factor * g, tau)
-        scores = jnp.abs(moment) if self.opts.score is None else self.opts.score(moment, jnp.maximum(tau, 1))
+        scores = (self.opts.score or waits.default_score)(moment, jnp.maximum(tau, 1))
         first = shard * windows.per_shard
         pending = lax.dynamic_slice_in_dim(
             jnp.pad(leaf.offsets, (0, self.num_workers)), first, len(h), allow_negative_indices=False
@@ -324,7 +325,7 @@ def _step_sparse_leaves(
 
 
 def _adams(
-    opts: ScapeOptions, count: jax.Array, ghat: jax.Array, m_prev: jax.Array, step_length: Scalar
+    opts: ScapeOptions, count: jax.Array, ghat: jax.Array, m_prev: jax.Array, length: Scalar
 ) -> tuple[jax.Array, jax.Array]:
     """Returns (m_t, u_t) for the step after `count` others."""
-    return opts.adams(ghat, m_prev, (count + 1).astype(jnp.float32), g_in_v=ghat / step_length)
+    return opts.adams(ghat, m_prev, (count + 1).astype(jnp.float32), g_in_v=ghat / length)

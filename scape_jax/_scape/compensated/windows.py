@@ -17,14 +17,16 @@ from pallas_kernels.bits import pack, unpack
 from scape_jax._scape.compensated.codec import BLOCK
 
 _MAGNITUDE = 0x7FFFFFFF  # the bits of a float32 but its sign
+_FIRST_WAIT = 4  # the warm-up starts at this mean wait, since shorter ones cost many bytes and gain nothing
 
 
 def warmup_ends(length: int, warmup_steps: int) -> np.ndarray:
     """Returns, for k = 2 to `length`, for how many steps at least k entries of each window are sent.
 
-    That number falls geometrically from all in the first step to one, and is rounded to the nearest.
+    The first step sends all. Then that number falls geometrically from a quarter of them to one, rounded to the nearest.
     """
-    fraction = 1 - np.log(np.arange(2, length + 1) - 0.5) / np.log(length)
+    first = max(length / _FIRST_WAIT, 1.5)  # fewer would round to one, as 1.5 does after the first step
+    fraction = 1 - np.log(np.arange(2, length + 1) - 0.5) / np.log(first)
     return np.maximum(1, np.ceil(warmup_steps * fraction)).astype(np.int32)
 
 

@@ -1,0 +1,67 @@
+"""Finds the point at which each worker computes its gradient, if its optimizer holds entries back as SCAPE does.
+
+An entry may wait a hundred steps before it is sent, while a worker would keep pushing it as if it would never move.
+The optimizer says how far the entry is about to move, and the worker's residual says which way. Nothing is sent or stored.
+"""
+
+import dataclasses
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from _scape_common.adapters.flatten import find_nodes
+from _scape_common.arrays.trees import named_leaves
+from _scape_common.typing import OptState, Params
+
+
+@jax.tree_util.register_static
+@dataclasses.dataclass(eq=False)
+class Probe:
+    """Reaches optimizers as the extra argument `probe` of `update`, and asks for the lengths of their pending steps.
+
+    They return these in place of updates, so that schedules and factors later in a chain apply to them too.
+    """
+
+    is_answered: bool = False
+
+
+def find_residuals(opt_state: OptState) -> dict[str, jax.Array]:
+    """Returns the residuals (W, *shape) by their parameters' names. State types take part by a method `residuals`."""
+    states = find_nodes(opt_state, lambda x: callable(getattr(type(x), "residuals", None)))
+    return {name: x for state in states for name, x in state.residuals().items()}
+
+
+def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> list[Any]:
+    """Returns the workers' points (W, *shape) for each leaf of `params`, or None if all of them use the leaf itself."""
+    residuals, probe = find_residuals(opt_state), Probe()
+    leaves = named_leaves(params)
+    if residuals:
+        update = optax.with_extra_args_support(tx).update
+        steps, _ = update(optax.tree.zeros_like(params), opt_state, params, value=jnp.zeros(()), probe=probe)
+    if not probe.is_answered:
+        return [None] * len(leaves)
+
+    def point(name: str, x: jax.Array, step: jax.Array) -> jax.Array | None:
+        if name not in residuals or residuals[name].shape[1:] != x.shape:
+            return None
+        return finite_or((x[None] + step[None] * jnp.sign(residuals[name])).astype(x.dtype), x[None])
+
+    return [point(*leaf, step) for leaf, step in zip(leaves, jax.tree.leaves(steps), strict=True)]
+
+
+def look_ahead_on_worker(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> Params:
+    """Returns one worker's point as a tree like `params`, given its shard of the state."""
+    leaves, treedef = jax.tree.flatten(params)
+    return treedef.unflatten(with_points(leaves, look_ahead(tx, opt_state, params)))
+
+
+def with_points(leaves: list[jax.Array], points: list[Any]) -> list[jax.Array]:
+    """Replaces each leaf for which this worker has a point (1, *shape)."""
+    return [x if point is None else point[0] for x, point in zip(leaves, points, strict=True)]
+
+
+def finite_or(predicted: jax.Array, params: jax.Array) -> jax.Array:
+    """Falls back on the parameters, since a non-finite prediction would spoil the gradient, and that the next prediction."""
+    return jnp.where(jnp.isfinite(predicted), predicted, params)
