@@ -88,7 +88,8 @@ def loss_fn(model: Transformer, tokens: jax.Array) -> jax.Array:
 @nnx.jit
 def train_step(model: Transformer, optimizer: nnx.Optimizer, tokens: jax.Array) -> jax.Array:
     # nnx.value_and_grad would all-reduce the dense gradients before SCAPE sees them.
-    loss, grads = scape_jax.value_and_grad(loss_fn, axis_name="data")(model, tokens)
+    grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data", look_ahead=optimizer)
+    loss, grads = grad_fn(model, tokens)
     optimizer.update(model, grads)
     return loss
 

@@ -28,12 +28,12 @@ def loss_fn(params, x):
     return jnp.mean(x**2)
 
 
-def peak_bytes(mesh, tx, grad_fn, **extra):
+def peak_bytes(mesh, tx, make_grad_fn, **extra):
     def like(shape, spec=PartitionSpec(), dtype=jnp.float32):
         return jax.ShapeDtypeStruct(shape, dtype, sharding=NamedSharding(mesh, spec))
 
     def step(params, state, x):
-        loss, grads = grad_fn(params, x)
+        loss, grads = make_grad_fn((tx, state))(params, x)
         updates, state = tx.update(grads, state, params, **extra)
         return optax.apply_updates(params, updates), state, loss
 
@@ -51,10 +51,14 @@ def peak_bytes(mesh, tx, grad_fn, **extra):
 def main():
     mesh = Mesh(np.array(deviceless.devices(WORKERS)), ("data",))
     adamw = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
-    baseline = peak_bytes(mesh, adamw, jax.value_and_grad(loss_fn))
+    baseline = peak_bytes(mesh, adamw, lambda _: jax.value_and_grad(loss_fn))
     for density in (0.1, 1 / 128):
         tx = scape_jax.scape(1e-3, density, weight_decay=0.1, axis_name="data")
-        step = mesh, optax.chain(tx), scape_jax.value_and_grad(loss_fn, axis_name="data")
+        step = (
+            mesh,
+            optax.chain(tx),
+            lambda x: scape_jax.value_and_grad(loss_fn, axis_name="data", look_ahead=x),
+        )
         peaks = [peak_bytes(*step, level=level) / baseline for level in (None, tx.final_level)]
         text = update_program(mesh, tx).as_text()
         local = [op for op in entry_operations(text) if not op.name.startswith(("all-", "async-"))]

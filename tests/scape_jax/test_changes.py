@@ -124,6 +124,10 @@ def test_no_gradient_is_lost_or_sent_twice_when_the_density_changes(name, densit
     unsent = np.where(was_sent, 0.0, old.h["kernel"].mean(0)) + make_batches(2, 1, shapes=SHAPES)[0][
         "kernel"
     ].mean(0)
+    if (
+        name == "scape"
+    ):  # whose moment is so far the mean of the gradients that have waited, and not their sum
+        unsent /= np.where(is_sent, old.age["kernel"] + 1, 1)
     np.testing.assert_allclose(new.h["kernel"].mean(0), unsent, atol=1e-5)
     assert is_sent.mean() == pytest.approx(density, abs=0.004)
 

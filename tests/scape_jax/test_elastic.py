@@ -107,11 +107,18 @@ def test_the_next_step_is_the_one_that_the_old_workers_would_have_taken(before, 
     assert_bit_equal(jax.device_get(scape_jax.resize_workers(state, before, block_size=BLOCK)), state)
     new = jax.device_get(scape_jax.resize_workers(state, after, block_size=BLOCK))
     assert_bit_equal(make_step(tx, after).weights(params, new), make_step(tx, before).weights(params, state))
-    wanted, found = (
-        make_step(tx, n).weights(*go_on(tx, n, params, x, steps=1)[1:])
-        for n, x in ((before, state), (after, new))
-    )
-    assert_close(found, wanted, "params")
+    start = make_step(tx, before).weights(params, state)
+
+    def next_step(num_workers, state):
+        _, moved, state = go_on(tx, num_workers, params, state, steps=1)
+        weights = make_step(tx, num_workers).weights(moved, state)
+        if options.get("rule") != "compensated":
+            return weights
+        # Only the length of the step may differ, since it follows from the workers' agreement.
+        directions = jax.tree.map(lambda x, y: np.sign(np.asarray(x) - np.asarray(y)), weights, start)
+        return directions, jax.tree.map(lambda h: np.mean(np.asarray(h), 0), state.h)
+
+    assert_close(next_step(after, new), next_step(before, state), "params")
 
 
 @long

@@ -167,7 +167,7 @@ def test_a_step_without_the_argument_uses_the_true_parameters():
 
 
 def with_waiting_entries(state):
-    """Returns SCAPE's state for step 200, as if all entries had waited for ten steps, with opposite residuals on the two workers."""
+    """Returns SCAPE's state for step 200, with entries that have waited for ten steps, and opposite residuals."""
     signs = np.float32([1, -1]).reshape(2, 1, 1)
     return state._replace(
         count=state.count + 199,

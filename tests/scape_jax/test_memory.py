@@ -109,8 +109,8 @@ def test_a_step_that_may_be_skipped_copies_no_state(make: Any) -> None:
 
 
 def test_the_exchanges_of_scape_copy_no_state() -> None:
-    """A copy of the moments in their loop would add 4 bytes a parameter to the gradients and the ages."""
+    """A copy of the moments in their loop would add 4 bytes a parameter to the gradients, the ages and the look-ahead."""
     step, leaf = make_step(scape_jax.scape(1e-3, axis_name="data"), 4), np.zeros((512, 512), np.float32)
     params, batch = [leaf] * 4, [np.stack([leaf] * 4)] * 4
     lowered = step.lower(step.abstract_params(params), step.abstract_state(params), batch)
-    assert lowered.compile().memory_analysis().temp_size_in_bytes < 10 * P
+    assert lowered.compile().memory_analysis().temp_size_in_bytes < 14 * P

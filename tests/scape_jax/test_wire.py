@@ -275,7 +275,8 @@ def test_the_default_rule_by_hand() -> None:
     """The same leaf has 8192 windows. Each of 4 owners gets 128 blocks of 17 bytes, and selects 2048 offsets of 5 bits."""
     params = {"w": jax.ShapeDtypeStruct((64, 4096), jnp.float32)}
     late, first = (scape_jax.wire_bytes(params, num_workers=4, density=1 / 32, step=t) for t in (None, 1))
-    assert (late.values_bytes, late.mask_bytes, late.dense_bytes) == (6 * 128 * 17, 3 * 2048 * 5 // 8, 6 * 16)
+    values = 6 * 128 * 17 + 3 * 128 * 4  # with the agreements, which only the all-gather has
+    assert (late.values_bytes, late.mask_bytes, late.dense_bytes) == (values, 3 * 2048 * 5 // 8, 6 * 16)
     assert (first.values_bytes, first.dense_bytes, first.density) == (32 * late.values_bytes, 6 * 16, 1)
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from scripts.bench._lib.study import Study
+from scripts.bench._lib.study import Missing, Study
 from scripts.bench._lib.tables import Row, byte_share
 from scripts.bench._race import plan
 from scripts.bench._race.contestants import ADAMS, CONTESTANTS, PEERS, STEADY, UNTUNED
@@ -56,6 +56,15 @@ def _secs(study: Study[Run], timed: Study[Run], mbit: float, run: Run, steps: fl
     return steps * step_secs + 8e-6 * extra_bytes / mbit
 
 
+def _has_run(study: Study[Run], run: Run) -> bool:
+    """Returns whether a run is there or can be trained, so that a changed rule leaves the other rows standing."""
+    try:
+        study.result(run)
+    except Missing:
+        return False
+    return True
+
+
 def table(study: Study[Run], timed: Study[Run], mbit: float) -> Iterator[Row]:
     """Yields each variant's runs, and its steps and seconds to the loss of tuned dense AdamS.
 
@@ -63,6 +72,7 @@ def table(study: Study[Run], timed: Study[Run], mbit: float) -> Iterator[Row]:
     """
     dense = study.tune(_DENSE, {"rate": _RATES})
     lengths = _LENGTHS | {replace(dense, contestant=UNTUNED, optimizer="scape"): (dense.steps,)}
+    lengths = {run: steps for run, steps in lengths.items() if _has_run(study, plan.of_length(run, steps[0]))}
     field = [[plan.of_length(run, x) for x in steps] for run, steps in lengths.items()]
     steps = steps_to(study.loss(dense), [{x.steps: study.loss(x) for x in runs} for runs in field])
     secs = [_secs(study, timed, mbit, runs[0], x) for runs, x in zip(field, steps, strict=True)]

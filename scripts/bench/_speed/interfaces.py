@@ -44,8 +44,10 @@ def optimizer_of(method: str) -> Any:
     return OPTIMIZERS.get(method, _adamw)()
 
 
-def _grad_fn(method: str, loss_fn: Callable[..., Any], dense: Callable[..., Any]) -> Any:
-    return scape_jax.value_and_grad(loss_fn, axis_name="data") if method in OPTIMIZERS else dense(loss_fn)
+def _grad_fn(method: str, loss_fn: Callable[..., Any], dense: Callable[..., Any], optimizer: Any) -> Any:
+    if method not in OPTIMIZERS:
+        return dense(loss_fn)
+    return scape_jax.value_and_grad(loss_fn, axis_name="data", look_ahead=optimizer)
 
 
 def _tokens(size: Size, *leading: int) -> np.ndarray:
@@ -80,11 +82,11 @@ def _replicate(tree: Any) -> Any:
 
 def linen_step(method: str, size: Size) -> Any:
     """Returns the jitted (params, opt_state, tokens) -> (params, opt_state, loss)."""
-    tx, grad_fn = optimizer_of(method), _grad_fn(method, LinenLlama(size).loss, jax.value_and_grad)
+    tx, loss_fn = optimizer_of(method), LinenLlama(size).loss
 
     @functools.partial(jax.jit, donate_argnums=(0, 1))
     def step(params: Any, opt_state: Any, tokens: jax.Array) -> Any:
-        loss, grads = grad_fn(params, tokens)
+        loss, grads = _grad_fn(method, loss_fn, jax.value_and_grad, (tx, opt_state))(params, tokens)
         updates, opt_state = tx.update(grads, opt_state, params)
         return optax.apply_updates(params, updates), opt_state, loss
 
@@ -101,14 +103,14 @@ def _linen(method: str, size: Size) -> Step:
 
 
 def _nnx(method: str, size: Size) -> Step:
-    model, grad_fn = NnxLlama(size), _grad_fn(method, llama.loss, nnx.value_and_grad)
+    model = NnxLlama(size)
     nnx.update(model, _replicate(nnx.state(model)))
     optimizer = nnx.Optimizer(model, optimizer_of(method), wrt=nnx.Param)
     nnx.update(optimizer, _replicate(nnx.state(optimizer)))
 
     @nnx.jit(donate_argnums=(0, 1))
     def train_step(model: NnxLlama, optimizer: nnx.Optimizer, tokens: jax.Array) -> jax.Array:
-        loss, grads = grad_fn(model, tokens)
+        loss, grads = _grad_fn(method, llama.loss, nnx.value_and_grad, optimizer)(model, tokens)
         optimizer.update(model, grads)
         return loss
 

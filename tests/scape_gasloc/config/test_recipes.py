@@ -120,10 +120,19 @@ def test_every_configuration_takes_the_compensated_rule_with_a_short_warm_up(nam
         "scape",
         1 if name.startswith("gasloc") else 0.1,
     )
-    assert config._density_warmup_steps == min(COMPENSATED_WARMUP_STEPS, config.run.steps // 2)
+    short = min(COMPENSATED_WARMUP_STEPS, config.run.steps // 2)
+    assert config._density_warmup_steps == max(
+        short, round(config.schedule.warmup_fraction * config.run.steps)
+    )
 
 
 @pytest.mark.parametrize("workers", [8, 32, 128])
 def test_a_late_step_of_llama500m_sends_under_a_250th_of_the_dense_bytes(workers):
     params = models.abstract_params(preset("llama500m").model.build())
     assert scape_jax.wire_bytes(params, num_workers=workers, density=1 / 128).ratio > 250
+
+
+@pytest.mark.parametrize(("fraction", "steps"), [(0.02, 800), (0.3, 3000), (0.9, 9000)])
+def test_the_default_density_warm_up_does_not_end_before_that_of_the_learning_rate(fraction, steps):
+    changes = {"optimizer.name": "scape", "run.steps": 10_000, "schedule.warmup_fraction": fraction}
+    assert settings.update(settings.Config(), changes)._density_warmup_steps == steps
