@@ -67,7 +67,6 @@ demo: $(VENV)/.installed-test
 	@echo
 	@echo "With three seeds on Python 3.11, the validation loss minus the dense run's was:"
 	@echo "  compress  -0.011 to +0.023"
-	@echo "  scape     -0.031 to +0.018"
 	@echo "  gasloc    +0.032 to +0.090"
 	@echo "The workers share this machine. The plot's time axis simulates slow links."
 	@echo

@@ -28,9 +28,9 @@ class Probe:
 
 
 def find_residuals(opt_state: OptState) -> dict[str, jax.Array]:
-    """Returns the residuals (W, *shape) by their parameters' names. State types take part by a method `residuals`."""
-    states = find_nodes(opt_state, lambda x: callable(getattr(type(x), "residuals", None)))
-    return {name: x for state in states for name, x in state.residuals().items()}
+    """Returns the residuals (W, *shape) by their parameters' names. State types take part by a method `_residuals`."""
+    states = find_nodes(opt_state, lambda x: hasattr(type(x), "_residuals"))
+    return {name: x for state in states for name, x in state._residuals().items()}
 
 
 def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> list[Any]:

@@ -105,7 +105,7 @@ class CompensatedState(NamedTuple):
 
     per_worker = ("h", "next_mask")  # type: ignore[misc]
     _resize, _convert = resize_scape_state, convert_scape_state  # type: ignore[misc]
-    residuals = _sparse_residuals  # type: ignore[misc]
+    _residuals = _sparse_residuals  # type: ignore[misc]
 
 
 class CompensatedMasterState(NamedTuple):
@@ -122,7 +122,7 @@ class CompensatedMasterState(NamedTuple):
 
     per_worker = ("h", "master")  # type: ignore[misc]
     _resize, _convert = resize_scape_state, convert_scape_state  # type: ignore[misc]
-    residuals = _sparse_residuals  # type: ignore[misc]
+    _residuals = _sparse_residuals  # type: ignore[misc]
 
 
 SCAPE_STATES = ScaleByScapeState, ShardedScapeState, CompensatedState, CompensatedMasterState

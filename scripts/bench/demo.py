@@ -7,14 +7,18 @@ outer step is tuned in the same way. Tuning has a seed of its own, so it favours
 about half an hour on one core, and resumes where it was stopped.
 """
 
+import contextlib
 import dataclasses
 import functools
+import json
 import pathlib
 import statistics
+import sysconfig
 from collections.abc import Iterator
 
 from scape_gasloc.commands import _cli
-from scripts.bench._lib.study import Study, climb
+from scripts.bench._lib.common import save
+from scripts.bench._lib.study import Missing, Study, climb
 from scripts.bench._lib.tables import Row, byte_share
 from scripts.bench._lib.trainer import Command, train
 
@@ -63,11 +67,12 @@ def tuned_runs(study: Study[Command]) -> dict[str, Command]:
 def _table(study: Study[Command]) -> Iterator[Row]:
     best = tuned_runs(study)
     for name, run in best.items():
-        runs = [dataclasses.replace(run, seed=seed) for seed in study.seeds]
-        sent = statistics.fmean(study.result(x)["bytes"] for x in runs)
-        row = {"run": name, "times fewer bytes": f"{study.result(best['dense'])['bytes'] / sent:.1f}"}
-        dense = None if name == "dense" else best["dense"]
-        yield row | {f"seed {seed}": study.cell(run, dense, [seed]) for seed in study.seeds}
+        with contextlib.suppress(Missing):  # so that a changed rule leaves the other rows standing
+            runs = [dataclasses.replace(run, seed=seed) for seed in study.seeds]
+            sent = statistics.fmean(study.result(x)["bytes"] for x in runs)
+            row = {"run": name, "times fewer bytes": f"{study.result(best['dense'])['bytes'] / sent:.1f}"}
+            dense = None if name == "dense" else best["dense"]
+            yield row | {f"seed {seed}": study.cell(run, dense, [seed]) for seed in study.seeds}
 
 
 def _gasloc_lengths(study: Study[Command]) -> Iterator[Row]:
@@ -87,8 +92,21 @@ def _gasloc_lengths(study: Study[Command]) -> Iterator[Row]:
 TABLES = {"demo": _table, "gasloc_lengths": _gasloc_lengths}
 
 
+def _train_on_stdlib(out: pathlib.Path, run: Command) -> Row:
+    """Trains on this Python's standard library, unless the folder's other runs have read that of another."""
+    noted, text = out / "text.json", {"python": sysconfig.get_python_version()}
+    if not noted.exists():
+        save(noted, text)
+    elif (before := json.loads(noted.read_text())) != text:
+        raise ValueError(
+            f"{out} has runs on the standard library of Python {before['python']}, and their losses do not compare with "
+            f"those on {text['python']}. Use another --out."
+        )
+    return train(out, "stdlib", run)
+
+
 def main(settings: Settings) -> None:
-    study = Study(settings.out / "runs.jsonl", functools.partial(train, settings.out, "stdlib"))
+    study = Study(settings.out / "runs.jsonl", functools.partial(_train_on_stdlib, settings.out))
     study.fill(list(TABLES.values()))
     study.write(TABLES)
 

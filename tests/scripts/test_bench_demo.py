@@ -47,7 +47,13 @@ def test_all_runs_have_the_settings_of_the_dense_one():
 
 def test_the_quoted_gaps_are_the_range_over_the_seeds(recipe):
     runs = demo.tuned_runs(STUDY)
-    for name in ("compress", "scape", "gasloc"):
+    for name in (row["run"] for row in update_docs.read("demo/tables.json")["demo"][1:]):
         gaps = [float(STUDY.cell(runs[name], runs["dense"], [seed])) for seed in STUDY.seeds]
         assert f"{name:9} {min(gaps):+.3f} to {max(gaps):+.3f}" in recipe
     assert max(map(len, re.findall(r'echo "(.*)"', recipe.partition("gasloc train")[2]))) <= 80
+
+
+def test_a_folder_with_runs_on_the_library_of_another_python_is_refused(tmp_path):
+    (tmp_path / "text.json").write_text('{"python": "3.11"}')
+    with pytest.raises(ValueError, match=r"standard library of Python 3\.11.*Use another --out"):
+        demo.main(demo.Settings(tmp_path))

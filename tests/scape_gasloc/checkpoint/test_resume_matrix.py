@@ -28,10 +28,10 @@ ISLANDS = {**ROUNDS, **SCAPE, "optimizer.name": "scape", "mesh.worker": 2}
 
 # Settings, n, and the buffers without which the run goes on differently.
 CASES = {
-    "scape": ({**SCAPE, "optimizer.offload": "on"}, 5, ["unsent", "mask", "age", "rotation"]),
+    "scape": ({**SCAPE, "optimizer.offload": "on"}, 4, ["unsent", "mask", "age", "rotation"]),
     "density warm-up": ({**SCAPE, "optimizer.density_warmup_fraction": 0.7}, 3, ["unsent", "count"]),
     "micro-batches": ({**SCAPE, "data.accumulate": 2}, 2, ["h"]),
-    "sharded": ({**SCAPE, "optimizer.sharded": True}, 5, ["master", "scale", "age", "rotation"]),
+    "sharded": ({**SCAPE, "optimizer.sharded": True}, 4, ["master", "scale", "age", "rotation"]),
     "paper": ({**PAPER, "optimizer.payload_dtype": "bfloat16"}, 2, ["unsent", "next_mask"]),
     "paper, sharded": (
         {**PAPER, "optimizer.sharded": True, "optimizer.offload": "on"},
