@@ -43,7 +43,7 @@ def make_train_step(
       axis_name: the workers' axis (or axes).
       accumulate: micro-batches per step and worker; their gradients are averaged before the exchange and clipped once.
       telemetry: add statistics of masks and residuals to each step's metrics, which sends a few more scalars.
-      offload: keep the per-worker buffers (residual, moment and any shard of the master weights) in pinned host memory until
+      offload: keep the per-worker buffers (residual, moment and any shard of the master weights) in pinned host memory while
         the gradients are computed. "auto" does so if the devices have such memory, and otherwise logs a warning.
       param_specs: PartitionSpecs of the parameters over the other axes of the mesh, if a worker spans several devices: a
         tree like the parameters, or one for all. XLA partitions the model by them and by the batch's sharding, and the

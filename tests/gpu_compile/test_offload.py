@@ -21,17 +21,17 @@ def test_buffers_are_copied_beside_the_computation(report):
         [i for i, op in enumerate(operations) if op == kind] for kind in ("copy-start", "copy-done")
     )
     assert report["host_parameters"] == BUFFERS
-    assert len(starts) == len(ends) == 2 * BUFFERS, "each comes once and leaves once"
+    assert len(starts) == len(ends) == 3 * BUFFERS, "each comes for the look-ahead and the update, and leaves once"
     work = ("fusion", "custom-call")
     on_the_way = [i for i, op in enumerate(operations) if op in work and _open(operations[:i]) > 0]
     assert len(on_the_way) > len([op for op in operations if op in work]) / 2
 
 
-def test_buffers_come_when_the_gradients_are_there(report):
-    """XLA would fetch them first of all, and have them beside the activations."""
+def test_buffers_come_again_when_the_gradients_are_there(report):
+    """XLA would keep them from the look-ahead on, and have them beside the activations."""
     names = report["operations"]
     assert names.count("custom-call") >= 2 * compile_offload.LAYERS, "the matrix products"
-    first = names.index("copy-start")
+    first = [i for i, op in enumerate(names) if op == "copy-start"][BUFFERS]
     assert names[:first].count("custom-call") >= 2 * compile_offload.LAYERS
 
 

@@ -160,6 +160,8 @@ def test_a_run_of_a_later_release_continues(commit, name, tmp_path):
     changed_rule = 0.02 if commit == "ea194f9" and name.startswith("compress") else None
     if name == "decayed-sharded":  # its bfloat16 copy is rounded once more when the decay moves into it
         changed_rule = 1e-3
+    if name in ("windows", "windows-sharded"):  # they go on under today's compensated rule
+        changed_rule = 0.03
     if name in OF_REPLACED_RULES:
         changed_rule = 0.1
         assert "SCAPE goes on with" in ended.stdout + ended.stderr
