@@ -21,7 +21,9 @@ def test_buffers_are_copied_beside_the_computation(report):
         [i for i, op in enumerate(operations) if op == kind] for kind in ("copy-start", "copy-done")
     )
     assert report["host_parameters"] == BUFFERS
-    assert len(starts) == len(ends) == 3 * BUFFERS, "each comes for the look-ahead and the update, and leaves once"
+    assert len(starts) == len(ends) == 3 * BUFFERS, (
+        "each comes for the look-ahead and the update, and leaves once"
+    )
     work = ("fusion", "custom-call")
     on_the_way = [i for i, op in enumerate(operations) if op in work and _open(operations[:i]) > 0]
     assert len(on_the_way) > len([op for op in operations if op in work]) / 2
