@@ -35,12 +35,12 @@ def find_residuals(opt_state: OptState) -> dict[str, jax.Array]:
 
 def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> list[Any]:
     """Returns the workers' points (W, *shape) for each leaf of `params`, or None if all of them use the leaf itself."""
-    residuals, probe = find_residuals(opt_state), Probe()
-    leaves = named_leaves(params)
-    if residuals:
-        update = optax.with_extra_args_support(tx).update
-        steps, _ = update(optax.tree.zeros_like(params), opt_state, params, value=jnp.zeros(()), probe=probe)
-    if not probe.is_answered:
+    residuals, leaves = find_residuals(opt_state), named_leaves(params)
+    if not residuals:
+        return [None] * len(leaves)
+    update, probe = optax.with_extra_args_support(tx).update, Probe()
+    steps, _ = update(optax.tree.zeros_like(params), opt_state, params, value=jnp.zeros(()), probe=probe)
+    if not probe.is_answered:  # a wrapper has dropped the extra arguments
         return [None] * len(leaves)
 
     def point(name: str, x: jax.Array, step: jax.Array) -> jax.Array | None:

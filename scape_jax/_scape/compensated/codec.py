@@ -14,10 +14,8 @@ BLOCK = 16
 _MANTISSA_BITS = 23
 _SQUARES_PER_UNIT = 8064  # a value is below two units, and the root of twice this is just below 127
 AGREEMENT_BYTES = BLOCK // 4  # of a block, at two bits an entry
-_LEAST_AGREEMENT, _AGREEMENT_STEP = (
-    0.3,
-    0.7,
-)  # so that 1, which a single worker has, is one of the four levels
+# The four levels include 1, which is the agreement of a single worker.
+_LEAST_AGREEMENT, _AGREEMENT_STEP = 0.3, 0.7
 
 
 def block_bytes(dtype: Any) -> int:
