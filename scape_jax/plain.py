@@ -104,9 +104,10 @@ def compensated_step(
 
         g^n = g^n min(1, c sqrt(W) / |g^n|)             each worker clips, so no residual is clipped away
         z   = |sum_n x^n| / sqrt(sum_n (x^n)^2)         how far the workers agree, where x^n = mt^n - b1 m_{t-1}
-        s   = 1 + z (min(tau, sqrt(tau / (1-b1))) - 1)  makes up for the steps that an entry has missed
+        phi = min(1, 100 / t)                           how early in the run it is
+        s   = 1 + (1 - phi/2) z (D - 1)                 makes up for the distance D = min(tau, sqrt(tau / (1-b1)))
         v_t = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2        so that the step is s times as long
-        m_t = m_t / (1 + min(1, 100 / t) (1-b1) (tau - 1))   after the update, since early momentum goes stale
+        m_t = m_t / (1 + phi (1-b1) (tau - 1))          after the update, since early momentum goes stale
         M_t = the largest tau |mt^n| of each window of 1 / d entries, in shard (n + t) mod W of each worker n
 
     Worker n computes its gradient at `look_ahead(...)[n]`. The library also quantizes the values that it sends to int8.
@@ -132,11 +133,12 @@ def compensated_step(
     x = semi - b1 * m[None]
     z = jnp.nan_to_num(jnp.abs(x.sum(0)) / jnp.linalg.norm(x, axis=0))
     z = jnp.clip(0.3 + 0.7 * jnp.round((z - 0.3) / 0.7), 0.3, 2.4)  # in two bits
-    s = 1 + z * (jnp.minimum(tau, jnp.sqrt(tau / (1 - b1))) - 1)
+    phi = jnp.minimum(1, 100 / t)
+    s = 1 + (1 - phi / 2) * z * (jnp.minimum(tau, jnp.sqrt(tau / (1 - b1))) - 1)
     v = b2 * m**2 + (1 - b2) * (ghat / s) ** 2
     u = m_new / (1 - b1**t) / (jnp.sqrt(v / (1 - b2**t)) + eps)
     theta = theta - learning_rate * (u + weight_decay * theta)
-    m_new /= 1 + jnp.minimum(1, 100 / t) * (1 - b1) * (tau - 1)
+    m_new /= 1 + phi * (1 - b1) * (tau - 1)
     scores = jnp.abs(semi) * tau[None]
     tau = jnp.where(mask, 1, jnp.minimum(tau + 1, 255))
 

@@ -98,7 +98,7 @@ class Settings:
     """Densities of the long runs to train, beside dense AdamS."""
     variants: tuple[Literal["published", "unclipped", "compensated"], ...] = ("published",)
     """SCAPE in the long runs: as published, the same without clipping, or with our rule."""
-    tables: tuple[Literal["methods", "options", "settings", "rules"], ...] = ()
+    tables: tuple[Literal["methods", "rules", "changes"], ...] = ()
     """Tables of our rule in shorter runs, which replace the long ones."""
 
 

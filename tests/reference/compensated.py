@@ -85,7 +85,8 @@ class Compensated(_Method):
                 on, ghat, z = np.ones(p.size, bool), np.mean(totals, axis=0), 1
             else:
                 on, ghat, z = self._exchange_all(path, [x + c / (1 - b1) for x in totals], t)
-            m_t, length = b1 * m + (1 - b1) * ghat, 1 + z * (self._distance(tau) - 1)
+            m_t = b1 * m + (1 - b1) * ghat
+            length = 1 + max(0.5, 1 - 50 / t) * z * (self._distance(tau) - 1)
             update[path] = np.where(on, adams(m, m_t, ghat / length, t, s), 0.0).reshape(p.shape)
             self.m[path], self.c[path] = (
                 np.where(on, self._kept(tau, t) * m_t, 0.0),

@@ -7,7 +7,7 @@ The rule is our change to arXiv 2607.01678, Algorithm 1. With tau the steps sinc
     ghat  = mean_n x^n,  x^n = g^n + e^n / (1-b1)          in int8, at one entry of each window
     z     = |sum_n x^n| / sqrt(sum_n (x^n)^2)              how far the workers agree there, in two bits
     m_t   = b1 m_{t-1} + (1-b1) ghat                       there; elsewhere mt^n becomes the residual e^n
-    v_t   = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2             s(tau, z) makes the step s times as long
+    v_t   = b2 m_{t-1}^2 + (1-b2) (ghat / s)^2             s(tau, z, t) makes the step s times as long
     m_t  <- k m_t                                          after the update; k(tau, t) forgets what is stale
 
 and selects the next entries, those with the largest tau |mt^n|, in a shard of the windows that rotates with every exchange.
@@ -130,7 +130,8 @@ class _Step:
         _, ok, _ = self.decide(averaged)
 
         tau = jnp.maximum(tau, 1)
-        m, u = _adams(opts, self.state.count, ghat, m_prev, waits.step_length(opts, tau, agreement))
+        length = waits.step_length(opts, tau, agreement, self.state.count)
+        m, u = _adams(opts, self.state.count, ghat, m_prev, length)
         m *= waits.kept_momentum(opts, tau, self.state.count)
         results = materialize_on_cpu((jnp.where(ok & is_due, at, _NOWHERE), m, u))
         positions, ms, us = (split(x, [w.slots for w in self.windows]) for x in results)

@@ -29,9 +29,12 @@ def missed_distance(opts: ScapeOptions, tau: jax.Array) -> jax.Array:
     return jnp.minimum(tau, jnp.sqrt(tau / (1 - opts.b1)))
 
 
-def step_length(opts: ScapeOptions, tau: jax.Array, agreement: jax.Array) -> jax.Array:
-    """Returns s. Dense AdamS goes further where a gradient stands out from its noise, which the agreement measures."""
-    return 1 + agreement * (missed_distance(opts, tau) - 1)
+def step_length(opts: ScapeOptions, tau: jax.Array, agreement: jax.Array, count: jax.Array) -> jax.Array:
+    """Returns s. Dense AdamS goes further where a gradient stands out from its noise, which the agreement measures.
+
+    Early in a run a gradient changes along such a long step, so only half of the missed distance is made up.
+    """
+    return 1 + (1 - _earliness(count) / 2) * agreement * (missed_distance(opts, tau) - 1)
 
 
 def kept_momentum(opts: ScapeOptions, tau: jax.Array, count: jax.Array) -> jax.Array:

@@ -3,14 +3,12 @@
 The learning rate is tuned for dense AdamS, and SCAPE takes it unchanged. Each rival's is tuned for that rival.
 """
 
-import contextlib
 import dataclasses
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import NamedTuple
 
 from scripts.bench._lib.english import on_grid, shrink_flags
-from scripts.bench._lib.study import Missing, Study, Table
+from scripts.bench._lib.study import Study, Table
 from scripts.bench._lib.tables import Row, byte_share
 from scripts.bench._lib.trainer import Command
 
@@ -38,21 +36,12 @@ _RIVALS = {
         0.00141,
     ),
 }
-_GPT = _LLAMA.replace("--model.n_kv_heads 5", "--model.preset gpt345m --model.max_length 64")
 _TWICE_THE_BATCH = f"--config llama500m {shrink_flags(0.3, 32)}"
-
-
-class _Setting(NamedTuple):
-    flags: str
-    workers: int
-    first_rate: float  # at which tuning starts
-
-
-_SETTINGS = {
-    "twice the batch, 32 workers": _Setting(_TWICE_THE_BATCH, 32, 0.002),
-    "twice the batch": _Setting(_TWICE_THE_BATCH, 8, 0.002),
-    "1 M parameters": _Setting(f"--config llama500m {shrink_flags(1.0, 16)}", 8, 0.0005),
-    "a GPT with a tied head": _Setting(_GPT, 8, 0.00141),
+_CHANGES = {
+    "defaults": "",
+    "no look-ahead": "--bench.without look-ahead",
+    "no agreement": "--bench.without agreement",
+    "a density warm-up of 80 steps": "--optimizer.density_warmup_fraction 0.0267",
 }
 
 
@@ -83,8 +72,8 @@ def _dense(
     return study.tune(_dense_run(steps, setting, rate), _RATES)
 
 
-def _bytes(study: Study[RuleRun], run: RuleRun, dense: RuleRun) -> str:
-    sent, dense_sent = (study.result(x)["bytes"] for x in (run, dense))
+def _bytes(study: Study[RuleRun], run: RuleRun, dense: RuleRun, dense_factor: float = 1.0) -> str:
+    sent, dense_sent = study.result(run)["bytes"], dense_factor * study.result(dense)["bytes"]
     return byte_share(sent, dense_sent, decimals=int(dense_sent < 10 * sent))
 
 
@@ -111,35 +100,6 @@ def methods(study: Study[RuleRun]) -> Iterator[Row]:
         yield row(name, run, _gap(study, run, dense))
 
 
-def options(study: Study[RuleRun]) -> Iterator[Row]:
-    """Yields the gap at density 1/128 with one option changed."""
-    dense = _dense(study)
-    warmups = {
-        f"density warm-up of {x:,} steps": f"--optimizer.density_warmup_fraction {x / _STEPS:g}"
-        for x in (400, 1600)
-    }
-    others = {"sharded": "--optimizer.sharded True", "float32 values": "--optimizer.payload_dtype float32"}
-    for name, flags in ({"defaults": ""} | others | warmups).items():
-        run = dense.but(_scape(_SPARSE, flags))
-        yield {"option": name, "bytes": _bytes(study, run, dense), "gap": _gap(study, run, dense)}
-
-
-def settings(study: Study[RuleRun]) -> Iterator[Row]:
-    """Yields the gap at density 1/128 with another model, more workers, or unlike workers."""
-
-    def row(name: str, run: RuleRun, dense: RuleRun) -> Row:
-        return {"setting": name, "learning rate": f"{dense.rate:g}", "gap": _gap(study, run, dense)}
-
-    for name, (flags, workers, rate) in _SETTINGS.items():
-        with contextlib.suppress(Missing):
-            dense = _dense(study, setting=f"{flags} --mesh.data 1", rate=rate)  # the same loss, but sooner
-            on_workers = _dense_run(_STEPS, f"{flags} --mesh.data {workers}", dense.rate)
-            yield row(name, on_workers.but(_scape(_SPARSE)), dense)
-    # The workers' mean gradient is still that of the whole text, so the best rate stays.
-    dense = _dense_run(_STEPS, f"{_LLAMA} --bench.text_parts 8", _dense(study).rate)
-    yield row("a kind of text for each worker", dense.but(_scape(_SPARSE)), dense)
-
-
 def _dense_for(study: Study[RuleRun], steps: int) -> RuleRun:
     if steps == _STEPS:
         return _dense(study)
@@ -159,4 +119,21 @@ def rules(study: Study[RuleRun]) -> Iterator[Row]:
         yield row
 
 
-TABLES: dict[str, Table] = {table.__name__: table for table in (methods, options, settings, rules)}
+def changes(study: Study[RuleRun]) -> Iterator[Row]:
+    """Yields the gap at density 1/128 over all seeds, with a part of the rule changed or with more workers."""
+    dense = _dense_for(study, 3000)
+    for name, flags in _CHANGES.items():
+        run = dense.but(_scape(_SPARSE, flags))
+        sent = _bytes(study, run, dense)
+        yield {"change": name, "steps": "3,000", "bytes": sent, "gap": study.cell(run, dense)}
+
+    dense = _dense(
+        study, setting=f"{_TWICE_THE_BATCH} --mesh.data 1", rate=0.002
+    )  # the same loss, but sooner
+    run = _dense_run(_STEPS, f"{_TWICE_THE_BATCH} --mesh.data 32", dense.rate).but(_scape(_SPARSE))
+    sent = _bytes(study, run, _dense(study), dense_factor=(31 / 32) / (7 / 8))  # a ring sends (W-1) / W
+    name = "32 workers at twice the batch"
+    yield {"change": name, "steps": f"{_STEPS:,}", "bytes": sent, "gap": study.cell(run, dense)}
+
+
+TABLES: dict[str, Table] = {table.__name__: table for table in (methods, rules, changes)}
