@@ -17,7 +17,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from pallas_kernels import _ptxas
-from pallas_kernels._native import cache_folder
 from pallas_kernels._samples import Sample
 
 Function = Callable[..., Any]
@@ -49,7 +48,8 @@ def _cached_fault(name: str, kernel: Function, reference: Function, sample: Samp
     """Returns what is wrong with a kernel on one GPU, or None. The verdict is read from disk, or stored there."""
     subject = f"{name} on the {card.device_kind}"
     key = repr((subject, str(sample), jax.config.values["jax_enable_x64"], _versions()))
-    file = cache_folder() / "gpu-kernels" / f"{hashlib.sha256(key.encode()).hexdigest()[:24]}.json"
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
+    file = cache / "scape-gasloc" / "gpu-kernels" / f"{hashlib.sha256(key.encode()).hexdigest()[:24]}.json"
     try:
         fault = json.loads(file.read_text())["fault"]
     except OSError, ValueError, LookupError, TypeError:  # no verdict yet, or a damaged one

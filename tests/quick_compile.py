@@ -1,7 +1,7 @@
 """Programs compiled without LLVM's expensive passes, in half the time.
 
 For modules whose many programs run once or twice on a few numbers. What holds for these to the bit or to a tolerance are
-relations of results; the algorithms themselves are tested as users run them, with every optimization: the C kernels, and in
+relations of results; the algorithms themselves are tested as users run them, with every optimization: in
 every `test_reference.py` a case at least of each number of workers, codec and selection.
 """
 

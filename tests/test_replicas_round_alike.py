@@ -56,11 +56,6 @@ def update_of_four_workers(tx, params):
     return jax.make_jaxpr(mapped)(params).jaxpr
 
 
-@pytest.fixture(autouse=True)
-def no_kernels_in_c(monkeypatch):
-    monkeypatch.setenv("SCAPE_NATIVE", "0")
-
-
 @pytest.mark.parametrize("name", [x if x in QUICK else pytest.param(x, marks=long) for x in COMMUNICATING])
 def test_optimizers_use_no_inexact_ops(name):
     found = inexact(update_of_four_workers(COMMUNICATING[name]("w"), make_params()))

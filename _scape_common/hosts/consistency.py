@@ -34,7 +34,7 @@ def installation_facts(packages: Iterable[str], on_cpu: bool) -> dict[str, str]:
             folder = Path(spec.origin).parent
             walk = os.walk(folder, followlinks=True)  # in a checkout, the models are behind a link
             files = sorted(Path(parent, name) for parent, _, names in walk for name in names)
-            sources = [path for path in files if path.suffix in (".py", ".c", ".h")]
+            sources = [path for path in files if path.suffix == ".py"]
             facts[f"code of {package}"] = hash_files(folder, sources)
     facts["Python"] = ".".join(platform.python_version_tuple()[:2])
     facts["kind of processor"] = platform.machine()

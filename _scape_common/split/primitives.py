@@ -82,7 +82,7 @@ _BY_NAMES = {
     "cholesky eig eigh hessenberg lu qr schur svd tridiagonal": _last(2),
     "triangular_solve": Rule(_solved),
     "lu_pivots_to_permutation": _last(1),
-    """call_exported cudnn_fusion custom_partitioning ffi_call pallas_call cpu_kernel pallas_kernels_divided
+    """call_exported cudnn_fusion custom_partitioning ffi_call pallas_call pallas_kernels_divided
     dot_product_attention_fwd_wrapper dot_product_attention_bwd_wrapper dot_product_attention_fp8_fwd_wrapper
     dot_product_attention_fp8_bwd_wrapper scaled_dot scaled_matmul_wrapper
     check debug_callback debug_print inspect_sharding io_callback pure_callback""": Rule(

@@ -28,7 +28,6 @@ from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import Params
 from gasloc_jax._checks import check_momentum
 from gasloc_jax._gossip.payload import Payload
-from pallas_kernels import masked
 from pallas_kernels.bits import unpack
 from pallas_kernels.compact import index_rows
 from pallas_kernels.select import select_rows
@@ -146,8 +145,6 @@ def check_int32_indexable(params: Params, sent_by_one: Callable[[int], int]) -> 
 
 def _top_k_per_chunk(x: jax.Array, k: int, chunk: int) -> tuple[jax.Array, jax.Array]:
     """Selects the k largest |x| of each chunk, and returns them as a packed mask and as column indices."""
-    if masked.LIBRARY.takes(x):
-        return masked.top_k(x, k, block=chunk)
     # The GPU kernels do not run under the vmap of workers that share a device.
     options: dict[str, Any] = {"block": chunk, "implementation": "xla" if is_shared() else None}
     words = select_rows(x, k, **options)

@@ -222,7 +222,6 @@ def _train_in_folder(setup: Setup, resumed: Place | None, step: int | None) -> O
     preflight.require_same_tokens(config, setup.data)  # first, since it waits for hosts that still download
     with _watch_first_exchange(config):
         connect(setup, peers())
-        preflight.agree_on_kernels(config)
     if resumed and _branch.is_branch(resumed, config):
         with _branch.branch(resumed, step, config) as folder:
             _consent.note_consent(config, folder)

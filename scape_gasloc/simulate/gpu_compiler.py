@@ -97,7 +97,6 @@ def run(
         )
     environment = os.environ | paths | {
         "JAX_PLATFORMS": "cpu",
-        "SCAPE_NATIVE": "0",  # programs are traced as on a GPU
         "CUDA_VISIBLE_DEVICES": "-1",
         "TF_CPP_MIN_LOG_LEVEL": "2",
         "XLA_FLAGS": " ".join((*_WITHOUT_DEVICE, *flags)),

@@ -3,17 +3,14 @@
 import dataclasses
 import glob
 import itertools
-import os
 import socket
 from pathlib import Path
 from platform import python_version
 
 import jax
-import numpy as np
 
 from _scape_common.hosts.consistency import format_ranks
 from _scape_common.hosts.texts import of_all
-from pallas_kernels import _gram, _whiten, dense_pass, masked, one_bit
 from pallas_kernels._dispatch import MIN_CAPABILITY, capability, old_gpu_reason, unavailable_reason
 from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here, quote_path
@@ -26,7 +23,6 @@ from scape_gasloc.data._tokenizer_comparison import are_alike
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import tokenizer_of
-from scape_gasloc.distributed._host_collectives import all_gather, is_first
 from scape_gasloc.report import trackers
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train.optimizers import make_optimizer
@@ -111,20 +107,6 @@ def missing_kernel(config: Config) -> str | None:
         return f"{asked}cannot run with these settings: {error} {advice}"
     reason = old_gpu_reason() or unavailable_reason(name)
     return reason and f"{asked}cannot run here: {reason}. {advice}"
-
-
-def agree_on_kernels(config: Config) -> None:
-    """Lets no process use CPU kernels unless all have the same, since one compiles the programs of all."""
-    if jax.process_count() > 1:
-        libraries = [x.LIBRARY for x in (_gram, _whiten, dense_pass, masked, one_bit)]
-        available = all_gather(np.array([x.is_available() for x in libraries], np.int32)[None])
-        if (available != available[0]).any():
-            os.environ["SCAPE_NATIVE"] = "0"
-            if is_first():
-                lacking = format_ranks(np.flatnonzero((available < available.max(axis=0)).any(axis=1)))
-                print(
-                    f"all use plain JAX: the faster CPU kernels are missing in {lacking} (no C compiler, or no AVX2)"
-                )
 
 
 def require_same_tokens(config: Config, data: Data) -> None:

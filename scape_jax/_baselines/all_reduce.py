@@ -13,7 +13,6 @@ from jax.typing import DTypeLike
 
 from _scape_common.typing import LeafMask, Params
 from pallas_kernels.apply_pass import usable_eps
-from scape_jax._baselines.fused_adam import FusedAdam
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
 from scape_jax._core.chain import Optimizer, make_optimizer, upcast_float16
 from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, clamp_decay
@@ -108,11 +107,11 @@ def adams(
     References:
       AdamS, arXiv 2505.16363.
     """
-    b1, b2 = clamp_decay(b1), clamp_decay(b2)
     moments = scale_by_adams(b1, b2, eps, bias_correction)
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    rates = learning_rate, weight_decay, weight_decay_mask
-    return _make_dense_optimizer(moments, exchange, payload_dtype, rates, b1, b2, eps, bias_correction)
+    return _make_dense_optimizer(
+        moments, exchange, payload_dtype, learning_rate, weight_decay, weight_decay_mask
+    )
 
 
 def adamw(
@@ -145,25 +144,33 @@ def adamw(
     b1, b2 = clamp_decay(b1), clamp_decay(b2)
     moments = optax.scale_by_adam(b1, b2, usable_eps(eps))
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
-    rates = learning_rate, weight_decay, weight_decay_mask
-    return _make_dense_optimizer(moments, exchange, payload_dtype, rates, b1, b2, eps)
+    return _make_dense_optimizer(
+        moments, exchange, payload_dtype, learning_rate, weight_decay, weight_decay_mask
+    )
 
 
 def _make_dense_optimizer(
     moments: optax.GradientTransformation,
     exchange: Exchange,
     payload_dtype: DTypeLike | None,
-    rates: tuple[Any, Any, Any],
-    *constants: Any,
+    learning_rate: optax.ScalarOrSchedule,
+    weight_decay: float,
+    weight_decay_mask: LeafMask,
 ) -> Optimizer:
-    """Chains a dense all-reduce, `moments` with its `constants`, and `rates`: learning rate, weight decay and its mask."""
+    """Chains a dense all-reduce, `moments`, weight decay and the learning rate."""
     payload_dtype = payload_dtype or "float32"
     averaged = all_reduce_gradients(payload_dtype=payload_dtype, **vars(exchange))
     rule = upcast_float16(optax.chain(averaged, moments))
     wire: dict[str, Any] = {"method": "all_reduce", "payload_dtype": payload_dtype}
-    chain = make_optimizer(rule, *rates, norm_finds_nonfinite=exchange.skip_nonfinite, **wire)
-    tx = FusedAdam(chain, exchange, payload_dtype, *rates, *constants).optimizer()
-    return auto_shard_map(tx, exchange.axis_name, rates[0], compresses=False)
+    tx = make_optimizer(
+        rule,
+        learning_rate,
+        weight_decay,
+        weight_decay_mask,
+        norm_finds_nonfinite=exchange.skip_nonfinite,
+        **wire,
+    )
+    return auto_shard_map(tx, exchange.axis_name, learning_rate, compresses=False)
 
 
 @register_wire_bytes("all_reduce")

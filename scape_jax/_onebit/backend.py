@@ -1,4 +1,4 @@
-"""Selects the implementation of `onebit`'s passes: GPU kernels, CPU kernels or plain JAX."""
+"""Selects the implementation of `onebit`'s passes: GPU kernels or plain JAX."""
 
 import functools
 import logging
@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.mesh.shared_map import is_shared
-from pallas_kernels import IMPLEMENTATIONS, one_bit, partitioning_obstacle, touched
+from pallas_kernels import IMPLEMENTATIONS, partitioning_obstacle, touched
 from pallas_kernels._dispatch import on_gpu
 from pallas_kernels.one_bit import gpu, reference
 from scape_jax._core.exchange import Exchange
@@ -55,18 +55,15 @@ def select_passes(implementation: str | None, row: int, exchange: Exchange) -> P
             functools.partial(gpu.combine, implementation=implementation),
             functools.partial(gpu.decode, implementation=implementation),
         )
-    backend, flags_of = (
-        (reference, touched.flags_of) if implementation == "xla" else (one_bit, one_bit.flags_of)
-    )
 
     def sanitize(g: jax.Array) -> jax.Array:
         return exchange.zero_nonfinite([g.astype(jnp.float32)])[0]
 
     return Passes(
-        lambda g: (g.astype(jnp.float32), flags_of(sanitize(g))),
-        lambda r, g, *scalars, k: backend.encode(r, sanitize(g), *scalars, k=k),
-        backend.combine,
-        backend.decode,
+        lambda g: (g.astype(jnp.float32), touched.flags_of(sanitize(g))),
+        lambda r, g, *scalars, k: reference.encode(r, sanitize(g), *scalars, k=k),
+        reference.combine,
+        reference.decode,
     )
 
 

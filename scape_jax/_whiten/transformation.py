@@ -30,16 +30,14 @@ from _scape_common.arrays.resize import tile_worker_axis
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.checks import check_integer, check_number
 from _scape_common.typing import Params, Scalar
-from pallas_kernels import _whiten as kernel
-from pallas_kernels._cpu_dispatch import run_on_own_device
-from pallas_kernels._gram import gram
 from scape_jax._compat import warn
 from scape_jax._core.layout import goes_by_name, warn_if_dense_by_name
 from scape_jax._core.matrices import Matrices, leaf_matrices
 from scape_jax._core.state_layout import check_local_state, match_leaves
 from scape_jax._core.varying import AxisName, varying_like
 from scape_jax._optax.preprocessor import make_preprocessor
-from scape_jax._whiten.inverse_root import FLOOR, MARGIN, NARROW, inverse_root, newton_schulz_scales
+from scape_jax._whiten.gram import gram
+from scape_jax._whiten.inverse_root import inverse_root
 
 EVERY = 10
 FIRST_STEPS = 4  # in which the factors change too fast to wait
@@ -146,7 +144,7 @@ def whiten(
             # [0] drops the worker axis. An embedding has no column statistics.
             arrays = [next(factors)[0], next(roots)[0]] + ([] if kind.is_embedding else [next(columns)[0]])
             if not kind.is_unclear:
-                stack = grads[i].reshape(kind.count, kind.rows, kind.columns)
+                stack = grads[i].reshape(kind.count, kind.rows, kind.columns).astype(jnp.float32)
                 whitened, *arrays = _whiten_stack(stack, refresh, decay, eps, *arrays)
                 grads[i] = whitened.reshape(grads[i].shape).astype(grads[i].dtype)
             for leaves, x in zip(new.values(), arrays, strict=False):
@@ -186,29 +184,6 @@ def _init(params: Params) -> WhitenState:
 
 @jax.jit  # layers that are not stacked are traced once
 def _whiten_stack(
-    grads: jax.Array, refresh: jax.Array, decay: Scalar, eps: Scalar, *state: jax.Array
-) -> tuple[jax.Array, ...]:
-    """Whitens a stack of matrices, and returns them with the new factor, inverse root and column statistics."""
-    arguments = grads.astype(jnp.float32), refresh, decay, eps, *state
-    default_dtypes = [jnp.float32, ROOT_DTYPE, jnp.float32]
-    has_default_dtypes = [x.dtype for x in state] == default_dtypes[: len(state)]
-    if has_default_dtypes and min(grads.shape[1:]) <= NARROW and kernel.is_supported(grads):
-        return run_on_own_device(_whiten_by_kernel, _whiten_by_xla, *map(jnp.asarray, arguments))
-    return _whiten_by_xla(*arguments)
-
-
-def _whiten_by_kernel(
-    g: jax.Array, refresh: jax.Array, decay: Scalar, eps: Scalar, *state: jax.Array
-) -> tuple[jax.Array, ...]:
-    settings = kernel.Settings(
-        refresh, decay, eps, COLUMN_DECAY, COLUMN_EPS, FLOOR, MARGIN, newton_schulz_scales()
-    )
-    # An embedding has no c, and zeros scale no column.
-    columns = state[2] if len(state) == 3 else jnp.zeros((len(g), max(g.shape[1:])), jnp.float32)
-    return kernel.step(g, state[0], state[1], columns, settings)[: 1 + len(state)]
-
-
-def _whiten_by_xla(
     g: jax.Array,
     refresh: jax.Array,
     decay: Scalar,
@@ -217,7 +192,10 @@ def _whiten_by_xla(
     root: jax.Array,
     columns: jax.Array | None = None,
 ) -> tuple[jax.Array, ...]:
-    """Whitens a stack in plain JAX, scaling the small factors so that the gradient is never copied."""
+    """Whitens a stack of matrices, and returns them with the new factor, inverse root and column statistics.
+
+    It scales the small factors, so that the gradient is never copied.
+    """
     short_axis = 2 if g.shape[1] > g.shape[2] else 1  # of a square matrix by Flax, the side of its inputs
     products, squares = gram(g)
     total = squares.sum(1)[:, None, None]

@@ -64,7 +64,6 @@ CONTESTANTS = {
     "PyTorch, compiled, heap kept": Contestant("torch", "compiled", HEAP_KEPT),
     "ours": Contestant("ours", "heap kept"),
     "ours, heap returned": Contestant("ours", "heap returned"),
-    "ours, no C compiler": Contestant("ours", "heap kept", {"SCAPE_NATIVE": "0"}),
 }
 CASES: dict[str, dict[str, Any]] = {
     "step": {

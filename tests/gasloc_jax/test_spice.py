@@ -11,7 +11,6 @@ import gasloc_jax as gj
 from gasloc_jax import plain
 from gasloc_jax._gossip import buckets as _pieces
 from gasloc_jax._gossip.spice import CHUNK
-from pallas_kernels import masked
 from tests.gasloc_jax.side_by_side import make_mesh, on_host, stacked
 from tests.gasloc_jax.test_mix import ASYMMETRIC
 from tests.helpers import assert_bit_equal, assert_close
@@ -53,18 +52,16 @@ def after_rounds(round, state, count=3):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("topology", "mesh", "native"),
+    ("topology", "mesh"),
     [
-        (gj.mixing_matrix(ASYMMETRIC), lambda: make_mesh(3), False),
-        (gj.random_ring(pool=2, peers=4), lambda: make_mesh(6), True),
-        (gj.random_pairs(), lambda: shared(5), True),
-        (gj.complete(), lambda: shared(3), True),
+        (gj.mixing_matrix(ASYMMETRIC), lambda: make_mesh(3)),
+        (gj.random_ring(pool=2, peers=4), lambda: make_mesh(6)),
+        (gj.random_pairs(), lambda: shared(5)),
+        (gj.complete(), lambda: shared(3)),
     ],
-    ids=["unequal weights, no kernels", "four peers", "an idle worker", "complete"],
+    ids=["unequal weights", "four peers", "an idle worker", "complete"],
 )
-def test_rounds_match_reference(topology, mesh, native, monkeypatch):
-    if not native:
-        monkeypatch.setattr(type(masked.LIBRARY), "takes", lambda *_: False)
+def test_rounds_match_reference(topology, mesh):
     round = gj.make_round(MOVE, spice(topology), mesh())
     workers, state = round.num_workers, after_rounds(round, round.init(tree(0)))
     rule = reference.Spice(lambda: reference.Sgd(0.9, 0.2, True), workers, KEEP)

@@ -187,7 +187,6 @@ class Machine:
         """Runs Python on as many CPU devices, for comparison."""
         quick = {
             "JAX_DISABLE_MOST_OPTIMIZATIONS": "1",
-            "SCAPE_NATIVE": "0",
             "JAX_COMPILATION_CACHE_DIR": os.environ["JAX_COMPILATION_CACHE_DIR"],
             "XLA_FLAGS": "",
             "PYTHONPATH": str(ROOT),

@@ -104,17 +104,12 @@ def assert_step_matches(ref: Any, params: dict, metrics: dict, kind: str = "para
         assert_close(metrics[name], np.float64(getattr(ref, name)), kind, dtype=jnp.float32)
 
 
-def kernels_in(lowered: jax.stages.Lowered) -> dict[str, set[str]]:
-    """The names of a program's kernels by language: those in C, and the interpreted ones of the GPU."""
-    patterns = {
-        "c": r"custom_call @((?:masked|dense_pass|one_bit)_\w+)",
-        "triton": r"(\w+)\)*/pure_callback",
-    }
-    text = lowered.as_text(debug_info=True)
-    return {language: set(found) for language, x in patterns.items() if (found := re.findall(x, text))}
+def kernels_in(lowered: jax.stages.Lowered) -> set[str]:
+    """The names of a program's interpreted GPU kernels."""
+    return set(re.findall(r"(\w+)\)*/pure_callback", lowered.as_text(debug_info=True)))
 
 
-def kernels_of(step: scape_jax.TrainStep, params: dict, batch: dict) -> dict[str, set[str]]:
+def kernels_of(step: scape_jax.TrainStep, params: dict, batch: dict) -> set[str]:
     """`kernels_in` the only program that a step has run, without tracing it again."""
     (program,) = step._programs.made.values()
     return kernels_in(

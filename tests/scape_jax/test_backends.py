@@ -254,7 +254,7 @@ def check_kernels(backend, options, traced, lowered):
     elif backend == "pallas":
         assert "name=word_starts" in str(traced.jaxpr)
     else:
-        assert set(found) == {backend} and found[backend] >= {"moment_pass", "apply_pass"}
+        assert found >= {"moment_pass", "apply_pass"}
 
 
 def wire(row, options):
@@ -272,7 +272,6 @@ def test_backend_equals_reference_or_refuses(name, backend, form, monkeypatch):
         return
     if backend == "gpu fallback":
         monkeypatch.setattr(backend_gpu, "on_gpu", lambda: True)
-        monkeypatch.setenv("SCAPE_NATIVE", "0")
     found = run(row, backend, form)
     masks = [result["mask"] for result in found] if tolerance(row) == "bf16_payload" else None
     assert_same(found, by_the_reference(row, BACKENDS[backend] | row.options, masks), tolerance(row))

@@ -129,9 +129,8 @@ def eager_steps(tx: Any, batches: list[dict]) -> list[dict]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("clip_norm", [None, 1.0])
-def test_one_worker_with_density_1_is_adams_bit_for_bit(clip_norm: float | None, monkeypatch) -> None:
+def test_one_worker_with_density_1_is_adams_bit_for_bit(clip_norm: float | None) -> None:
     """Also without an axis."""
-    monkeypatch.setenv("SCAPE_NATIVE", "0")  # XLA rounds otherwise than the C kernel of adams
     batches = make_batches(1, 4, shapes=FEW)
     ours = eager_steps(scape_jax.scape(ETA, 1.0, clip_norm=clip_norm), batches)
     theirs = eager_steps(scape_jax.adams(ETA, clip_norm=clip_norm), batches)

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 import scape_jax
-from pallas_kernels import one_bit
 from tests.helpers import make_mesh
 from tests.scape_jax.side_by_side import linear_loss, make_step
 
@@ -100,8 +99,6 @@ def test_the_densities_of_the_warm_up_share_their_update() -> None:
 @pytest.mark.parametrize("make", [scape_jax.adamw, scape_jax.adams, scape_jax.onebit])
 def test_a_step_that_may_be_skipped_copies_no_state(make: Any) -> None:
     """A copy of one moment would take 4 bytes a parameter; the signs of onebit take one."""
-    if make is scape_jax.onebit and not one_bit.has_kernels():
-        pytest.skip("there is no C compiler")
     tx, params = make(1e-3, weight_decay=0.1), {"w": jax.ShapeDtypeStruct((1024, 1024), np.float32)}
     step = jax.jit(lambda params, state, grads: tx.apply(grads, state, params), donate_argnums=(0, 1))
     lowered = step.lower(params, jax.eval_shape(tx.init, params), params)

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import scape_jax
-from pallas_kernels import one_bit
 from pallas_kernels._dispatch import interpret_mode
 from tests.helpers import assert_close, long
 from tests.pallas_kernels.triton_on_cpu import needs_triton
@@ -54,7 +53,6 @@ TURNS = {"density": 0.25, "clip_norm": 1.0, "weight_decay": 0.1, "linger": 3}
     ("num_workers", "options", "implementation"),
     [
         (2, TURNS | {"density_warmup_steps": 2}, None),
-        (2, TURNS, "xla"),
         pytest.param(2, TURNS, "triton", marks=needs_triton),
         (1, {"density": 1.0, "clip_norm": 1.0}, None),
         (4, {"density": 1.0, "clip_norm": None}, None),
@@ -75,8 +73,7 @@ def test_equals_reference(num_workers: int, options: dict, implementation: str |
     tx = scape_jax.onebit(**options, axis_name="data", implementation=implementation)
     step = make_step(one_program(tx), num_workers)
     records = run(step, params, batches)
-    language = implementation or ("c" if one_bit.has_kernels() else "xla")
-    assert set(kernels_of(step, params, batches[0])) == {language} - {"xla"}
+    assert bool(kernels_of(step, params, batches[0])) == (implementation == "triton")
     for (found, opt_state, metrics), batch in zip(records, batches, strict=True):
         ref.step(worker_gradients(batch, num_workers))
         assert_step_matches(ref, found, metrics)

@@ -15,7 +15,6 @@ import optax
 import pytest
 
 import scape_jax
-from pallas_kernels import dense_pass
 from tests.helpers import assert_close, marked_long
 from tests.quick_compile import compiled_quickly
 from tests.reference import scape as reference
@@ -25,7 +24,6 @@ from tests.scape_jax.side_by_side import (
     WHOLE_ROWS,
     assert_near_ties,
     assert_step_matches,
-    kernels_of,
     make_batches,
     make_params,
     make_step,
@@ -156,10 +154,8 @@ def test_scape_equals_reference(name: str) -> None:
     assert not all(ref.dense.values())
 
 
-def compare_baseline(
-    tx: Any, ref: reference.Dense, accumulate: int = 1, kind: str = "params"
-) -> tuple[Any, dict]:
-    """20 steps of a baseline on both sides; returns JAX's last state, and its kernels."""
+def compare_baseline(tx: Any, ref: reference.Dense, accumulate: int = 1, kind: str = "params") -> Any:
+    """20 steps of a baseline on both sides; returns JAX's last state."""
     num_workers, start = ref.s.num_workers, make_params(shapes=FEW)
     step, batches = (
         make_step(tx, num_workers, accumulate),
@@ -169,7 +165,7 @@ def compare_baseline(
     for (params, _, metrics), batch in zip(records, batches, strict=True):
         ref.step(worker_gradients(batch, num_workers))
         assert_step_matches(ref, params, metrics, kind)
-    return records[-1][1], kernels_of(step, start, batches[0])
+    return records[-1][1]
 
 
 DENSE_CASES = {
@@ -184,20 +180,16 @@ DENSE_CASES = {
 }
 
 
-@pytest.mark.parametrize("backend", ["cpu", "xla"])
 @pytest.mark.parametrize("name", marked_long(DENSE_CASES, "adams momentum", "adams bf16"))
-def test_dense_methods_equal_reference(name: str, backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if backend == "xla":
-        monkeypatch.setenv("SCAPE_NATIVE", "0")
+def test_dense_methods_equal_reference(name: str) -> None:
     case = dict(DENSE_CASES[name])
     rule, is_chained = case.pop("rule"), case.pop("chain", False)
     kind, accumulate = case.pop("kind", "params"), case.pop("accumulate", 1)
     options, settings = pair(**case)
     del options["density"], options["block_size"]
     tx, ref = getattr(scape_jax, rule)(**options), reference.Dense(make_params(shapes=FEW), settings, rule)
-    with compiled_quickly() if is_chained or backend == "xla" else contextlib.nullcontext():
-        _, kernels = compare_baseline(optax.chain(tx) if is_chained else tx, ref, accumulate, kind)
-    assert ("c" in kernels) == dense_pass.LIBRARY.is_available()
+    with compiled_quickly() if is_chained else contextlib.nullcontext():
+        compare_baseline(optax.chain(tx) if is_chained else tx, ref, accumulate, kind)
 
 
 @pytest.mark.parametrize(
@@ -211,7 +203,7 @@ def test_dense_methods_equal_reference(name: str, backend: str, monkeypatch: pyt
 def test_topk_equals_reference(rule: str, num_workers: int, options: dict) -> None:
     keywords, settings = pair(num_workers, **options)
     ref = reference.TopK(make_params(shapes=FEW), settings, rule)
-    state, _ = compare_baseline(scape_jax.topk(**keywords, optimizer=rule), ref)
+    state = compare_baseline(scape_jax.topk(**keywords, optimizer=rule), ref)
     residual = state_of(state, scape_jax.TopKState).residual
     for path, is_whole in ref.dense.items():
         if not is_whole:

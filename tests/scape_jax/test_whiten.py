@@ -10,19 +10,12 @@ from flax import nnx
 import scape_jax
 from scape_jax import plain
 from scape_jax._core import matrices
-from scape_jax._whiten import cost, transformation
+from scape_jax._whiten import cost
 from scape_jax._whiten import inverse_root as roots
 from tests.helpers import assert_bit_equal
 from tests.reference import whiten as reference_whiten
 
 ROUNDING = 0.03  # of the root to bfloat16, 2**-9, times the ratio of its eigenvalues
-
-
-@pytest.fixture(params=["kernel", "XLA"])
-def either_form(request, monkeypatch):
-    """Matrices as small as those here would never meet the form that wide ones and GPUs take."""
-    if request.param == "XLA":
-        monkeypatch.setattr(transformation, "_whiten_stack", transformation._whiten_by_xla)
 
 
 def uneven(seed, *shape):
@@ -57,7 +50,7 @@ def test_the_plain_version_follows_the_reference():
         assert error(x, np.stack([w.step(own) for w, own in zip(workers, g, strict=True)])) < 3e-4
 
 
-def test_the_library_follows_the_plain_version_and_the_reference(either_form):
+def test_the_library_follows_the_plain_version_and_the_reference():
     shapes = {"wide": (12, 20), "tall": (20, 12), "stacked": (3, 8, 8), "embed": (20, 12)}
     grads = [
         {name: uneven(t, *shape) for name, shape in shapes.items()} | {"norm": uneven(t, 3, 8), "v": np.ones(3, np.float32)}
@@ -122,7 +115,7 @@ def test_matrices_are_decomposed_one_at_a_time_also_for_workers_that_share_a_dev
     assert "(tensor<160x160xf32>) ->" in call
 
 
-def test_odd_gradients_do_no_harm(either_form):
+def test_odd_gradients_do_no_harm():
     usual = uneven(0, 16, 24)
     rank_one = np.outer(usual[:, 0], usual[0])
     gaps = usual * (np.arange(16) % 4 > 0)[:, None] * (np.arange(24) % 3 > 0)

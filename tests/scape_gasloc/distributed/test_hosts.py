@@ -1,7 +1,6 @@
-"""Runs over hosts that differ as real ones do: in boot id, name, home, clock, processor, compiler and what they see."""
+"""Runs over hosts that differ as real ones do: in boot id, name, home, clock, processor and what they see."""
 
 import contextlib
-import dataclasses
 import os
 import re
 import shutil
@@ -41,11 +40,8 @@ def two(folder, first=None, second=None):
 
 
 def ended(folder, arguments, hosts, *, own_caches=False, **more):
-    """The exit codes and the output of hosts. With `own_caches` each compiles its programs and C kernels anew."""
+    """The exit codes and the output of hosts. With `own_caches` each compiles its programs anew."""
     variables = {k: v for k, v in environment().items() if not (own_caches and re.match("JAX.*_CACHE_", k))}
-    if not own_caches:
-        kernels = {"XDG_CACHE_HOME": os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")}
-        hosts = [dataclasses.replace(host, variables=kernels | host.variables) for host in hosts]
     with Group(folder, tuple(arguments), hosts, variables, **more) as group:
         return group.codes(SECS), [group.output(index) for index in range(len(hosts))]
 
@@ -157,14 +153,13 @@ def test_own_steps_refuse_hosts_that_begin_from_other_parameters(tmp_path):
 
 
 @long
-def test_host_without_compiler_and_with_skewed_clock_trains(corpus, tmp_path):
+def test_host_with_skewed_clock_trains(corpus, tmp_path):
     """A kernel has one calendar, so only Python's is set back, by 400 days. The time since boot is the kernel's own."""
     site = at_start(tmp_path, "import time\nnow = time.time\ntime.time = lambda: now() - 400 * 86400\n")
     booted_earlier = "unshare --time --monotonic=1000000 --boottime=1000000 --fork --kill-child".split()
-    other = {"variables": {"CC": "no-such-compiler", **site}, "inside": booted_earlier}
-    onebit = STEPS | {"optimizer.name": "onebit", "optimizer.density": 1.0}
-    told = trained(tmp_path, arguments_of(corpus, onebit), two(tmp_path, second=other), own_caches=True)
-    assert "the faster CPU kernels are missing in process 1" in told[0]
+    other = {"variables": site, "inside": booted_earlier}
+    trained(tmp_path, arguments_of(corpus, STEPS), two(tmp_path, second=other))
+    assert last_step(tmp_path / "run") == STEPS["run.steps"]
 
 
 @long
@@ -193,9 +188,7 @@ def test_older_cpu_gets_no_unsupported_instructions(corpus, tmp_path):
 def test_compress_finishes_on_hosts_that_round_differently(corpus, tmp_path):
     """One host resumes without fused multiply-add."""
     arguments = arguments_of(corpus, STEPS | BITS | {"run.steps": 2})
-    hosts = [
-        {"variables": {"SCAPE_NATIVE": "0", "XLA_FLAGS": f"--xla_cpu_max_isa={x}"}} for x in ("AVX2", "AVX")
-    ]
+    hosts = [{"variables": {"XLA_FLAGS": f"--xla_cpu_max_isa={x}"}} for x in ("AVX2", "AVX")]
     trained(tmp_path, arguments, two(tmp_path, hosts[0], hosts[0]))
     for host in hosts:
         host["variables"]["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "0"

@@ -33,7 +33,7 @@ def train(folder, arguments, disks="ab", codes=None, **variables):
             path.mkdir(exist_ok=True)
         enter = ["sh", "-ec", f'mount --bind {folder / disk} {mount}; cd {mount}; exec "$@"', "sh"]
         hosts.append(Host(folder / f"host{index}", inside=enter))
-    with Group(folder, tuple(arguments), hosts, environment() | {"SCAPE_NATIVE": "0"} | variables) as group:
+    with Group(folder, tuple(arguments), hosts, environment() | variables) as group:
         found, told = group.codes(SECS), "\n".join(map(group.output, range(len(hosts))))
     assert found == (codes or [0] * len(hosts)), told
     return told

@@ -44,9 +44,7 @@ def exported(config, platform):
         shape = (workers, config.outer.steps_per_round, rows // workers, length)
         batch = {"tokens": jax.ShapeDtypeStruct(shape, np.int32, sharding=sharding_of_batches(step))}
         program, arguments = step._build.build_jit("round", state), (state, batch, np.ones(workers, np.int32))
-    # An export leaves the kernels in C out on every platform, so the program that a run compiles is added.
-    compiled_in_a_run = program.trace(*arguments).lower(lowering_platforms=(platform,)).as_text()
-    return jax.export.export(program, platforms=[platform])(*arguments).mlir_module() + compiled_in_a_run
+    return jax.export.export(program, platforms=[platform])(*arguments).mlir_module()
 
 
 @long
@@ -62,7 +60,7 @@ def exported(config, platform):
     ],
 )
 def test_a_tpu_gets_plain_xla(changes, monkeypatch):
-    """No kernel in C, Pallas or Triton, and no cuDNN."""
+    """No kernel in Pallas or Triton, and no cuDNN."""
     monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
     jax.clear_caches()  # of traces for the CPU
     text = exported(tiny("unread", model__n_layers=1, **changes), "tpu")
