@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from _scape_common.mesh.shared_map import is_batched
-from pallas_kernels._dispatch import capability
+from pallas_kernels import capability
 from scape_gasloc.models._config import Config
 from scape_gasloc.models._layers import Attend, float32_product
 from scape_gasloc.models._partitioning import Partitioning

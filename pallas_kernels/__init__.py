@@ -1,24 +1,19 @@
-"""Implements the hot loops of the optimizers as kernels, with one folder for each operation.
+"""Implements the hot loops of the optimizers as GPU kernels, with one folder for each operation.
 
-    folder        serves                      kernels for    does
-    moment_pass   SCAPE                       GPU            before the exchange: the payload, and the next mask
-    apply_pass    SCAPE                       GPU            after the exchange: moment, residual and parameters
-    select        SCAPE, top-k, SPICE         GPU            the top k of each row, as a mask
-    compact       SCAPE, top-k, SPICE         GPU            masks to positions and back
-    bits          SCAPE, top-k                GPU            packs and unpacks masks
-    masked        SPICE                       CPU            the top k of each row, as a mask and as positions
-    one_bit       onebit                      GPU, CPU       rotates, encodes, sums and decodes
-    _compress     compress                    GPU            projects, quantizes, decodes and updates the residual
-    dense_pass    AdamW, AdamS                CPU            the update
-    _gram         whitening                   CPU            a matrix times its transpose
-    _whiten       whitening                   CPU            the whole step of a small matrix
+    folder        serves                  does
+    moment_pass   SCAPE                   before the exchange: the payload, and the next mask
+    apply_pass    SCAPE                   after the exchange: moment, residual and parameters
+    select        SCAPE, top-k, SPICE     the top k of each row, as a mask
+    compact       SCAPE, top-k, SPICE     masks to positions and back
+    one_bit       onebit                  rotates, encodes, sums and decodes
+    _compress     compress                projects, quantizes, decodes and updates the residual
 
-`touched.py` and `few_bits.py` are plain JAX for messages of few bits: which rows have a gradient, and codes of 1 to 4 bits.
+SCAPE is the published rule here. Our compensated rule has no kernels.
 
 An operation's `reference.py` is its plain-JAX version: it runs on every device, and kernels are tested against it.
-`triton.py` has its GPU kernels, which jax-triton calls (the extra `cuda`). A `mosaic.py` has Pallas kernels for Mosaic GPU,
-which pack and compact masks on Hopper cards. SCAPE's passes can run their reference around these. `native.c` holds kernels
-for CPUs.
+`triton.py` has its GPU kernels, which jax-triton calls (the extra `cuda`). `compact/mosaic.py` and `_mosaic_bits.py` have
+Pallas kernels for Mosaic GPU, which compact and pack masks on Hopper cards. SCAPE's passes can run their reference
+around these.
 
 Operations with a kernel take `implementation`. In a program that is lowered for CUDA, None prefers Triton to Mosaic GPU,
 and takes the reference if neither supports the call. "triton", "pallas" (Mosaic GPU) and "xla" (the reference) name one,
@@ -29,7 +24,24 @@ Before its first use on a card, `_verify.py` compares a kernel with its referenc
 fails, None takes the reference in all processes (`_admission.py`), and a named kernel raises RuntimeError.
 """
 
-from pallas_kernels._dispatch import IMPLEMENTATIONS, partitioning_obstacle
+from pallas_kernels._dispatch import (
+    IMPLEMENTATIONS,
+    MIN_CAPABILITY,
+    MOSAIC_CAPABILITY,
+    capability,
+    old_gpu_reason,
+    partitioning_obstacle,
+    unavailable_reason,
+)
 from pallas_kernels._rows import MAX_KERNEL_BLOCK
 
-__all__ = ["IMPLEMENTATIONS", "MAX_KERNEL_BLOCK", "partitioning_obstacle"]
+__all__ = [
+    "IMPLEMENTATIONS",
+    "MAX_KERNEL_BLOCK",
+    "MIN_CAPABILITY",
+    "MOSAIC_CAPABILITY",
+    "capability",
+    "old_gpu_reason",
+    "partitioning_obstacle",
+    "unavailable_reason",
+]

@@ -17,6 +17,7 @@ from jax import lax
 from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
+from _scape_common.mesh.devices import on_gpu
 from _scape_common.typing import PyTree
 from pallas_kernels import _admission, _compat, _mosaic, _samples, _triton
 
@@ -177,12 +178,6 @@ class _Operation(NamedTuple):
 def _has_card() -> bool:
     """Returns whether this process has started NVIDIA GPUs, and the current trace may be for them."""
     return capability() is not None and jax.default_backend() == "gpu" and on_gpu()
-
-
-def on_gpu() -> bool:
-    """Returns whether the current trace is for GPUs, judging by the mesh or else by JAX's default backend."""
-    device = jax.sharding.get_abstract_mesh().abstract_device
-    return (jax.default_backend() if device is None else device.platform) in ("gpu", "cuda")
 
 
 def capability() -> float | None:

@@ -14,8 +14,8 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize_on_cpu
+from _scape_common.arrays.shared_code import group_indices, split
 from _scape_common.typing import PyTree
-from pallas_kernels._shared_code import group_indices, split
 
 # Leaves with fewer entries are concatenated, since their messages would be dominated by latency.
 SMALL = 1 << 16

@@ -21,6 +21,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from _scape_common.arrays.fusion import materialize_on_cpu
+from _scape_common.codecs import touched
 from _scape_common.collectives import gloo, low_latency
 from _scape_common.collectives.hierarchical import send_shards
 from _scape_common.typing import Params, PyTree
@@ -32,7 +33,6 @@ from gasloc_jax._gossip.payload import Payload, make_payload
 from gasloc_jax._gossip.send import has_varying_types, send_replicated
 from gasloc_jax._gossip.spice import Sparse, make_sparse_payload
 from gasloc_jax._gossip.topology import Topology, check_topology, random_pairs, with_noisy_messages
-from pallas_kernels import touched
 
 Collective = Callable[[jax.Array, str], jax.Array]
 

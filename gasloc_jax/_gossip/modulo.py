@@ -24,11 +24,11 @@ import numpy as np
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize
+from _scape_common.arrays.shared_code import split
+from _scape_common.codecs.few_bits import hadamard
 from _scape_common.typing import PyTree, Scalar
 from gasloc_jax._gossip.graphs import hash32, seeded_permutation
 from gasloc_jax._gossip.payload import Payload
-from pallas_kernels._shared_code import split
-from pallas_kernels.few_bits import hadamard
 
 BLOCK = 256  # entries
 SAMPLE = 64  # entries of a chunk's sample, and the most blocks of a chunk

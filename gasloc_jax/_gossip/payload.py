@@ -10,7 +10,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from _scape_common.checks import check_integer
-from pallas_kernels.few_bits import from_bits, hadamard_transform, to_bits
+from _scape_common.codecs.few_bits import from_bits, hadamard_transform, to_bits
 
 FEW_BITS = ("int4", "int2", "int1")
 _INT8_MAX = 127  # of int8, the same on both sides of 0
@@ -91,7 +91,7 @@ class _Int8(Payload):
 
 
 class _FewBits(Payload):
-    """Quantizes Hadamard-rotated blocks to 1, 2 or 4 bits, as described in `pallas_kernels.few_bits`."""
+    """Quantizes Hadamard-rotated blocks to 1, 2 or 4 bits, as described in `_scape_common.codecs.few_bits`."""
 
     feedback = 0.5  # a late residual acts like momentum, which the outer optimizer has already
     of_drifts_only = True

@@ -24,11 +24,11 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.codecs.bits import unpack
 from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import Params
 from gasloc_jax._checks import check_momentum
 from gasloc_jax._gossip.payload import Payload
-from pallas_kernels.bits import unpack
 from pallas_kernels.compact import index_rows
 from pallas_kernels.select import select_rows
 

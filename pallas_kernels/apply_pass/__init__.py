@@ -11,24 +11,15 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import DTypeLike
 
+from _scape_common.adams import BIAS_CORRECTIONS
 from pallas_kernels import _dispatch, _samples
+from pallas_kernels._mosaic_bits import pack
 from pallas_kernels._rows import BLOCK, Rows, check_entries, check_words, fits_at, no_kernel
 from pallas_kernels.apply_pass import reference
 from pallas_kernels.apply_pass.reference import Scalars
-from pallas_kernels.apply_pass.rule import BIAS_CORRECTIONS, Coefficients, adams, coefficients, usable_eps
-from pallas_kernels.bits.mosaic import pack
 from pallas_kernels.compact.mosaic import word_starts
 
-__all__ = [
-    "BIAS_CORRECTIONS",
-    "Applied",
-    "Coefficients",
-    "Scalars",
-    "adams",
-    "apply_pass",
-    "coefficients",
-    "usable_eps",
-]
+__all__ = ["Applied", "Scalars", "apply_pass"]
 
 DTYPES = ("float32", "bfloat16")
 

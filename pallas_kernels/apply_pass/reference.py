@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels import bits
+from _scape_common.adams import Coefficients, adams
+from _scape_common.codecs import bits
 from pallas_kernels._rows import Rows
-from pallas_kernels.apply_pass.rule import Coefficients, adams
 from pallas_kernels.compact import reference as compact
 from pallas_kernels.moment_pass.reference import semi_updated
 from pallas_kernels.select.reference import select_words

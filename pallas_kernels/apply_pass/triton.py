@@ -1,6 +1,6 @@
 """Implements SCAPE's update after the exchange as one Triton kernel, which reads and writes each buffer once.
 
-Source: arXiv 2607.01678, Algorithm 1, from ghat on; AdamS, arXiv 2505.16363. The equations are in reference.py and rule.py.
+Source: arXiv 2607.01678, Algorithm 1, from ghat on; AdamS, arXiv 2505.16363. The equations are in reference.py.
 """
 
 from typing import Any

@@ -14,10 +14,10 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize
+from _scape_common.codecs.bits import ones_mask
 from _scape_common.mesh.axis import as_varying_as
 from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels._rows import Rows
-from pallas_kernels.bits import ones_mask
 
 # Pads a row's list of columns after its last kept entry; no row is so long.
 NO_COLUMN = 0xFFFF

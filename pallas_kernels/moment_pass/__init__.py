@@ -8,8 +8,8 @@ import jax.numpy as jnp
 from jax.typing import DTypeLike
 
 from pallas_kernels import _dispatch, _samples
+from pallas_kernels._mosaic_bits import pack
 from pallas_kernels._rows import BLOCK, MAX_KERNEL_SIZE, Rows, check_entries, check_words, fits_at, no_kernel
-from pallas_kernels.bits.mosaic import pack
 from pallas_kernels.compact.mosaic import indices
 from pallas_kernels.moment_pass import reference
 from pallas_kernels.moment_pass.reference import semi_updated

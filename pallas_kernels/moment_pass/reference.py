@@ -10,9 +10,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.codecs.bits import pack, unpack
 from _scape_common.typing import Scalar
 from pallas_kernels._rows import Rows
-from pallas_kernels.bits import pack, unpack
 from pallas_kernels.compact import reference as compact
 from pallas_kernels.select.reference import select_words
 

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from pallas_kernels.few_bits import hadamard
+from _scape_common.codecs.few_bits import hadamard
 
 MIN_ROW = 256  # tensor cores multiply matrices from 16 x 16 on
 ENTRIES_A_THREAD = 16  # in the kernels that do not rotate

@@ -11,10 +11,11 @@ import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
+from _scape_common.codecs import touched
 from _scape_common.mesh.axis import equally_varying
 from _scape_common.mesh.shared_map import is_batched, on_own_device
 from _scape_common.typing import Scalar
-from pallas_kernels import _dispatch, _samples, _triton, touched
+from pallas_kernels import _dispatch, _samples, _triton
 from pallas_kernels._rows import MAX_KERNEL_BLOCK, MAX_KERNEL_SIZE
 from pallas_kernels.one_bit import reference
 from pallas_kernels.one_bit._tiles import MIN_ROW, SIGNS_A_WORD, tiles_of

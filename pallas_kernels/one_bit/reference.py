@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.codecs.few_bits import from_bits, hadamard_transform, to_bits
 from _scape_common.typing import Scalar
-from pallas_kernels.few_bits import from_bits, hadamard_transform, to_bits
 
 
 def encode(

@@ -13,9 +13,9 @@ import jax.numpy as jnp
 import triton
 import triton.language as tl
 
+from _scape_common.codecs.few_bits import NEARLY_ALL
 from pallas_kernels import _triton
 from pallas_kernels._triton_rows import pack_bits, unpack_bits
-from pallas_kernels.few_bits import NEARLY_ALL
 from pallas_kernels.one_bit._tiles import (
     ENTRIES_A_THREAD,
     SIGNS_A_WORD,

@@ -9,8 +9,8 @@ import jax
 import jax.numpy as jnp
 
 from pallas_kernels import _dispatch, _samples
+from pallas_kernels._mosaic_bits import pack
 from pallas_kernels._rows import BLOCK, Rows, no_kernel
-from pallas_kernels.bits.mosaic import pack
 from pallas_kernels.select.reference import select, select_words
 
 __all__ = ["select", "select_rows"]

@@ -17,9 +17,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.codecs.bits import pack
 from _scape_common.mesh.axis import as_varying_as
 from pallas_kernels._rows import Rows
-from pallas_kernels.bits import pack
 from pallas_kernels.compact import row_indices
 
 _LARGEST_FINITE, _INFINITY = 0x7F7FFFFF, 0x7F800000

@@ -34,7 +34,7 @@ from rich.console import Console
 from rich.table import Table
 
 from _scape_common.mesh.shared_mesh import largest_divisor
-from pallas_kernels._dispatch import MIN_CAPABILITY, MOSAIC_CAPABILITY
+from pallas_kernels import MIN_CAPABILITY, MOSAIC_CAPABILITY
 from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc._broken_pipe import exit_if_closed

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from pallas_kernels._dispatch import MIN_CAPABILITY, capability
+from pallas_kernels import MIN_CAPABILITY, capability
 from scape_gasloc import models
 from scape_gasloc.config import Config, update
 from scape_gasloc.config._optimizer_section import allows_bits

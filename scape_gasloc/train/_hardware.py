@@ -11,7 +11,7 @@ try:
 except ImportError:  # Windows
     resource = None  # type: ignore[assignment]
 
-from pallas_kernels._dispatch import MIN_CAPABILITY
+from pallas_kernels import MIN_CAPABILITY
 from scape_gasloc import models
 from scape_gasloc._fields import did_you_mean
 from scape_gasloc.config._optimizers import OPTIMIZERS

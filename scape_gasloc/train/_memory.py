@@ -12,7 +12,7 @@ from typing import Any
 import jax
 
 from _scape_common.mesh.replica import make_replica
-from pallas_kernels._dispatch import capability, old_gpu_reason, unavailable_reason
+from pallas_kernels import capability, old_gpu_reason, unavailable_reason
 from scape_gasloc import models
 from scape_gasloc._available_memory import available_bytes
 from scape_gasloc.config import Config, dotted, update

@@ -11,7 +11,7 @@ import jax
 
 from _scape_common.hosts.consistency import format_ranks
 from _scape_common.hosts.texts import of_all
-from pallas_kernels._dispatch import MIN_CAPABILITY, capability, old_gpu_reason, unavailable_reason
+from pallas_kernels import MIN_CAPABILITY, capability, old_gpu_reason, unavailable_reason
 from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.config import Config

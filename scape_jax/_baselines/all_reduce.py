@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
+from _scape_common.adams import usable_eps
 from _scape_common.typing import LeafMask, Params
-from pallas_kernels.apply_pass import usable_eps
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
 from scape_jax._core.chain import Optimizer, make_optimizer, upcast_float16
 from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, clamp_decay

@@ -20,9 +20,9 @@ import optax
 from jax import lax
 
 from _scape_common.checks import check_integer
+from _scape_common.codecs.bits import num_words, pack, unpack
 from _scape_common.mesh.shared_mesh import largest_divisor
 from _scape_common.typing import Params, PyTree
-from pallas_kernels.bits import num_words, pack, unpack
 from scape_jax._core import collectives
 from scape_jax._core.checks import check_density
 from scape_jax._core.exchange import Exchange

@@ -16,11 +16,11 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.adams import usable_eps
 from _scape_common.arrays.fusion import materialize
 from _scape_common.arrays.resize import resize_worker_axis
 from _scape_common.checks import check_number
 from _scape_common.typing import LeafMask, Params
-from pallas_kernels.apply_pass import usable_eps
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
 from scape_jax._core.checks import check_hyperparameters, check_rates, clamp_decay, has_weight_decay

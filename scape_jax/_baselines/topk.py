@@ -9,10 +9,10 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.adams import usable_eps
 from _scape_common.checks import check_integer, check_one_of
+from _scape_common.codecs.bits import pack
 from _scape_common.typing import LeafMask, Params
-from pallas_kernels.apply_pass import usable_eps
-from pallas_kernels.bits import pack
 from pallas_kernels.compact import row_indices
 from pallas_kernels.select import select
 from scape_jax._core import collectives

@@ -19,8 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from _scape_common.arrays.digest import mix_bits
-from pallas_kernels import touched
-from pallas_kernels.bits.reference import WORD_BITS, num_words, pack, unpack
+from _scape_common.codecs import touched
+from _scape_common.codecs.bits import WORD_BITS, num_words, pack, unpack
 from scape_jax._core import collectives
 from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
 from scape_jax._core.varying import AxisName

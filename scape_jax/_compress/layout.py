@@ -10,10 +10,10 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.fusion import materialize_on_cpu
+from _scape_common.arrays.shared_code import group_indices, split
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Params, PyTree
 from pallas_kernels._compress.blocks import Blocks
-from pallas_kernels._shared_code import group_indices, split
 from scape_jax._core.layout import is_norm_or_bias
 from scape_jax._core.matrices import Matrices, infer_matrices
 from scape_jax._core.wire import (

@@ -10,9 +10,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from _scape_common.mesh.devices import on_gpu
 from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import Grads, Params
-from pallas_kernels._dispatch import on_gpu
 from scape_jax._compress.layout import BITS, leaf_stacks, sent_bytes
 from scape_jax._compress.step import Buffers, exchange_leaves
 from scape_jax._core.chain import Optimizer

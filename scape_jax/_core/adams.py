@@ -13,9 +13,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from _scape_common.adams import BIAS_CORRECTIONS, adams, coefficients
 from _scape_common.checks import check_one_of
 from _scape_common.typing import Params, PyTreeDef, Scalar
-from pallas_kernels.apply_pass import BIAS_CORRECTIONS, adams, coefficients
 from scape_jax._core.checks import check_hyperparameters, clamp_decay
 
 BiasCorrection = Literal["both", "none", "momentum"]

@@ -15,9 +15,9 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from _scape_common.arrays.finite import any_nonfinite
+from _scape_common.arrays.shared_code import split
 from _scape_common.mesh.replica import Parts
 from _scape_common.typing import Grads, OptState, Params
-from pallas_kernels._shared_code import split
 from scape_jax._core import collectives
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_positive_or_none

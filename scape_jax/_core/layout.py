@@ -189,3 +189,11 @@ def group_leaves(layouts: Sequence[LeafLayout], sizes: Sequence[int]) -> list[li
         groups[-1].append(i)
         group_size += sizes[i]
     return groups
+
+
+def owned_shard(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int = 1) -> jax.Array:
+    """Slices a worker's zero-padded shard from a flat leaf, or from packed words of `unit` entries each."""
+    x, size = x.reshape(-1), layout.owned_entries // unit
+    total = size * layout.num_workers
+    x = jnp.pad(x, (0, total - x.shape[0])) if x.shape[0] < total else x
+    return jax.lax.dynamic_slice(x, (worker * size,), (size,))

@@ -13,9 +13,9 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.fusion import materialize
+from _scape_common.arrays.shared_code import split
+from _scape_common.codecs.bits import unpack
 from _scape_common.typing import PyTree
-from pallas_kernels._shared_code import split
-from pallas_kernels.bits import unpack
 from pallas_kernels.compact import (
     in_turn,
     is_computed,

@@ -8,9 +8,9 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize_on_cpu
+from _scape_common.arrays.shared_code import split
 from _scape_common.typing import PyTree
 from pallas_kernels._compress.codes import pad_axis
-from pallas_kernels._shared_code import split
 from scape_jax._core import collectives
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners

@@ -8,9 +8,10 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from _scape_common.codecs import touched
+from _scape_common.mesh.devices import on_gpu
 from _scape_common.mesh.shared_map import is_shared
-from pallas_kernels import IMPLEMENTATIONS, partitioning_obstacle, touched
-from pallas_kernels._dispatch import on_gpu
+from pallas_kernels import IMPLEMENTATIONS, partitioning_obstacle
 from pallas_kernels.one_bit import gpu, reference
 from scape_jax._core.exchange import Exchange
 

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from pallas_kernels._shared_code import split
+from _scape_common.arrays.shared_code import split
 from scape_jax._core import collectives
 from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
 from scape_jax._core.varying import AxisName

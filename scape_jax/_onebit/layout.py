@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from _scape_common.checks import check_integer
+from _scape_common.codecs import touched
 from _scape_common.typing import Params, PyTree
-from pallas_kernels import touched
 from scape_jax._core.checks import check_density
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.layout import BLOCK_SIZE, LeafLayout, leaf_layouts

@@ -37,13 +37,13 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
+from _scape_common.adams import usable_eps
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.arrays.trees import add_leading_axis
 from _scape_common.checks import check_integer, check_number
+from _scape_common.codecs import touched
 from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import LeafMask
-from pallas_kernels import touched
-from pallas_kernels.apply_pass import usable_eps
 from scape_jax._core import collectives
 from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import check_hyperparameters, clamp_decay

@@ -1,1 +1,1 @@
-"""Implements SCAPE. `optimizer.py` has the equations, and `step.py` selects one of the backends, `backend_*.py`."""
+"""Implements SCAPE. `compensated/` has our rule, `paper/` the published one, and this folder what both share."""

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from pallas_kernels.bits.reference import WORD_BITS
+from _scape_common.codecs.bits import WORD_BITS
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control
 from scape_jax._core.varying import AxisName, mark_replicated

@@ -1,6 +1,6 @@
 """Defines SCAPE, an AdamS whose workers exchange only the entries of a shared mask (arXiv 2607.01678).
 
-`step.py` has the published rule, and `compensated/step.py` ours.
+`paper/step.py` has the published rule, and `compensated/step.py` ours.
 """
 
 import dataclasses
@@ -21,12 +21,12 @@ from scape_jax._core.exchange import Implementation
 from scape_jax._core.varying import AxisName
 from scape_jax._optax.auto_shard_map import auto_shard_map
 from scape_jax._scape import sharded as sharded_parameters
-from scape_jax._scape import step as published
 from scape_jax._scape.compensated import step as compensated
 from scape_jax._scape.compensated.waits import pending_steps
 from scape_jax._scape.options import ClipOrder, Codec, Rule, ScapeOptions, Score
+from scape_jax._scape.output import OutputSpec
+from scape_jax._scape.paper import step as published
 from scape_jax._scape.state import init
-from scape_jax._scape.types import OutputSpec
 from scape_jax._scape.wire import scape_bytes
 
 

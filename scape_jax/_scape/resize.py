@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.resize import resize_worker_axis
+from _scape_common.codecs.bits import unpack
 from _scape_common.typing import OptState, PyTree
-from pallas_kernels.bits import unpack
 from scape_jax._core.resize import reshard_flat
 from scape_jax._core.state_layout import leaves_or_none, match_leaves
 

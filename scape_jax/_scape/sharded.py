@@ -25,8 +25,8 @@ from scape_jax._core.exchange import communicating_states
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._scape.decay_factor import fold_scale, follow_copy
 from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.output import OutputSpec
 from scape_jax._scape.state import ShardedScapeState, init
-from scape_jax._scape.types import OutputSpec
 
 
 def _own_state(opt_state: OptState) -> ShardedScapeState:

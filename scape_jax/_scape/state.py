@@ -14,10 +14,9 @@ from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import Params
 from scape_jax._core import collectives
 from scape_jax._core.exchange import StepStats
-from scape_jax._core.layout import LeafLayout, warn_if_dense_by_name
+from scape_jax._core.layout import LeafLayout, owned_shard, warn_if_dense_by_name
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.resize import convert_scape_state, resize_scape_state
-from scape_jax._scape.selection import owned_shard
 
 
 class ScaleByScapeState(NamedTuple):

@@ -9,10 +9,10 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from _scape_common.arrays.trees import named_leaves
+from _scape_common.codecs.bits import popcount, unpack
 from _scape_common.mesh.replica import Parts, state_specs
 from _scape_common.mesh.user_mesh import find_mesh, is_bound
 from _scape_common.typing import OptState
-from pallas_kernels.bits import popcount, unpack
 from scape_jax._core import collectives
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.flax_boxes import unbox

@@ -3,21 +3,14 @@
 import dataclasses
 from typing import Any
 
-import jax.numpy as jnp
-
 from _scape_common.typing import Params
 from scape_jax._core.wire import (
-    CONTROL_BYTES,
     WireBytes,
     register_wire_bytes,
-    ring_all_gather_bytes,
-    ring_all_reduce_bytes,
-    ring_reduce_scatter_bytes,
-    step_bytes,
 )
-from scape_jax._scape.compensated.exchange import sent_bytes
-from scape_jax._scape.masks import local_mask_bytes, resolve_codec
+from scape_jax._scape.compensated import exchange as compensated
 from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.paper import wire as paper
 
 
 @register_wire_bytes("scape")
@@ -31,50 +24,5 @@ def scape_bytes(
     opts: ScapeOptions, params: Params, *, num_workers: int, step: int | None = None
 ) -> WireBytes:
     """Returns the bytes of values and masks that a worker sends in SCAPE's step number `step`."""
-    if opts.compensates:
-        return sent_bytes(opts, params, num_workers=num_workers, step=step)
-    layouts, _ = opts.layouts(params, num_workers)
-    densities = opts.densities
-    index = densities.last if step is None else densities.index_after(step - 1)
-    density, sparse = densities.levels[index], [lay for lay in layouts if lay.sparse]
-    dense = sum(lay.size for lay in layouts if not lay.sparse)
-    kept = sum(lay.size if index == 0 else lay.count_kept(density)[2] for lay in sparse)
-    mask_bytes = 0
-    if sparse:
-        codec = resolve_codec(opts, layouts)
-        # The final codec's gather stands outside the choice of level, so that it can overlap with the backward pass; a
-        # warm-up level whose mask it cannot hold adds a bitmap.
-        mask_bytes = local_mask_bytes(layouts, codec, opts.density)
-        if codec == "index" and 0 < index < densities.last:
-            mask_bytes += local_mask_bytes(layouts, "bitmap", 1.0)
-    itemsize = jnp.dtype(opts.payload_dtype).itemsize
-    if not opts.sharded:
-        reduced = (kept + dense) * itemsize + CONTROL_BYTES
-        values = ring_all_reduce_bytes(kept * itemsize, num_workers)
-        return step_bytes(
-            params,
-            num_workers,
-            kept + dense,
-            all_reduce_operand=reduced,
-            all_gather_operand=mask_bytes,
-            values_bytes=values,
-            mask_bytes=ring_all_gather_bytes(mask_bytes, num_workers),
-            dense_bytes=ring_all_reduce_bytes(reduced, num_workers) - values,
-        )
-    # The kept entries are reduce-scattered, and new values all-gathered. All shards are padded to one size.
-    shard_entries = sum(lay.owned_rows * lay.count_kept(density)[0] for lay in sparse)
-    sums = num_workers * shard_entries * itemsize
-    values = shard_entries * jnp.dtype(opts.copy_dtype).itemsize
-    reduced = dense * itemsize + CONTROL_BYTES + 4  # and the squared norm of an owner's rows
-    return step_bytes(
-        params,
-        num_workers,
-        kept + dense,
-        all_reduce_operand=reduced,
-        all_gather_operand=mask_bytes + values,
-        values_bytes=ring_reduce_scatter_bytes(sums, num_workers)
-        + ring_all_gather_bytes(values, num_workers),
-        mask_bytes=ring_all_gather_bytes(mask_bytes, num_workers),
-        dense_bytes=ring_all_reduce_bytes(reduced, num_workers),
-        reduce_scatter_operand=sums,
-    )
+    rule = compensated if opts.compensates else paper
+    return rule.sent_bytes(opts, params, num_workers=num_workers, step=step)

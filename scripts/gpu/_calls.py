@@ -12,11 +12,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from _scape_common.adams import Coefficients
 from pallas_kernels import _compress
 from pallas_kernels._arg_specs import Call
 from pallas_kernels._compress import arg_specs as strip_specs
 from pallas_kernels._rows import BLOCK, Rows
-from pallas_kernels.apply_pass import Coefficients, Scalars, apply_pass
+from pallas_kernels.apply_pass import Scalars, apply_pass
 from pallas_kernels.apply_pass import arg_specs as apply_specs
 from pallas_kernels.compact import arg_specs as compact_specs
 from pallas_kernels.compact import index_rows, mask_rows

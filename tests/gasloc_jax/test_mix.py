@@ -10,11 +10,11 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import gasloc_jax as gj
+from _scape_common.arrays import shared_code
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.collectives import low_latency
 from gasloc_jax._gossip import buckets as _pieces
 from gasloc_jax._gossip.mix import Mixer
-from pallas_kernels import _shared_code as shared_code
 from tests.common.test_low_latency import collectives
 from tests.gasloc_jax.side_by_side import make_mesh, mesh_of
 from tests.helpers import assert_close, marked_long

@@ -9,9 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from _scape_common.codecs.bits import unpack
 from pallas_kernels._arg_specs import Call
 from pallas_kernels.apply_pass import arg_specs as apply_specs
-from pallas_kernels.bits import unpack
 from pallas_kernels.compact import arg_specs as compact_specs
 from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import arg_specs as moment_specs

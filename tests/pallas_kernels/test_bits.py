@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from pallas_kernels.bits import bit_at, num_words, ones_mask, pack, popcount, unpack
+from _scape_common.codecs.bits import bit_at, num_words, ones_mask, pack, popcount, unpack
 from tests.pallas_kernels.reference_numpy import numpy_pack, with_garbage
 
 BLOCK = 4096

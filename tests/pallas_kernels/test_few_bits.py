@@ -4,7 +4,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from pallas_kernels.few_bits import STEPS, from_bits, hadamard, hadamard_transform, to_bits
+from _scape_common.codecs.few_bits import STEPS, from_bits, hadamard, hadamard_transform, to_bits
 
 
 def told(x: np.ndarray, bits: int) -> np.ndarray:

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from pallas_kernels.few_bits import from_bits, hadamard, hadamard_transform, to_bits
+from _scape_common.codecs.few_bits import from_bits, hadamard, hadamard_transform, to_bits
 from pallas_kernels.one_bit import gpu
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.pallas_kernels.test_one_bit import COUNTS, WORKERS, numbers, scalars

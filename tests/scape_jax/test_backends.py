@@ -17,7 +17,7 @@ from jax.sharding import PartitionSpec as P
 
 import scape_jax
 from pallas_kernels import _dispatch
-from scape_jax._scape import backend_gpu
+from scape_jax._scape.paper import backend_gpu
 from tests.helpers import assert_close, long, make_mesh
 from tests.pallas_kernels.triton_on_cpu import needs_triton
 from tests.reference import scape as reference

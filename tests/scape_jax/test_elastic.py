@@ -10,7 +10,7 @@ import pytest
 
 import scape_jax
 from _scape_common.arrays.resize import resize_worker_axis
-from pallas_kernels.bits import unpack
+from _scape_common.codecs.bits import unpack
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.scape_jax import side_by_side
 from tests.scape_jax.side_by_side import BLOCK, make_batches, make_params, next_mask, one_program

@@ -14,7 +14,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import scape_jax
-from scape_jax._scape import backend_gpu
+from scape_jax._scape.paper import backend_gpu
 from tests.helpers import assert_bit_equal, assert_close, long, make_mesh
 from tests.scape_jax.side_by_side import (
     BLOCK,

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import scape_jax
-from pallas_kernels import _shared_code as shared_code
+from _scape_common.arrays import shared_code
 from scape_jax._compress import layout, series
 from tests.helpers import assert_bit_equal, assert_close, long
 from tests.scape_jax.compress_cases import assert_nearly_all_close

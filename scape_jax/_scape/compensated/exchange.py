@@ -13,9 +13,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from _scape_common.arrays.shared_code import split
+from _scape_common.codecs.bits import num_words
 from _scape_common.typing import Params
-from pallas_kernels._shared_code import split
-from pallas_kernels.bits.reference import num_words
 from scape_jax._core import collectives
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.quantized_all_reduce import Payload, all_reduce, shard_rows

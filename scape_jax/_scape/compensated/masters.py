@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from pallas_kernels._shared_code import split
+from _scape_common.arrays.shared_code import split
 from scape_jax._core import collectives
 from scape_jax._core.layout import LeafLayout
 from scape_jax._scape.decay_factor import follow_copy

@@ -31,8 +31,8 @@ import optax
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize_on_cpu
+from _scape_common.arrays.shared_code import share_trace, split
 from _scape_common.typing import Grads, OptState, Scalar
-from pallas_kernels._shared_code import share_trace, split
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, Gradients, StepStats, all_reduce_mean
 from scape_jax._core.layout import LeafLayout
@@ -44,8 +44,8 @@ from scape_jax._scape.compensated import masters, waits
 from scape_jax._scape.compensated.exchange import Uncompressed, exchange, resize
 from scape_jax._scape.compensated.windows import Windows, count_exchanges, pack_offsets, unpack_offsets
 from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.output import OutputSpec
 from scape_jax._scape.state import init
-from scape_jax._scape.types import OutputSpec
 
 STEADY = 1  # the density level after the warm-up
 MAX_AGE = 254  # so that tau, which is one more, fits into a byte

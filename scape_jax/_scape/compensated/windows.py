@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from pallas_kernels.bits import pack, unpack
+from _scape_common.codecs.bits import pack, unpack
 from scape_jax._scape.compensated.codec import BLOCK
 
 _MAGNITUDE = 0x7FFFFFFF  # the bits of a float32 but its sign

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 import scape_jax
-from pallas_kernels.few_bits import hadamard
+from _scape_common.codecs.few_bits import hadamard
 from scape_jax._compress.layout import Stack, leaf_stacks
 from scape_jax._compress.subspace import hash_to_signs
 from scripts.bench._lib.processes import ROOT

@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.fusion import materialize, materialize_on_cpu
-from pallas_kernels._shared_code import split
-from pallas_kernels.bits import pack, unpack
+from _scape_common.arrays.shared_code import split
+from _scape_common.codecs.bits import pack, unpack
 
 MIN_COLUMNS = MIN_ROWS = 32  # flags of shorter sides would cost more than they tell
 

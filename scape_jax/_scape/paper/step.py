@@ -34,16 +34,17 @@ from scape_jax._core.density import Level
 from scape_jax._core.exchange import Control, StepStats
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.varying import mark_varying
-from scape_jax._scape.backend_gpu import gpu_backend, use_gpu_kernels
-from scape_jax._scape.backend_sharded import sharded_backend
-from scape_jax._scape.backend_xla import XLA_BACKEND, sequence_after
 from scape_jax._scape.checksum import compute_checksum
-from scape_jax._scape.consistency import with_fitted_masks
-from scape_jax._scape.masks import current_masks, masks_at_level
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.selection import next_masks, with_next_masks
+from scape_jax._scape.output import OutputSpec
+from scape_jax._scape.paper.backend_gpu import gpu_backend, use_gpu_kernels
+from scape_jax._scape.paper.backend_sharded import sharded_backend
+from scape_jax._scape.paper.backend_xla import XLA_BACKEND, sequence_after
+from scape_jax._scape.paper.consistency import with_fitted_masks
+from scape_jax._scape.paper.masks import current_masks, masks_at_level
+from scape_jax._scape.paper.selection import next_masks, with_next_masks
+from scape_jax._scape.paper.types import Backend, Decision, Leaf, LeafResult, Passes, Step
 from scape_jax._scape.state import init
-from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, OutputSpec, Passes, Step
 
 
 def take_step(

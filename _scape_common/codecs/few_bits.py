@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from pallas_kernels.bits import pack, unpack
+from _scape_common.codecs.bits import pack, unpack
 
 # Bits -> size of a step, as a multiple of mean |x|. These lose 36, 12 and 1.2 % of a row's squares.
 STEPS = {1: 2.0, 2: 1.248, 4: 0.420}

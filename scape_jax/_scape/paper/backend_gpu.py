@@ -16,12 +16,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from _scape_common.adams import coefficients
 from _scape_common.arrays.finite import nonfinite_flag
+from _scape_common.arrays.shared_code import share_trace
+from _scape_common.mesh.devices import on_gpu
 from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import partitioning_obstacle
-from pallas_kernels._dispatch import on_gpu
-from pallas_kernels._shared_code import share_trace
-from pallas_kernels.apply_pass import Scalars, apply_pass, coefficients
+from pallas_kernels.apply_pass import Scalars, apply_pass
 from pallas_kernels.compact import index_rows, mask_rows
 from pallas_kernels.moment_pass import moment_pass, select_moment
 from scape_jax._core import collectives
@@ -29,11 +30,11 @@ from scape_jax._core.exchange import Control, pack_control, unpack_control
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated, mark_varying
-from scape_jax._scape import backend_xla
-from scape_jax._scape.masks import gather_packed
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.selection import next_masks, owned_rows, with_next_masks
-from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
+from scape_jax._scape.paper import backend_xla
+from scape_jax._scape.paper.masks import gather_packed
+from scape_jax._scape.paper.selection import next_masks, owned_rows, with_next_masks
+from scape_jax._scape.paper.types import Backend, Decision, Leaf, LeafResult, Passes, Step
 
 # Offsets into the payload are int32, and it needs room for the dense leaves after the kept entries.
 MAX_KEPT = 1 << 30

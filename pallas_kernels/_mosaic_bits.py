@@ -11,7 +11,7 @@ TILE = 32 * WORDS
 
 
 def pack(mask: jax.Array, *, interpret: bool = False) -> jax.Array:
-    """Packs bool (R, B) into uint32 (R, B / 32), like `reference.pack`, where B is a multiple of 32."""
+    """Packs bool (R, B) into uint32 (R, B / 32), like `bits.pack`, where B is a multiple of 32."""
 
     def kernel(program, mask_ref, words_ref):
         # Four adjacent threads share a word.

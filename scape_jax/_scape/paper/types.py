@@ -1,8 +1,8 @@
-"""Defines the types that SCAPE's step and its backends share."""
+"""Defines the types that the published rule's step and its backends share."""
 
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -15,6 +15,7 @@ from scape_jax._core.layout import LeafLayout
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._scape.checksum import Checksum
 from scape_jax._scape.options import ScapeOptions
+from scape_jax._scape.output import OutputSpec
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,25 +32,6 @@ class Leaf:
     next_mask: Any  # the rows of M_{t-1} that this worker selected
     moment: Any = None
     master: Any = None
-
-
-@dataclasses.dataclass(frozen=True)
-class OutputSpec:
-    """Specifies each leaf's output, which is theta - eta (u + lam theta) or only the update.
-
-    `leaf` makes it in plain JAX; kernels make the same from the other fields.
-    """
-
-    # (leaf index, mask, u on the kept entries, ok) -> the result
-    leaf: Callable[[int, LeafMask, jax.Array, jax.Array], jax.Array]
-    update: bool  # return the update instead of the new parameters
-    dtypes: list[Any]  # of the results
-    eta: Any
-    lam: list[Any] | None  # weight decay of each leaf; None if there is none
-    theta: list[jax.Array]  # may be missing for an update without decay
-    # With master weights: whether each leaf is stored as s phi, and s before the step.
-    scaled: Sequence[bool] = ()
-    old_scale: Any = None
 
 
 @dataclasses.dataclass(frozen=True)

@@ -11,15 +11,15 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize
-from pallas_kernels._shared_code import share_trace, split
-from pallas_kernels.bits import ones_mask
+from _scape_common.arrays.shared_code import share_trace, split
+from _scape_common.codecs.bits import ones_mask
 from pallas_kernels.compact import row_indices
 from scape_jax._core import collectives
 from scape_jax._core.layout import INDEX16_MAX_ROW, LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import LeafMask, flat_positions
 from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.options import ScapeOptions
-from scape_jax._scape.types import Step
+from scape_jax._scape.paper.types import Step
 
 Gather = Callable[[Step, str], list[LeafMask]]
 

@@ -12,11 +12,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from pallas_kernels._shared_code import split
-from pallas_kernels.bits.reference import WORD_BITS
+from _scape_common.arrays.shared_code import split
+from _scape_common.codecs.bits import WORD_BITS
 from scape_jax._core import collectives
 from scape_jax._core.layout import LeafLayout, group_leaves
-from scape_jax._scape.types import Step
+from scape_jax._scape.paper.types import Step
 
 
 def with_fitted_masks(step: Step) -> Step:

@@ -13,16 +13,17 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.fusion import materialize
-from pallas_kernels.bits import bit_at, unpack
+from _scape_common.codecs.bits import bit_at, unpack
 from pallas_kernels.compact import in_turn, is_computed
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core.exchange import Control, all_reduce_mean
+from scape_jax._core.layout import owned_shard
 from scape_jax._core.leaf_mask import LeafMask, delay_mask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
-from scape_jax._scape.masks import gather_masks
-from scape_jax._scape.selection import make_selector, owned_shard
-from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
+from scape_jax._scape.paper.masks import gather_masks
+from scape_jax._scape.paper.selection import make_selector
+from scape_jax._scape.paper.types import Backend, Decision, Leaf, LeafResult, Passes, Step
 
 
 def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[Any]) -> Passes:

@@ -6,15 +6,14 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax import lax
 
-from pallas_kernels._shared_code import share_trace, split
-from pallas_kernels.bits import pack
+from _scape_common.arrays.shared_code import share_trace, split
+from _scape_common.codecs.bits import pack
 from pallas_kernels.compact import is_computed
 from pallas_kernels.select import select
 from scape_jax._core import collectives
 from scape_jax._core.layout import LeafLayout, group_leaves
-from scape_jax._scape.types import Leaf, LeafResult, Step
+from scape_jax._scape.paper.types import Leaf, LeafResult, Step
 
 
 def owned_rows(layout: LeafLayout, keeps: jax.Array, worker: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -25,14 +24,6 @@ def owned_rows(layout: LeafLayout, keeps: jax.Array, worker: jax.Array) -> tuple
     row = worker * layout.owned_rows + jnp.arange(layout.owned_rows, dtype=jnp.int32)
     last = layout.rows - 1
     return row, jnp.where(row < last, keeps[0], jnp.where(row == last, keeps[1], 0))
-
-
-def owned_shard(x: jax.Array, layout: LeafLayout, worker: jax.Array, unit: int = 1) -> jax.Array:
-    """Slices a worker's zero-padded shard from a flat leaf, or from packed words of `unit` entries each."""
-    x, size = x.reshape(-1), layout.owned_entries // unit
-    total = size * layout.num_workers
-    x = jnp.pad(x, (0, total - x.shape[0])) if x.shape[0] < total else x
-    return lax.dynamic_slice(x, (worker * size,), (size,))
 
 
 def next_masks(

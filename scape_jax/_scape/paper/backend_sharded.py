@@ -20,21 +20,22 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.fusion import materialize
+from _scape_common.arrays.shared_code import split
+from _scape_common.codecs.bits import unpack
 from _scape_common.typing import Scalar
-from pallas_kernels._shared_code import split
-from pallas_kernels.bits import unpack
 from pallas_kernels.compact import in_turn, is_computed
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, pack_control, unpack_control
+from scape_jax._core.layout import owned_shard
 from scape_jax._core.leaf_mask import LeafMask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.varying import mark_replicated
-from scape_jax._scape.backend_xla import semi_updated_moment, sequence_after
 from scape_jax._scape.decay_factor import follow_copy
-from scape_jax._scape.masks import gather_masks, selected_columns
-from scape_jax._scape.selection import make_selector, owned_rows, owned_shard
-from scape_jax._scape.types import Backend, Decision, Leaf, LeafResult, Passes, Step
+from scape_jax._scape.paper.backend_xla import semi_updated_moment, sequence_after
+from scape_jax._scape.paper.masks import gather_masks, selected_columns
+from scape_jax._scape.paper.selection import make_selector, owned_rows
+from scape_jax._scape.paper.types import Backend, Decision, Leaf, LeafResult, Passes, Step
 
 
 class OwnedEntries(NamedTuple):

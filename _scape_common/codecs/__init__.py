@@ -1,0 +1,1 @@
+"""Encodes masks and values in few bits, in plain JAX."""

@@ -1,0 +1,1 @@
+"""Implements the published rule. `step.py` selects one of the backends, `backend_*.py`."""
