@@ -11,7 +11,7 @@ The rule is our change to arXiv 2607.01678, Algorithm 1. With tau the steps sinc
     m_t  <- k m_t                                          after the update; k(tau, t) forgets what is stale
 
 and selects the next entries, those with the largest tau |mt^n|, in a shard of the windows that rotates with every exchange.
-`waits.py` has s and k, and the point at which a worker computes g^n.
+`waits.py` has s and k, and the point at which a worker computes g^n. `buffers.py` selects, and adds up the residuals.
 
 During the density warm-up a step repeats its exchange, for entries that it has not sent yet. So one loop serves all
 densities, and XLA updates the state in place. It would copy whatever passes through a conditional. The host of a GPU waits
@@ -40,26 +40,27 @@ from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape.checksum import Checksum, compute_checksum
-from scape_jax._scape.compensated import masters, waits
-from scape_jax._scape.compensated.exchange import Uncompressed, exchange, resize
-from scape_jax._scape.compensated.windows import Windows, count_exchanges, pack_offsets, unpack_offsets
+from scape_jax._scape.compensated import buffers, masters, waits
+from scape_jax._scape.compensated.buffers import Buffers
+from scape_jax._scape.compensated.exchange import Exchanged, Uncompressed, exchange
+from scape_jax._scape.compensated.windows import Windows, count_exchanges
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.output import OutputSpec
 from scape_jax._scape.state import init
 
 STEADY = 1  # the density level after the warm-up
-MAX_AGE = 254  # so that tau, which is one more, fits into a byte
-_SENT = 0  # the tau of an entry that this step has sent
 _NOWHERE = 2**31 - 1  # a position beyond every leaf, at which nothing is written
 
 
-class _Leaf(NamedTuple):
-    """Holds a sparse leaf's flat arrays between exchanges. Each changes only at the entries that are sent."""
+class _Entries(NamedTuple):
+    """Holds the entries that an exchange sends, one from each window of each leaf."""
 
-    h: jax.Array  # m_{t-1} where tau is 1, and else the residual; m_t once sent
-    g: jax.Array  # the local gradient; the update u_t once sent, which saves an array of that size
-    tau: jax.Array  # uint8
-    offsets: jax.Array  # of the entries that the next exchange sends
+    at: jax.Array  # the position in the leaf
+    is_due: jax.Array  # not so for padding, and once a short window has run out of entries
+    m_prev: jax.Array
+    e: jax.Array
+    g: jax.Array  # before clipping
+    tau: jax.Array
 
 
 class _Progress(NamedTuple):
@@ -67,7 +68,7 @@ class _Progress(NamedTuple):
 
     done: jax.Array  # int32 (), exchanges so far
     ok: jax.Array  # bool (), whether the step is taken; the first exchange decides that
-    leaves: list[_Leaf]
+    leaves: list[Buffers]
     averaged: Uncompressed
     weights: list[masters.Weights] | None  # with sharded=True
 
@@ -92,13 +93,7 @@ class _Step:
     def windows(self) -> list[Windows]:
         return [Windows(lay.size, self.opts.window, self.num_workers) for lay in self.layouts]
 
-    def start(self, windows: Windows, h: jax.Array, g: jax.Array, age: jax.Array, mask: jax.Array) -> _Leaf:
-        """Returns a leaf before the step's first exchange, from its gradient and its arrays in the state."""
-        h, g = (mark_varying(x, self.opts.axis_name).reshape(-1) for x in (h, g))
-        offsets = resize(unpack_offsets(mask, windows.count, windows.length), windows.slots)
-        return _Leaf(h, g, jnp.minimum(age.reshape(-1), MAX_AGE) + 1, offsets)
-
-    def run_exchanges(self, leaves: list[_Leaf], weights: list[masters.Weights] | None) -> _Progress:
+    def run_exchanges(self, leaves: list[Buffers], weights: list[masters.Weights] | None) -> _Progress:
         """Exchanges as often as the density warm-up asks for. A skipped step stops after once, and changes nothing."""
         start = _Progress(jnp.zeros((), jnp.int32), jnp.ones((), bool), leaves, self.local.zeros(), weights)
         if self.is_steady:
@@ -110,102 +105,67 @@ class _Step:
 
     def _advance(self, total: jax.Array | int, now: _Progress) -> _Progress:
         """Sends one entry of each window, updates it, and agrees on the next."""
-        opts, pairs = self.opts, list(zip(self.windows, now.leaves, strict=True))
+        opts, count = self.opts, self.state.count
         rotation = (self.state.rotation + now.done + 1) % self.num_workers
-        shard = (collectives.worker_index(opts.axis_name) + rotation) % self.num_workers
-        shard, goes_on = materialize_on_cpu((shard, now.done + 1 < total))
-        select = share_trace(self._select, share_fusions=True)
-        gather, write = share_trace(_gather), share_trace(_replace if self.is_steady else _scatter)
-        selected = [select(*pair, self.clip_factor, shard, goes_on) for pair in pairs]
-        at, h, g, tau = map(jnp.concatenate, zip(*(gather(*pair) for pair in pairs), strict=True))
+        selected = self._select(now.leaves, rotation, goes_on=now.done + 1 < total)
+        at, is_due, m_prev, e, g, tau = self._read(now.leaves)
 
-        m_prev = mark_replicated(jnp.where(tau == 1, h, 0.0), opts.axis_name)
-        values = self.clip_factor * g + jnp.where(tau == 1, 0.0, h) / (1 - opts.b1)
-        is_due = tau != _SENT  # not so for padding, and once a short window has run out of entries
-        is_first = self.is_steady or now.done == 0
-        ghat, agreement, offsets, averaged = exchange(
-            opts, self.windows, jnp.where(is_due, values, 0.0), selected, rotation, self.local, is_first
-        )
-        averaged = jax.tree.map(functools.partial(jnp.where, is_first), averaged, now.averaged)
+        x = self.clip_factor * g + e / (1 - opts.b1)
+        ghat, z, offsets, averaged = self._exchange(now, jnp.where(is_due, x, 0.0), selected, rotation)
+        s = waits.step_length(opts, tau, z, count)
+        m, u = _adams(opts, count, ghat, m_prev, s)
+        m = m * waits.kept_momentum(opts, tau, count)
+
         _, ok, _ = self.decide(averaged)
-
-        tau = jnp.maximum(tau, 1)
-        length = waits.step_length(opts, tau, agreement, self.state.count)
-        m, u = _adams(opts, self.state.count, ghat, m_prev, length)
-        m *= waits.kept_momentum(opts, tau, self.state.count)
-        results = materialize_on_cpu((jnp.where(ok & is_due, at, _NOWHERE), m, u))
-        positions, ms, us = (split(x, [w.slots for w in self.windows]) for x in results)
-        leaves = [write(*pair, *x) for pair, *x in zip(pairs, positions, ms, us, offsets, strict=True)]
-        weights = now.weights and masters.update_weights(
-            opts, self.layouts, now.weights, positions, us, self.state.scale
-        )
+        leaves, weights = self._write(now, jnp.where(ok & is_due, at, _NOWHERE), m, u, offsets)
         return _Progress(now.done + 1, ok, leaves, averaged, weights)
 
-    def _select(
-        self, windows: Windows, leaf: _Leaf, clip_factor: jax.Array, shard: jax.Array, goes_on: jax.Array
-    ) -> jax.Array:
-        """Returns the next offsets in one shard. If the step `goes_on`, they avoid the entries that it has sent."""
-        h, g, tau = (windows.take_shard(x, shard) for x in (leaf.h, leaf.g, leaf.tau))
-        moment = self._local_moment(h, clip_factor * g, tau)
-        scores = (self.opts.score or waits.default_score)(moment, jnp.maximum(tau, 1))
-        first = shard * windows.per_shard
-        pending = lax.dynamic_slice_in_dim(
-            jnp.pad(leaf.offsets, (0, self.num_workers)), first, len(h), allow_negative_indices=False
-        )
-        columns = jnp.arange(windows.length)[None]
-        is_padding = (first + jnp.arange(len(h))[:, None]) * windows.length + columns >= windows.size
-        is_taken = (tau == _SENT) | (columns == pending[:, None])
-        return windows.argmax(jnp.where(is_padding | (goes_on & is_taken), -jnp.inf, scores))
+    def _select(self, leaves: list[Buffers], rotation: jax.Array, goes_on: jax.Array) -> list[jax.Array]:
+        """Returns each leaf's next offsets in the shard that this worker owns now."""
+        shard = (collectives.worker_index(self.opts.axis_name) + rotation) % self.num_workers
+        shard, goes_on = materialize_on_cpu((shard, goes_on))
+        select = share_trace(functools.partial(buffers.select, self.opts), share_fusions=True)
+        return [
+            select(windows, leaf, self.clip_factor, shard, goes_on)
+            for windows, leaf in zip(self.windows, leaves, strict=True)
+        ]
 
-    def finish(
-        self, shape: tuple[int, ...], leaf: _Leaf, mask: jax.Array, clip_factor: jax.Array, ok: jax.Array
-    ) -> tuple[jax.Array, ...]:
-        """Adds the gradients that were not sent to the residual. Returns u_t, and the state's new h, age and mask."""
-        h, g, tau = leaf.h, leaf.g, leaf.tau
-        u = mark_replicated(
-            jnp.where(tau.reshape(shape) == _SENT, g.reshape(shape), 0.0), self.opts.axis_name
-        )
-        h = jnp.where(ok, self._local_moment(h, clip_factor * g, tau), h)
-        age = jnp.where(ok, jnp.minimum(tau, MAX_AGE), tau - 1)
-        # Flat, so that all leaves of one size share their kernels.
-        h, age = (x.reshape(shape) for x in materialize_on_cpu((h, age)))
-        packed = resize(pack_offsets(leaf.offsets, self.opts.window), mask.size)
-        return u, h[None], age, jnp.where(ok, packed, mask)
+    def _read(self, leaves: list[Buffers]) -> _Entries:
+        by_leaf = map(share_trace(buffers.gather), self.windows, leaves, strict=True)
+        at, h, g, tau = map(jnp.concatenate, zip(*by_leaf, strict=True))
+        m_prev = mark_replicated(jnp.where(tau == 1, h, 0.0), self.opts.axis_name)
+        e = jnp.where(tau == 1, 0.0, h)
+        return _Entries(at, tau != buffers.SENT, m_prev, e, g, jnp.maximum(tau, 1))
 
-    def _local_moment(self, h: jax.Array, g: jax.Array, tau: jax.Array) -> jax.Array:
-        """Returns mt^n from the clipped local gradient, and m_t where an entry has been sent."""
-        b1 = self.opts.b1
-        return jnp.where(tau == _SENT, h, jnp.where(tau == 1, b1 * h, h) + (1 - b1) * g)
+    def _exchange(
+        self, now: _Progress, values: jax.Array, selected: list[jax.Array], rotation: jax.Array
+    ) -> Exchanged:
+        """Runs an exchange. A later one keeps the dense leaves and scalars that the step's first has averaged."""
+        is_first = self.is_steady or now.done == 0
+        result = exchange(self.opts, self.windows, values, selected, rotation, self.local, is_first)
+        averaged = jax.tree.map(functools.partial(jnp.where, is_first), result.averaged, now.averaged)
+        return result._replace(averaged=averaged)
+
+    def _write(
+        self, now: _Progress, at: jax.Array, m: jax.Array, u: jax.Array, offsets: list[jax.Array]
+    ) -> tuple[list[Buffers], list[masters.Weights] | None]:
+        """Writes an exchange's results into the leaves, and into the master weights if there are any."""
+        sizes = [windows.slots for windows in self.windows]
+        positions, ms, us = (split(x, sizes) for x in materialize_on_cpu((at, m, u)))
+        scatter = share_trace(buffers.scatter_elementwise if self.is_steady else buffers.scatter)
+        leaves = list(map(scatter, self.windows, now.leaves, positions, ms, us, offsets, strict=True))
+        if now.weights is None:
+            return leaves, None
+        weights = masters.update_weights(
+            self.opts, self.layouts, now.weights, positions, us, self.state.scale
+        )
+        return leaves, weights
 
     def decide(self, averaged: Uncompressed) -> tuple[StepStats, jax.Array, jax.Array | None]:
         """Returns the statistics, whether the step is taken, and whether the workers' dense moments agree."""
         norm_and_factor, (flag, loss) = averaged.control[:2], averaged.control[2:]
         control, moments_agree = self.checksum.compare(Control(flag * self.num_workers, loss))
         return *self.opts.decide_from_local_norms(norm_and_factor, control, self.state.stats), moments_agree
-
-
-def _gather(windows: Windows, leaf: _Leaf) -> tuple[jax.Array, ...]:
-    """Returns (position, h, g, tau) for each slot. Padding has the tau of an entry that was sent."""
-    at = windows.positions(leaf.offsets)
-    h, g, tau = (x.at[at].get(mode="clip", wrap_negative_indices=False) for x in (leaf.h, leaf.g, leaf.tau))
-    return at, h, g, jnp.where(at < windows.size, tau, _SENT)
-
-
-def _scatter(_: Windows, leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array, offsets: jax.Array) -> _Leaf:
-    """Writes an exchange's results in place, and touches no other entries."""
-    pairs = (leaf.h, m), (leaf.g, u), (leaf.tau, _SENT)
-    h, g, tau = (x.at[at].set(new, mode="drop", wrap_negative_indices=False) for x, new in pairs)
-    return _Leaf(h, g, tau, offsets)
-
-
-def _replace(
-    windows: Windows, leaf: _Leaf, at: jax.Array, m: jax.Array, u: jax.Array, offsets: jax.Array
-) -> _Leaf:
-    """Computes `_scatter` elementwise, which XLA fuses into the step's last pass if no loop lies between them."""
-    is_sent = windows.spread(at) == jnp.arange(windows.size)
-    pairs = (leaf.h, windows.spread(m)), (leaf.g, windows.spread(u)), (leaf.tau, _SENT)
-    h, g, tau = (jnp.where(is_sent, new, x) for x, new in pairs)
-    return _Leaf(h, g, tau, offsets)
 
 
 def take_step(
@@ -216,7 +176,7 @@ def take_step(
     extra_args: Mapping[str, Any],
     scale: Scalar = None,
 ) -> tuple[Any, Any]:
-    """Returns the outputs that `emit` requests and the new state. The arguments are those of `_scape.step.take_step`."""
+    """Returns the outputs that `emit` requests and the new state. The arguments are those of `paper.step.take_step`."""
     make_state = functools.partial(init, opts)
     state = check_local_state(state, make_state, updates, extra_args.get("parts"))
     # The norm reveals inf and NaN at no cost, unless they must be replaced before it is taken.
@@ -291,7 +251,7 @@ def _step_sparse_leaves(
     step = _Step(opts, state, [layouts[i] for i in sparse], clip_factor, local, checksum, is_steady)
 
     h, ages, masks = map(treedef.flatten_up_to, (state.h, state.age, state.mask))
-    start = share_trace(step.start, share_fusions=True)
+    start = share_trace(functools.partial(buffers.start, opts), share_fusions=True)
     leaves = [start(w, h[i], grads[i], ages[i], masks[i]) for i, w in zip(sparse, step.windows, strict=True)]
     weights, copies = None, {}
     if opts.sharded:
@@ -306,7 +266,7 @@ def _step_sparse_leaves(
     (stats, ok, moments_agree), directions = step.decide(end.averaged), {}
     ok = materialize_on_cpu(ok)  # or each leaf's kernels would decide again
 
-    finish = share_trace(step.finish, share_fusions=True)
+    finish = share_trace(functools.partial(buffers.finish, opts), share_fusions=True)
     for i, leaf in zip(sparse, end.leaves, strict=True):
         directions[i], h[i], ages[i], masks[i] = finish(layouts[i].shape, leaf, masks[i], clip_factor, ok)
     if end.weights is not None:
