@@ -1,12 +1,14 @@
 """Compresses the gradient exchange of data-parallel training, as optax transformations.
 
-Start with `compress`, a 2-bit all-reduce for any optimizer, and `value_and_grad`, which gives it per-worker gradients:
+`scape` (arXiv 2607.01678) is AdamS that exchanges a tenth of its entries or fewer, and takes dense AdamS's settings.
+`value_and_grad` gives it per-worker gradients:
 
-    grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data")
+    tx = scape_jax.scape(1e-3, axis_name="data")
+    grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data", look_ahead=(tx, opt_state))
+
+To keep your own optimizer, put `compress`, a 2-bit all-reduce, before it:
+
     tx = optax.chain(scape_jax.compress(axis_name="data"), optax.adamw(1e-3))
-
-`scape` (arXiv 2607.01678) and `onebit` are optimizers that send fewer bytes. `scape` takes dense AdamS's settings, and
-`onebit` needs its own learning rate.
 """
 
 from _scape_common.collectives.traffic import traffic

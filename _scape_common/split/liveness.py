@@ -56,22 +56,18 @@ class Liveness:
         # The parts' masked means add up to the batch's if they divide by its count, but each is near it only with its own.
         is_curved = form == Form.GLOBAL and value in self._curved
         if is_curved or (form == Form.ESTIMATED and value in self._estimates):
-            # A count that is only stacked with an estimate, and does not scale it, stays the batch's.
-            scales = value.name in (*PRODUCTS, "div") and not value.has_rows
-            near = [
-                (
-                    x,
-                    y
-                    if y == Form.LOCAL
-                    else Form.ESTIMATED
-                    if scales or x in self._estimates
-                    else Form.GLOBAL,
-                )
-                for x, y in keys
-            ]
+            near = [(x, self._nearest_form(value, x, x_form)) for x, x_form in keys]
             # A bound takes both: those to choose by, and those to choose from.
             keys = near + keys if is_curved and value.name in BOUNDS and not value.has_rows else near
         return [(x, form if x in self._with_form.get(form, ()) else Form.GLOBAL) for x, form in keys]
+
+    def _nearest_form(self, value: Value, operand: Value, form: Form) -> Form:
+        """Returns the form of an operand with which a part's `value` comes nearest to the batch's."""
+        if form == Form.LOCAL:
+            return Form.LOCAL
+        # A count that is only stacked with an estimate, and does not scale it, stays the batch's.
+        scales = value.name in (*PRODUCTS, "div") and not value.has_rows
+        return Form.ESTIMATED if scales or operand in self._estimates else Form.GLOBAL
 
     def make_pass(
         self, outputs: Iterable[Value], given: Collection[Value] = (), collected: Iterable[Value] = ()

@@ -57,10 +57,7 @@ def resolve(request: Request) -> Resolution:
     now = adapt(layer(request))
     if isinstance(request.start, Config):
         now = _keep_batch(now, request.start)
-    only_end_is_wrong = [_settings_at_fault(problem) for problem in now.problems] == [[_END]]
-    if only_end_is_wrong and _END in request.flags and _PEAK not in now.given:
-        tuned = resolve(request.without([_END]))  # since tuning may raise the peak above that end
-        now = now.set({_PEAK: tuned.values[_PEAK]}, *tuned.origins[_PEAK])
+    now = _tune_peak_early(now, request)
     explained = [_name_cause(problem, request, now) for problem in now.problems]
     with gather_problems() as problems:
         problems += explained
@@ -70,6 +67,15 @@ def resolve(request: Request) -> Resolution:
     # The config.json of a run that was changed gives a new run the plain settings.
     now = now.set({key: _DEFAULTS[key] for key in OF_A_RESUME if key not in now.typed}, "default")
     return now if request.file.is_whole or now.preset == "finetune" else _tune_preset(now)
+
+
+def _tune_peak_early(now: Resolution, request: Request) -> Resolution:
+    """Sets the tuned peak rate if the only problem is a typed end rate above the preset's peak, which tuning may raise."""
+    at_fault = [_settings_at_fault(problem) for problem in now.problems]
+    if at_fault != [[_END]] or _END not in request.flags or _PEAK in now.given:
+        return now
+    tuned = resolve(request.without([_END]))
+    return now.set({_PEAK: tuned.values[_PEAK]}, *tuned.origins[_PEAK])
 
 
 def _count_steps(now: Resolution, request: Request) -> Resolution:

@@ -42,8 +42,10 @@ def demo() -> Config:
 
 
 def scape_demo() -> Config:
-    """Returns the demo with SCAPE's published rule, whitened, at density 0.1."""
-    return tune_with_whitening(_untuned_scape_demo())
+    """Returns the demo with SCAPE at its defaults."""
+    optimizer = {"name": "scape", "density": 0.1}
+    schedule = {"learning_rate": 1e-3, "end_learning_rate": 1e-4}
+    return update(_untuned_demo(), {"run.name": "scape-demo", "optimizer": optimizer, "schedule": schedule})
 
 
 def gasloc_demo() -> Config:
@@ -52,7 +54,7 @@ def gasloc_demo() -> Config:
     The command line makes the rounds shorter and whitens the gradients, where its flags allow that (docs/gossip.md).
     """
     return dataclasses.replace(
-        _untuned_scape_demo(),
+        scape_demo(),
         run=RunConfig(name="gasloc-demo", steps=1000),
         optimizer=OptimizerConfig(name="adamw"),
         outer=OuterConfig(name="gasloc", local_steps=10),
@@ -77,12 +79,6 @@ def _untuned_demo() -> Config:
         checkpoint=CheckpointConfig(every=400),
         log=LogConfig(every=20),
     )
-
-
-def _untuned_scape_demo() -> Config:
-    optimizer = {"name": "scape", "rule": "paper", "density": 0.1, "density_warmup_fraction": 0.1}
-    schedule = {"learning_rate": 1e-3, "end_learning_rate": 1e-4}
-    return update(_untuned_demo(), {"run.name": "scape-demo", "optimizer": optimizer, "schedule": schedule})
 
 
 def tiny() -> Config:
@@ -248,7 +244,7 @@ _PAPER_RECIPES = ("gpt345m", "llama500m", "llama1p8b", "gasloc134m", "gasloc551m
 # The configurations before `tune_with_whitening`. The command line changes these, and tunes the result.
 _UNTUNED = {
     "demo": _untuned_demo,
-    "scape-demo": _untuned_scape_demo,
+    "scape-demo": scape_demo,
     "llama500m-whitened": _untuned_llama500m_whitened,
     "llama500m-onebit": _untuned_llama500m_onebit,
 }

@@ -67,8 +67,12 @@ class Supervisor:
         while True:
             wait_secs = None if self._kill_at is None else max(0.0, self._kill_at - time.monotonic())
             for key, events in self._selector.select(wait_secs):
-                if self._selector.get_map().get(key.fd) is key:  # not closed by a handler before it
-                    key.data() if callable(key.data) else self._handle_pipe_event(key.data, key.fd, events)
+                if self._selector.get_map().get(key.fd) is not key:  # an earlier handler has closed it
+                    continue
+                if isinstance(key.data, _Worker):
+                    self._handle_pipe_event(key.data, key.fd, events)
+                else:
+                    key.data()
             if self._kill_at is not None and time.monotonic() >= self._kill_at:
                 self._kill_at = None
                 self._signal_workers(signal.SIGKILL)

@@ -146,4 +146,5 @@ def _is_hub_dataset(settings: Settings) -> bool:
         return True
     if "/" in source:
         return is_hub_name(source) and not _is_file_name(source)
-    return not {*similar_local_names(source)} - {*settings.out.parts[:1]}  # --out is there already.
+    own_output = settings.out.parts[:1]  # which exists already, and often has a similar name
+    return all(name in own_output for name in similar_local_names(source))

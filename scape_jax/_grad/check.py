@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax import lax
 from jax.extend.core import Jaxpr
 
@@ -106,8 +107,8 @@ def _compare_with_dense(call: LossCall) -> tuple[_Comparison, int, float]:
         )
         grads, dense = jax.tree.map(lambda x: x.astype(jnp.float32), (grads, dense))
         errors = [g.mean(0) - x for g, x in zip(grads, dense, strict=True)]
-        norm = lambda arrays: jnp.sqrt(sum(jnp.sum(x * x) for x in arrays))  # noqa: E731
-        return [loss, dense_loss, norm(dense), norm(errors), norm(grads) / len(grads[0]) ** 0.5]
+        workers_rms_norm = optax.tree.norm(grads) / len(grads[0]) ** 0.5
+        return [loss, dense_loss, optax.tree.norm(dense), optax.tree.norm(errors), workers_rms_norm]
 
     closed, dtypes = jax.make_jaxpr(compare)(call.arrays), set[Any]()
     closed = _derandomize(closed, len(call.arrays.batch[0]) // parts, dtypes)

@@ -34,6 +34,19 @@ def _own_state(opt_state: OptState) -> ShardedScapeState:
     return next(x for x in communicating_states(opt_state) if "master" in x._fields)
 
 
+def _fold_decay(
+    params: Params, state: ShardedScapeState, is_scaled: list[bool]
+) -> tuple[Params, ShardedScapeState]:
+    """Applies `fold_scale` to the working copy and the master weights of the leaves that are stored as s phi."""
+    copies, treedef = jax.tree.flatten(params)
+    masters = treedef.flatten_up_to(state.master)
+    scaled = {i: (copies[i], masters[i]) for i in range(len(copies)) if is_scaled[i]}
+    scale, folded = fold_scale(state.scale, scaled)
+    for i, pair in folded.items():
+        copies[i], masters[i] = pair
+    return treedef.unflatten(copies), state._replace(scale=scale, master=treedef.unflatten(masters))
+
+
 def make_sharded_optimizer(
     opts: ScapeOptions,
     rates: Callable[[Any, Any], tuple[Any, Any]],
@@ -100,15 +113,21 @@ def make_sharded_optimizer(
             return jnp.where(ok, x - eta * change, x).astype(theta[i].dtype)
 
         scaled = is_scaled(params)
-        emit = OutputSpec(update_dense, False, [x.dtype for x in theta], eta, lam, theta, scaled, state.scale)
+        dtypes = [x.dtype for x in theta]
+        emit = OutputSpec(
+            update_dense,
+            update=False,
+            dtypes=dtypes,
+            eta=eta,
+            lam=lam,
+            theta=theta,
+            scaled=scaled,
+            old_scale=state.scale,
+        )
         nonzero_decays = [x for x in lam or () if has_weight_decay(x)]  # all have one value
         scale = state.scale * (1 - eta * nonzero_decays[0]) if nonzero_decays else state.scale
         new, state = take_step(opts, emit, updates, state, extra_args, scale)
-        leaves, treedef = jax.tree.flatten(new)
-        phi = dict(enumerate(zip(leaves, treedef.flatten_up_to(state.master), strict=True)))
-        scale, folded = fold_scale(state.scale, {i: x for i, x in phi.items() if scaled[i]})
-        new, master = (treedef.unflatten([x[n] for x in (phi | folded).values()]) for n in range(2))
-        return new, state._replace(scale=scale, master=master)
+        return _fold_decay(new, state, scaled)
 
     def update(*_: Any, **__: Any) -> Any:
         raise ValueError(

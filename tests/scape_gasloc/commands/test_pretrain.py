@@ -143,7 +143,7 @@ def test_a_named_kernel_that_cannot_run_is_reported_before_anything_is_compiled(
     monkeypatch, changes, platform, told
 ):
     monkeypatch.setattr(jax, "default_backend", lambda: platform)
-    problem = preflight.missing_kernel(settings.update(settings.preset("scape-demo"), changes))
+    problem = preflight.missing_kernel(settings.update(settings.preset("llama500m"), changes))
     assert (problem is None) == (told is None) and (told or "") in (problem or "")
 
 
@@ -161,7 +161,7 @@ def test_a_named_kernel_that_this_machine_lacks_is_reported_with_its_flag(
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     monkeypatch.setattr(_dispatch, "capability", lambda: card)
     monkeypatch.setattr(_triton, "unavailable_reason", lambda: no_triton)
-    config = settings.update(settings.preset("scape-demo"), {"optimizer.implementation": name})
+    config = settings.update(settings.preset("llama500m"), {"optimizer.implementation": name})
     problem = preflight.missing_kernel(config)
     assert told in problem and problem.endswith("Pass --optimizer.implementation auto.")
     assert preflight.missing_kernel(settings.update(config, {"optimizer.implementation": "auto"})) is None

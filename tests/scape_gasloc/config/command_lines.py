@@ -2,7 +2,7 @@
 
     python -m tests.scape_gasloc.config.command_lines > tests/scape_gasloc/config/resolved.jsonl
 
-The stored record is from commit 260d564e, with today's outer steps and payloads. Writing it again would hide what has
+The stored record is from commit 260d564e, with the changelog's upgrade steps. Writing it again would hide what has
 changed since.
 """
 

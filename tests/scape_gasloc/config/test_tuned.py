@@ -28,7 +28,7 @@ def test_plan_sees_the_settings_that_train_takes():
     assert plan.parse(line.split())[1] == parsed(line)
 
 
-@pytest.mark.parametrize(("name", "rate"), [("demo", 0.0056), ("scape-demo", 0.011)])
+@pytest.mark.parametrize(("name", "rate"), [("demo", 0.0056), ("scape-demo --optimizer.rule paper", 0.011)])
 def test_the_model_of_the_study_gets_the_rates_that_won_there(name, rate):
     model = f"--model.width 80 --model.n_heads 5 --model.n_kv_heads 5 {UNTIED}"
     config = parsed(f"--config {name} {model} --data.global_batch 32 --data.length 64")
@@ -97,8 +97,10 @@ def test_without_whitening_onebit_has_the_settings_of_the_release(name, b1, rate
 def test_the_papers_rule_is_one_flag_away():
     found = parsed("--config llama500m-whitened --optimizer.whiten False")
     assert settings.update(found, {"run.name": "llama500m"}) == settings.preset("llama500m")
-    small = parsed("--config scape-demo --optimizer.whiten False").optimizer
-    assert small == settings.OptimizerConfig(rule="paper", density_warmup_fraction=0.1)
+
+
+def test_the_demo_of_scape_has_its_defaults():
+    assert parsed("--config scape-demo").optimizer == settings.OptimizerConfig()
 
 
 @pytest.mark.parametrize("name", ["adamw", "muon", "demo", "distributed_lion"])
@@ -123,5 +125,5 @@ def test_commands_of_the_releases_are_still_valid(line):
     "flags", ["--outer.name gasloc --mesh.worker 2 --mesh.data 4", "--checkpoint.parameters_from runs/other"]
 )
 def test_rounds_and_trained_models_keep_the_lower_rate(flags):
-    config = parsed(f"--config scape-demo {UNTIED} {flags}")
+    config = parsed(f"--config scape-demo --optimizer.rule paper {UNTIED} {flags}")
     assert (config.schedule.learning_rate, config.optimizer.embedding_factor) == (1e-3, 1)
