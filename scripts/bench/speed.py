@@ -9,7 +9,6 @@ the hook with plain DDP on two ranks. The last tables are the five worst ratios,
 """
 
 import dataclasses
-import functools
 import itertools
 import json
 import os
@@ -32,6 +31,10 @@ from scripts.bench._speed.steps import CPU_SIZES, H100, WIDE, WIDE_SIZES
 _METHODS = (*OPTIMIZERS, *OUTER)
 _PARTS = (*BUILDERS, WIDE, H100, PYTORCH, "commands", "calls")
 _METHODS_OF = dict.fromkeys(("pmap", WIDE, H100), (*OPTIMIZERS,)) | {PYTORCH: ("compress",)}
+# A result is measured again when one of its method's rules in revisions.py has changed.
+_RULES = {"scape": ["compensated"], "scape-paper": ["scape"]} | {
+    x: [x] for x in ("compress", "onebit", *OUTER)
+}
 # Each is the sum of these keys of a result.
 _MEASURES = {
     "tracing": ("trace",),
@@ -176,11 +179,13 @@ def main(settings: Settings) -> None:
         hook.python_with_torch()  # fails now rather than after the other parts
     path = settings.out / "results.jsonl"
 
-    results = functools.partial(journal.read, path)
+    def results() -> list[Row]:
+        return [x for x in journal.read(path) if revisions.is_current(x, path)]
 
     for size, part in itertools.product(settings.sizes, settings.parts):
         for result in _measure(part, size, settings.methods, results()):
-            journal.add(path, {"part": part, "size": size, **result, **revisions.stamp(())})
+            rules = _RULES.get(result.get("method", ""), ())
+            journal.add(path, {"part": part, "size": size, **result, **revisions.stamp(rules)})
     tables = {"steps": _steps, "commands": _commands, "worst": _worst, "superlinear": _superlinear}
     for name, rows_of in tables.items():
         write_table(settings.out, name, list(rows_of(results())))

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from _scape_common.adams import coefficients
 from pallas_kernels import _triton
 from pallas_kernels import apply_pass as op
 from pallas_kernels._rows import Rows
@@ -61,7 +62,7 @@ def arrays_of(rows, seed, theta=jnp.float32, g=jnp.float32, **_):
 
 def call(theta, h, g, last, words, total, ok, numbers, *, rows, static, **options):
     cut = cut_of(rows)
-    rule = op.coefficients(numbers["step"], **{name: numbers[name] for name in ("b1", "b2", "eps")})
+    rule = coefficients(numbers["step"], **{name: numbers[name] for name in ("b1", "b2", "eps")})
     first_four = {name: numbers[name] for name in ("scale", "clip", "eta", "decay")}
     scalars = op.Scalars(ok=ok, rule=rule, **first_four)
     settings = {name: x for name, x in static if name not in ("theta", "g")}
@@ -193,7 +194,7 @@ def test_the_kernel_stays_inside_its_buffers():
     rows = CUTS[4]
     had_m, mask = some_masks(rows)
     arrays = arrays_of(rows, 0)
-    rule = op.coefficients(np.float32(3), b1=0.9, b2=0.95, eps=1e-8)
+    rule = coefficients(np.float32(3), b1=0.9, b2=0.95, eps=1e-8)
     packed = op.reference.pack_scalars(op.Scalars(1, 0.25, 0.5, 0.1, 0.01, rule))
     kernel = functools.partial(
         _triton.lazy_kernel("apply_pass", "update"),
@@ -223,7 +224,7 @@ def test_empty_input_gives_empty_output():
     leaf, mask, rule = (
         np.zeros((0, 10), np.float32),
         np.zeros(0, np.uint32),
-        op.coefficients(1, b1=0, b2=0, eps=0),
+        coefficients(1, b1=0, b2=0, eps=0),
     )
     got = op.apply_pass(leaf, leaf, leaf, mask, mask, np.zeros(0), 3, op.Scalars(1, 1, 1, 1, 0, rule))
     assert (got.out.shape, got.h.shape, got.last.shape) == ((0, 10), (0, 10), (0,))
@@ -240,7 +241,7 @@ def test_empty_input_gives_empty_output():
 )
 def test_arguments_are_checked(change, message):
     leaf, mask = np.zeros(70, np.float32), np.zeros(3, np.uint32)
-    rule = op.coefficients(1, b1=0.9, b2=0.95, eps=1e-8)
+    rule = coefficients(1, b1=0.9, b2=0.95, eps=1e-8)
     arguments = {
         "theta": leaf,
         "h": leaf,

@@ -10,7 +10,6 @@ import pytest
 from _scape_common.codecs.few_bits import from_bits, hadamard, hadamard_transform, to_bits
 from pallas_kernels.one_bit import gpu
 from tests.helpers import assert_bit_equal, assert_close, long
-from tests.pallas_kernels.test_one_bit import COUNTS, WORKERS, numbers, scalars
 from tests.pallas_kernels.triton_on_cpu import needs_triton
 
 pytestmark = needs_triton
@@ -20,6 +19,19 @@ SIZES = pytest.mark.parametrize(
     [(512, 128), (4096, 32), (4096, 1024), (4096, 4096), (256, 32), (1024, 512), (2048, 256), (8192, 8192)],
 )
 ROWS, TAKEN = 6, (True, False, True)
+WORKERS, COUNTS = 3, np.array([0, 3, 13], np.int32)
+
+
+def numbers(*shape, seed=0):
+    """Small whole numbers, whose sums are exact in any order. Row 1 is zero, 2 nearly constant, 3 all in its first entry."""
+    x = np.random.default_rng(seed).integers(-8, 9, shape).astype(np.float32)
+    x[..., 1, :], x[..., 3, 0] = 0, 8192
+    x[..., 2, :] += 64
+    return x
+
+
+def scalars(ok=(True, True, True)):
+    return np.float32([1, 0.5, 2]), np.float32([0.5, 0.25, 0]), COUNTS, np.array(ok)
 
 
 def both(fn, *args, **options):

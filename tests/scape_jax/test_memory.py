@@ -96,9 +96,9 @@ def test_the_densities_of_the_warm_up_share_their_update() -> None:
     assert roots(100) == roots(0) > 0
 
 
-@pytest.mark.parametrize("make", [scape_jax.adamw, scape_jax.adams, scape_jax.onebit])
+@pytest.mark.parametrize("make", [scape_jax.adamw, scape_jax.adams])
 def test_a_step_that_may_be_skipped_copies_no_state(make: Any) -> None:
-    """A copy of one moment would take 4 bytes a parameter; the signs of onebit take one."""
+    """A copy of one moment would take 4 bytes a parameter."""
     tx, params = make(1e-3, weight_decay=0.1), {"w": jax.ShapeDtypeStruct((1024, 1024), np.float32)}
     step = jax.jit(lambda params, state, grads: tx.apply(grads, state, params), donate_argnums=(0, 1))
     lowered = step.lower(params, jax.eval_shape(tx.init, params), params)

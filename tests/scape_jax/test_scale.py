@@ -120,13 +120,14 @@ def test_late_steps_equal_earlier_ones(name):
     """Bias corrections have ended at all these counts, which all periods divide. The last is beyond float32's integers."""
     step, batches = make_step(COMMUNICATING[name]("data"), 2), make_batches(2, 6, shapes=SHAPES)
     start, results = run(step, make_params(0, SHAPES), batches)[-1], []
-    for count in (100_000, 10_000_000, 1_000_000_000):
+    fades = name == "scape warm-up decay"  # whose early corrections fall as 1 / t
+    for count in (100_000, 10_000_000, 1_000_000_000)[fades:]:
         params, state = start[0], optax.tree.set(start[1], count=np.int32(count))
         for batch in batches:
             params, state, _ = on_host(step(params, state, batch))
         assert {int(x) for _, x in optax.tree.get_all_with_path(state, "count")} == {count + 6}
         results.append((params, optax.tree.set(state, count=np.int32(0))))
-        if name == "scape warm-up decay":  # whose early corrections fade as 1 / t
-            jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-4), params, results[0][0])
+        if fades:
+            jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-5), params, results[0][0])
         else:
             assert_bit_equal(results[-1], results[0])
