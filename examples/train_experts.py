@@ -103,14 +103,18 @@ def loss_fn(params: Any, tokens: jax.Array) -> tuple[jax.Array, tuple[jax.Array,
 
 schedule = optax.warmup_cosine_decay_schedule(0.0, 0.005, args.steps // 20, args.steps)
 tx = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(schedule, b2=0.95))
-grad_fn = jax.value_and_grad(loss_fn, has_aux=True)
 if args.method == "scape":
     tx = optax.chain(scape_jax.scape(schedule, density_warmup_steps=args.steps // 4, axis_name="data"))
-    grad_fn = scape_jax.value_and_grad(loss_fn, has_aux=True, axis_name="data")
 
 
 @jax.jit
 def train_step(params: Any, opt_state: Any, tokens: jax.Array) -> Any:
+    if args.method == "scape":
+        grad_fn = scape_jax.value_and_grad(
+            loss_fn, has_aux=True, axis_name="data", look_ahead=(tx, opt_state)
+        )
+    else:
+        grad_fn = jax.value_and_grad(loss_fn, has_aux=True)
     (loss, _), grads = grad_fn(params, tokens)
     updates, opt_state = tx.update(grads, opt_state, params)
     return optax.apply_updates(params, updates), opt_state, loss

@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from _scape_common._compat import warn
 from _scape_common.adapters.flatten import find_nodes
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.typing import OptState, Params
@@ -21,9 +22,11 @@ from _scape_common.typing import OptState, Params
 class Probe:
     """Reaches optimizers as the extra argument `probe` of `update`, and asks for the lengths of their pending steps.
 
-    They return these in place of updates, so that schedules and factors later in a chain apply to them too.
+    They return these in place of updates, so that schedules and factors later in a chain apply to them too. Asked for
+    `zeros` instead, they show what the chain adds by itself, such as weight decay.
     """
 
+    zeros: bool = False
     is_answered: bool = False
 
 
@@ -38,9 +41,12 @@ def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Pa
     residuals, leaves = find_residuals(opt_state), named_leaves(params)
     if not residuals:
         return [None] * len(leaves)
-    update, probe = optax.with_extra_args_support(tx).update, Probe()
-    steps, _ = update(optax.tree.zeros_like(params), opt_state, params, value=jnp.zeros(()), probe=probe)
-    if not probe.is_answered:  # a wrapper has dropped the extra arguments
+    steps = _pending_steps(tx, opt_state, params)
+    if steps is None:
+        warn(
+            "a wrapper around SCAPE drops the extra arguments of update, so the workers cannot look ahead, and the loss "
+            "ends higher. Make it an optax.GradientTransformationExtraArgs that passes on **extra_args."
+        )
         return [None] * len(leaves)
 
     def point(name: str, x: jax.Array, step: jax.Array) -> jax.Array | None:
@@ -49,6 +55,18 @@ def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Pa
         return finite_or((x[None] + step[None] * jnp.sign(residuals[name])).astype(x.dtype), x[None])
 
     return [point(*leaf, step) for leaf, step in zip(leaves, jax.tree.leaves(steps), strict=True)]
+
+
+def _pending_steps(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> Params | None:
+    """Returns how far the chain is about to move each entry for its residual, or None if no optimizer got the question."""
+
+    def ask(probe: Probe) -> Params:
+        update = optax.with_extra_args_support(tx).update
+        return update(optax.tree.zeros_like(params), opt_state, params, value=jnp.zeros(()), probe=probe)[0]
+
+    probe = Probe()
+    steps = ask(probe)
+    return optax.tree.sub(steps, ask(Probe(zeros=True))) if probe.is_answered else None
 
 
 def look_ahead_on_worker(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> Params:

@@ -244,7 +244,7 @@ _PAPER_RECIPES = ("gpt345m", "llama500m", "llama1p8b", "gasloc134m", "gasloc551m
 # The configurations before `tune_with_whitening`. The command line changes these, and tunes the result.
 _UNTUNED = {
     "demo": _untuned_demo,
-    "scape-demo": scape_demo,
+    "scape-demo": scape_demo,  # which only the published rule whitens
     "llama500m-whitened": _untuned_llama500m_whitened,
     "llama500m-onebit": _untuned_llama500m_onebit,
 }

@@ -5,8 +5,11 @@ from typing import Any
 from _scape_common.adapters.flatten import is_nnx_object, nnx
 from _scape_common.adapters.look_ahead import find_residuals, look_ahead
 from _scape_common.typing import OptState
+from scape_jax._core.exchange import communicating_states
 from scape_jax._grad.loss_call import LossCall
 from scape_jax._optax.chain_checks import is_traced
+
+_EXPECTED = "look_ahead must be an nnx.Optimizer, a TrainState or the pair (tx, opt_state)"
 
 
 def find_points(optimizer: Any, call: LossCall) -> list[Any]:
@@ -33,9 +36,15 @@ def find_points(optimizer: Any, call: LossCall) -> list[Any]:
 def _tx_and_state(optimizer: Any) -> tuple[Any, OptState]:
     if hasattr(optimizer, "tx") and hasattr(optimizer, "opt_state"):
         return optimizer.tx, optimizer.opt_state
-    if isinstance(optimizer, tuple | list) and len(optimizer) == 2 and hasattr(optimizer[0], "update"):
-        return optimizer[0], optimizer[1]
-    raise TypeError(
-        "look_ahead must be an nnx.Optimizer, a TrainState or the pair (tx, opt_state), got "
-        f"{type(optimizer).__name__}. The state alone lacks the learning rate."
-    )
+    is_pair = isinstance(optimizer, tuple | list) and len(optimizer) == 2 and not hasattr(optimizer, "init")
+    if not is_pair:
+        raise TypeError(
+            f"{_EXPECTED}, got {type(optimizer).__name__}. It needs both the optimizer and its state."
+        )
+    tx, state = optimizer
+    if not hasattr(tx, "init") or hasattr(state, "opt_state") or not communicating_states(state):
+        raise TypeError(
+            f"{_EXPECTED} of one of our optimizers, got ({type(tx).__name__}, {type(state).__name__}). "
+            "Pass the transformation, and then what its init has returned."
+        )
+    return tx, state

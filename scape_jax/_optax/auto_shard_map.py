@@ -147,7 +147,7 @@ class ShardMapDispatcher:
 
     def _answer(self, probe: Probe, zeros: Grads, state: OptState) -> Grads:
         """Returns the lengths of the pending steps, without communicating."""
-        if self.optimizer.pending_steps is None:
+        if self.optimizer.pending_steps is None or probe.zeros:
             return zeros
         probe.is_answered = True
         return self.optimizer.pending_steps(zeros, state)

@@ -22,7 +22,7 @@ from _scape_common.typing import Grads, OptState, Params, PyTree, PyTreeDef
 from scape_jax._compat import warn
 from scape_jax._core.chain import Optimizer, chain_with_metadata, select_state, step_was_taken
 from scape_jax._core.density import WARM_UP, Level
-from scape_jax._core.exchange import communicating_states, extra_args_after_exchange
+from scape_jax._core.exchange import StepStats, communicating_states, extra_args_after_exchange
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
 from scape_jax._train_step.per_shard import on_parts
@@ -123,15 +123,18 @@ def recover_optimizer(
         # XLA drops this all-reduce unless a transformation reads the loss.
         mean = jnp.zeros((), jnp.float32) if value is None else lax.pmean(value, axis_tuple(axis_name))
         in_step = _StepContext(level, replica, [] if calls is None else calls)
-        return wrapped_update(grads, state, params, value=mean, own_value=value, in_step=in_step, **extra)
+        updates, state = wrapped_update(
+            grads, state, params, value=mean, own_value=value, in_step=in_step, **extra
+        )
+        # An optimizer that got no loss would report 0.
+        return updates, state if _reached_all(in_step.calls, state) else _with_loss(state, mean)
 
     optimizer = Optimizer(tx.init, update)
 
     def inspect_calls(grads: Grads, state: OptState, params: Params) -> None:
         calls: list[_RecordedCall] = []
         results = update(grads, state, params, calls=calls)
-        # The counts are equal if `in_step` has reached every optimizer that communicates.
-        if sum(not call.tx.in_front for call in calls) == len(communicating_states(state)):
+        if _reached_all(calls, state):
             _copy_metadata(optimizer, calls, (grads, state, params), results)
             if any(call.tx.sharded for call in calls):
                 _adopt_master_weights(optimizer, calls[-1], params, results[0], replica)
@@ -154,6 +157,18 @@ def recover_optimizer(
 
     trace(inspect_calls)
     return optimizer
+
+
+def _reached_all(calls: list[_RecordedCall], state: OptState) -> bool:
+    """Returns whether the wrappers have passed the extra arguments on to every optimizer that communicates."""
+    return sum(not call.tx.in_front for call in calls) == len(communicating_states(state))
+
+
+def _with_loss(state: OptState, loss: jax.Array) -> OptState:
+    def replace(node: Any) -> Any:
+        return node._replace(loss=loss.astype(jnp.float32)) if isinstance(node, StepStats) else node
+
+    return jax.tree.map(replace, state, is_leaf=lambda node: isinstance(node, StepStats))
 
 
 def _copy_metadata(

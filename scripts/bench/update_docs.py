@@ -129,7 +129,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "overview": _overview,
     "scape_gaps": _scape_gaps,
     "scape_claims": lambda: claims.scape(read),
-    "rule_methods": _stored_table("scape_paper", "rule_methods"),
+    **{f"rule_{x}": _stored_table("scape_paper", f"rule_{x}") for x in ("methods", "changes")},
     "gasloc_claims": lambda: claims.gasloc(read),
     "gasloc_uneven": _stored_table("gasloc_paper", "uneven"),
     "demo": _stored_table("demo", "demo"),

@@ -10,6 +10,7 @@ from flax.training.train_state import TrainState
 
 import gasloc_jax
 import scape_jax
+from _scape_common.adapters.look_ahead import look_ahead
 from tests.helpers import assert_close, long, make_mesh
 from tests.reference import scape as reference
 from tests.reference.compensated import Compensated
@@ -205,3 +206,27 @@ def test_a_state_that_cannot_be_the_current_one_is_refused():
             )
         with pytest.raises(TypeError, match=r"the pair \(tx, opt_state\), got CompensatedState"):
             scape_jax.value_and_grad(loss_fn, axis_name="data", look_ahead=state)(START, TARGETS[0])
+        for pair in ((tx, START), (START, state), (state, tx)):
+            with pytest.raises(
+                TypeError, match="Pass the transformation, and then what its init has returned"
+            ):
+                scape_jax.value_and_grad(loss_fn, axis_name="data", look_ahead=pair)(START, TARGETS[0])
+
+
+def test_what_a_chain_adds_after_scape_does_not_move_the_points():
+    tx = optax.chain(make_scape(), optax.add_decayed_weights(0.5))
+    with jax.set_mesh(make_mesh(WORKERS)):
+        state = tx.init(START)
+        _, points = look_ahead(tx, (with_waiting_entries(state[0]), state[1]), START)
+    np.testing.assert_allclose(points, [START["w"] - OFFSET, START["w"] + OFFSET], atol=1e-6)
+
+
+def test_a_wrapper_that_drops_the_extra_arguments_is_named_and_keeps_the_loss():
+    inner = make_scape()
+    tx = optax.GradientTransformation(
+        inner.init, lambda grads, state, params: inner.update(grads, state, params)
+    )
+    step = scape_jax.make_train_step(loss_fn, tx, make_mesh(WORKERS))
+    with pytest.warns(UserWarning, match="drops the extra arguments"):
+        *_, metrics = step(START, step.init(START), TARGETS[0])
+    assert float(metrics["loss"]) == pytest.approx(float(loss_fn(START, TARGETS[0])), rel=1e-6)

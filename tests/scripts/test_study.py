@@ -85,9 +85,7 @@ def test_the_stored_tables_follow_from_the_stored_runs(name, tmp_path):
     journal = RESULTS / f"{name}.jsonl"
     Study(shutil.copy(journal, tmp_path / journal.name)).write(TABLES[name])
     stored = json.loads(journal.with_name("tables.json").read_text())
-    assert json.loads((tmp_path / "tables.json").read_text()) == {
-        x: stored[x] for x in TABLES[name] if x in stored
-    }
+    assert json.loads((tmp_path / "tables.json").read_text()) == {x: stored[x] for x in TABLES[name]}
 
 
 def test_so_does_the_table_of_public_scripts(tmp_path, monkeypatch):

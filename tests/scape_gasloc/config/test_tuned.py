@@ -20,7 +20,7 @@ def changes(line, base):
 @pytest.mark.parametrize("name", [name for name in PRESETS if name != "gasloc-demo"])
 def test_without_flags_the_command_line_gives_the_configuration(name):
     assert parsed(f"--config {name}") == settings.preset(name)
-    assert settings.preset(name).optimizer.whiten == (name in _UNTUNED)
+    assert settings.preset(name).optimizer.whiten == (name in _UNTUNED.keys() - {"scape-demo"})
 
 
 def test_plan_sees_the_settings_that_train_takes():
