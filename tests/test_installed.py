@@ -188,7 +188,7 @@ def test_types_find_a_wrong_argument(installed: Callable[..., str], tmp_path: Pa
 @pytest.mark.parametrize("removed", ["scape_gasloc", "scape_gasloc_libraries"])
 def test_uninstalling_one_distribution_leaves_the_other_working(wheels, removed, tmp_path):
     run = install(tmp_path / "new", *wheels.values())
-    locate = "import gasloc_jax, pallas_kernels.bits, scape_jax; print(scape_jax.__file__)"
+    locate = "import gasloc_jax, pallas_kernels.select, scape_jax; print(scape_jax.__file__)"
     assert "site-packages/scape_jax/" in run(tmp_path, "python", "-c", locate)
     subprocess.run([*PIP, "--python", tmp_path / "new", "uninstall", "-y", removed], check=True)
     assert run(tmp_path, "python", "-c", locate).startswith(str(tmp_path))
