@@ -2,7 +2,7 @@
 
 Sources: Jiang et al. 2023 (Mistral 7B, arXiv 2310.06825); the Qwen2 and Qwen3 technical reports (arXiv 2407.10671,
 2505.09388). They are classes of their own so that a Llama's fields stay as they are: stored runs hold them, and the members
-of a swarm compare them.
+that train together compare them.
 """
 
 import dataclasses

@@ -6,19 +6,7 @@ import sys
 import scape_gasloc
 from scape_gasloc import commands
 from scape_gasloc._broken_pipe import until_closed
-
-_SUMMARIES = {
-    "train": "trains a language model, or resumes a run",
-    "prepare": "makes token files from your text",
-    "generate": "writes text with a trained model",
-    "evaluate": "scores trained models",
-    "export": "saves a trained model for transformers",
-    "import": "checks a model of transformers and prints the command to train it",
-    "plan": "predicts time and memory of a run before it starts",
-    "compare": "shows several runs in one table and plot",
-    "launch": "runs a command in several workers on this machine",
-    "swarm": "shows the members of a running swarm, or exports their mean model",
-}
+from scape_gasloc._shell_commands import SUMMARIES
 
 
 @until_closed()
@@ -27,19 +15,19 @@ def main() -> None:
     name = sys.argv[1] if len(sys.argv) > 1 else "--help"
     if name in ("-h", "--help"):
         print("Usage: scape-gasloc COMMAND [options]\n")
-        for command, summary in _SUMMARIES.items():
+        for command, summary in SUMMARIES.items():
             print(f"  {command:<10}{summary}")
         print(
             "\nscape-gasloc COMMAND --help lists the options. To try it, run scape-gasloc train --config demo"
         )
     elif name == "--version":
         print(scape_gasloc.__version__)
-    elif name in _SUMMARIES:
+    elif name in SUMMARIES:
         sys.argv = [f"scape-gasloc {name}", *sys.argv[2:]]
         commands.run(name)
     else:
-        near = difflib.get_close_matches(name, _SUMMARIES, 1) or ["train"]
-        hint = f"Did you mean {near[0]}? The commands are {', '.join(_SUMMARIES)}."
+        near = difflib.get_close_matches(name, SUMMARIES, 1) or ["train"]
+        hint = f"Did you mean {near[0]}? The commands are {', '.join(SUMMARIES)}."
         print(f"error: there is no command {name!r}. {hint}", file=sys.stderr)
         sys.exit(2)
 

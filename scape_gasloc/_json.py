@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 _NOT_FINITE = ("nan", "inf", "-inf")
-_NAMES = ("name", "peers")  # keys of texts that users choose: a member of a swarm may be called nan
+_NAMES = ("name", "peers")  # keys of texts that users choose: a member may be called nan
 
 
 def dumps(value: Any, indent: int | None = None, ensure_ascii: bool = True) -> str:

@@ -22,6 +22,18 @@ NAMES = {
     "launch_local": "launch",
     "swarm": "swarm",
 }
+SUMMARIES = {
+    "train": "trains a language model, or resumes a run",
+    "prepare": "makes token files from your text",
+    "generate": "writes text with a trained model",
+    "evaluate": "scores trained models",
+    "export": "saves a trained model for transformers",
+    "import": "checks a model of transformers and prints the command to train it",
+    "plan": "predicts time and memory of a run before it starts",
+    "compare": "shows several runs in one table and plot",
+    "launch": "runs a command in several workers on this machine",
+    "swarm": "shows the members of a running swarm, or exports their mean model",
+}
 _CHECKOUT = Path(__file__).resolve().parents[1]
 
 

@@ -25,7 +25,7 @@ from scape_jax._baselines.topk import TopKState, topk, topk_gradients
 from scape_jax._compress.transformation import CompressState, compress
 from scape_jax._core.adams import ScaleByAdamSState, adams_rule, scale_by_adams
 from scape_jax._core.chain import Optimizer
-from scape_jax._core.exchange import StepStats
+from scape_jax._core.exchange import StepStats, step_stats
 from scape_jax._core.resize import resize_workers
 from scape_jax._core.wire import WireBytes, wire_bytes
 from scape_jax._grad.value_and_grad import value_and_grad
@@ -93,6 +93,7 @@ __all__ = [
     "shared_mesh",
     "sparseloco",
     "state_specs",
+    "step_stats",
     "telemetry",
     "topk",
     "topk_gradients",

@@ -33,6 +33,14 @@ ROOMS = (
     "launch", "distributed", "network", "models",
 )  # fmt: skip
 
+# A side product's folder in `scape_gasloc` -> the only files outside it that name the product, which is where it enters.
+SIDE_PRODUCTS = {
+    "swarm": """
+        _shell_commands.py migrations.py commands/swarm.py commands/plan.py commands/pretrain.py config/__init__.py
+        config/_config.py config/_swarm_section.py report/members.py train/_state.py train/outer.py train/rounds.py
+    """.split(),
+}
+
 # The folders of the libraries from the top down; those of one entry do not import each other.
 LAYERS = {
     "scape_jax": (
@@ -86,8 +94,9 @@ def test_imports_respect_the_layers():
 
 def test_trainer_folders_are_listed_and_documented():
     text = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
-    assert sorted(ROOMS) == sorted(path.parent.name for path in (ROOT / "scape_gasloc").glob("*/__init__.py"))
-    assert list(ROOMS) == re.findall(r"^\| `scape_gasloc/(\w+)/` \| \w", text, re.MULTILINE)
+    folders = {path.parent.name for path in (ROOT / "scape_gasloc").glob("*/__init__.py")}
+    assert folders == {*ROOMS, *SIDE_PRODUCTS}
+    assert [*ROOMS, *SIDE_PRODUCTS] == re.findall(r"^\| `scape_gasloc/(\w+)/` \| \w", text, re.MULTILINE)
 
 
 @pytest.mark.parametrize("package", LAYERS)
@@ -114,13 +123,27 @@ def test_kernels_say_what_each_folder_serves():
 
 def test_trainer_folder_imports_only_those_below_it():
     for path in modules():
-        if path.match("scape_gasloc/*/*.py"):
+        if path.match("scape_gasloc/*/*.py") and path.parts[1] not in SIDE_PRODUCTS:
             room = path.parts[1]
             above = tuple(f"scape_gasloc.{name}." for name in ROOMS[: ROOMS.index(room)])
             if room == "models":  # of use without the optimizers
                 above += ("scape_jax.", "gasloc_jax.")
             for line, name in imports_of(path):
                 assert not f"{name}.".startswith(above), f"{path}:{line} {name}"
+
+
+@pytest.mark.parametrize("name", SIDE_PRODUCTS)
+def test_the_core_names_a_side_product_only_where_it_enters(name):
+    outside = [path for path in modules() if path.parts[0] == "scape_gasloc" and path.parts[1] != name]
+    naming = [path for path in outside if name in (ROOT / path).read_text(encoding="utf-8").lower()]
+    assert {path.relative_to("scape_gasloc").as_posix() for path in naming} == set(SIDE_PRODUCTS[name])
+
+
+def test_the_trainer_imports_little_from_the_libraries_private_modules():
+    private = re.compile(r"(scape_jax|gasloc_jax|pallas_kernels)\b.*\._")
+    trainer = [path for path in modules() if path.parts[0] == "scape_gasloc"]
+    found = {(path, line) for path in trainer for line, name in imports_of(path) if private.match(name)}
+    assert len(found) <= 10, found
 
 
 def imported_modules() -> dict[str, set[str]]:

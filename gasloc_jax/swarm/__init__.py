@@ -4,3 +4,8 @@ _access, _network, _transfers and _server send statuses and data by zenoh, and _
 _arrivals choose the peers and their deadlines, _outliers and _health detect faulty members, and _member drives a round. None
 of them uses JAX: _codec, _leader and _round connect them to the two halves of an ordinary round.
 """
+
+from gasloc_jax.swarm._access import Access, parse_address
+from gasloc_jax.swarm._relay import relay
+
+__all__ = ["Access", "parse_address", "relay"]

@@ -16,7 +16,6 @@ from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.config import Config, dotted
 
-_SWARM = ("swarm.join", "swarm.listen", "swarm.password_file", "swarm.certificates")
 _START = "checkpoint.parameters_from"
 
 
@@ -34,7 +33,7 @@ def require_consent(config: Config, folder: Place, given: Collection[str]) -> No
         raise ValueError(
             f"the run in {folder} would import code or open connections that you have not asked for in this folder. If you "
             f"trust these settings, repeat them once: {flags}\n"
-            "To go on without trackers or a swarm: --log.trackers --swarm.join '' --swarm.listen ''"
+            f"To go on without trackers or other members: --log.trackers {config._membership.flags_to_leave}"
         )
 
 
@@ -50,7 +49,7 @@ def note_consent(config: Config, folder: Place) -> None:
 def _outward_settings(config: Config, folder: Place) -> dict[str, list[str]]:
     """Returns the settings that reach beyond this machine's data and the run's own bucket, each as words of its flag."""
     values = dotted(config)
-    keys = ["log.trackers", *(_SWARM if config.swarm.is_on else ())]
+    keys = ["log.trackers", *config._membership._outward_keys]
     if any(_is_other_bucket(place(source), folder) for source in config.data.sources):
         keys.append("data.source")
     start = place(values[_START])

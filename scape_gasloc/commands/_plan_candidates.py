@@ -130,9 +130,8 @@ class Search:
             layout |= {"mesh.fsdp": mesh.fsdp * layout["mesh.replicas"], "mesh.replicas": 1}
         if nodes == 1:  # the micro-batches stay as large
             layout["data.accumulate"] = config.data.accumulate * self.plan.num_links
-        replaced = [
-            key for key in current if key.startswith(("outer.", "swarm.", "link.")) or not allows_bits([key])
-        ]
+        of_exchange = "outer.", "link.", f"{config._membership.section}."
+        replaced = [key for key in current if key.startswith(of_exchange) or not allows_bits([key])]
         arguments = _without(self.arguments, replaced)
         islands = {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes}
         changes = {"optimizer.bits": 0, "optimizer.overlap": False, "outer.name": "none"} | method | layout

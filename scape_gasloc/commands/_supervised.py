@@ -79,8 +79,8 @@ def _is_local(address: str) -> bool:
 
 
 def _new_folder(config: Config) -> Place:
-    if config.swarm.is_on:
-        raise ValueError("a swarm goes on without a member by itself. Leave out --hosts.")
+    if config._is_member:
+        raise ValueError("the other members go on without a lost one by themselves. Leave out --hosts.")
     if not config.run.folder:
         raise ValueError("--hosts needs a --run.folder, in which a host that returns finds its run.")
     folder, name = place(config.run.folder), config.run.name

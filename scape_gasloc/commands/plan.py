@@ -60,6 +60,7 @@ from scape_gasloc.simulate import _plan as planning
 from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest
 from scape_gasloc.simulate.compiled_memory import compiled_memory
+from scape_gasloc.swarm.advice import swarm_advice
 from scape_gasloc.train._gpu_memory import share_variable, usable_bytes
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, device_of
 from scape_gasloc.train._memory import estimate_memory
@@ -149,7 +150,7 @@ def _show_plan(
         console.print(line, soft_wrap=True, markup=False)
     _show_candidates(config, candidates, search.left_out, console)
     memory = _memory_text(arguments, options, config, added)
-    for line in (assumed, *planning.swarm_advice(plan, predictions[0]), *memory, ""):
+    for line in (assumed, *swarm_advice(plan, predictions[0]), *memory, ""):
         console.print(line, soft_wrap=True, markup=False)
     show(title, report.COLUMNS, report.plan_rows(predictions), console)
     if options.curve:

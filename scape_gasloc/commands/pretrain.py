@@ -63,7 +63,6 @@ from scape_gasloc.checkpoint._writer import NotWritten
 from scape_gasloc.commands import _consent, _exit_immediately, _finetuning, _new_host, _supervised
 from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._flag_values import flag_name, respell_values
-from scape_gasloc.commands._swarm_advice import swarm_commands
 from scape_gasloc.config import _resolver
 from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._resolution import Resolution
@@ -81,6 +80,7 @@ from scape_gasloc.migrations import StoredSettings
 from scape_gasloc.report import REPORT_FILE, summary_rows
 from scape_gasloc.supervise._survivors import for_members, require_survivable
 from scape_gasloc.supervise._trainer import await_arguments
+from scape_gasloc.swarm.advice import swarm_commands
 from scape_gasloc.train import NOT_WRITTEN, Outcome, _suggestions, build, preflight, prepare_for, train
 from scape_gasloc.train._gloo_warmup import connect
 from scape_gasloc.train._nodes import node_rule

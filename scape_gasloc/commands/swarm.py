@@ -20,8 +20,7 @@ from rich.live import Live
 from rich.table import Table
 
 import gasloc_jax
-from gasloc_jax.swarm._access import Access
-from gasloc_jax.swarm._relay import relay
+from gasloc_jax.swarm import Access, relay
 from scape_gasloc import models
 from scape_gasloc._terminal import console_on
 from scape_gasloc.commands._cli import run

@@ -79,14 +79,7 @@ class Config(Settings):
                 "Set both to 1, or choose another optimizer.",
             )
         if self.swarm.sound and outer.sound and run.sound and self.link.sound and self.swarm.is_on:
-            self.swarm.check_rounds(outer, run.rollbacks)
-            require(
-                not run.tokens, "run.tokens must be left out in a swarm, whose members agree on --run.steps."
-            )
-            require(
-                not self.link.rates,
-                "link.bandwidth simulates a link, but a swarm's links are real. Leave it out.",
-            )
+            self.swarm.check_run(run, outer, self.link)
         if self.mesh.sound and outer.sound and self.link.sound:
             require(
                 len(self.link.rates) in (0, 1, self.linked_workers),
@@ -200,6 +193,16 @@ class Config(Settings):
     @property
     def _eval_rows(self) -> int:
         return min(self.eval.batch_size or self.data.global_batch, self.data.global_batch)
+
+    @property
+    def _is_member(self) -> bool:
+        """Returns whether the run trains with other runs, whose number is unknown and which come and go."""
+        return self.swarm.is_on
+
+    @property
+    def _membership(self) -> SwarmConfig:
+        """Returns the settings that say what being such a member adds to a run."""
+        return self.swarm
 
     @property
     def tokens_per_step(self) -> int:

@@ -6,7 +6,7 @@ from typing import Any
 import optax
 
 import gasloc_jax
-from gasloc_jax._outer.stability import UnstableStep, must_diverge, nesterov_recursion
+from gasloc_jax.stability import UnstableStep, must_diverge, nesterov_recursion
 from scape_gasloc._fields import update
 from scape_gasloc.config._config import AXIS_NAME, WORKER_AXIS, Config
 from scape_gasloc.config._outer_section import FEW_BITS, WITHOUT_STEP

@@ -7,9 +7,11 @@ from typing import Any, ClassVar
 
 import gasloc_jax
 from _scape_common.credentials import read_private
-from gasloc_jax.swarm._access import parse_address
+from gasloc_jax.swarm import parse_address
 from scape_gasloc._fields import Settings, record_problem, require
+from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._outer_section import OuterConfig
+from scape_gasloc.config._sections import RunConfig
 
 PASSWORD_VARIABLE = "SWARM_PASSWORD"
 _NUMBERS = ("wait_for", "max_age", "patience", "wait_secs", "round_secs", "join_secs")
@@ -28,6 +30,8 @@ class SwarmConfig(Settings):
 
     section: ClassVar[str] = "swarm"
     paths: ClassVar[tuple[str, ...]] = ("password_file", "certificates")
+    flags_to_leave: ClassVar[str] = "--swarm.join '' --swarm.listen ''"
+    why_unused: ClassVar[str] = "without swarm.join or swarm.listen"
 
     join: str | tuple[str, ...] = ""
     """HOST:PORT of a member, or of several. On loopback the first run that names it listens there."""
@@ -73,7 +77,7 @@ class SwarmConfig(Settings):
                     record_problem(str(error))
         self._validate_with(gasloc_jax.Swarm, *_NUMBERS, *(["name"] if self.name else []))
 
-    def check_rounds(self, outer: OuterConfig, rollbacks: int) -> None:
+    def check_run(self, run: RunConfig, outer: OuterConfig, link: LinkConfig) -> None:
         """Notes the settings that members cannot follow independently."""
         require(
             outer.name in _OUTERS,
@@ -88,9 +92,34 @@ class SwarmConfig(Settings):
         for name, value, instead in (
             ("outer.delay", outer.delay, "late proposals overlap the next steps"),
             ("outer.adapt", outer.adapt, "swarm.adapt chooses the steps"),
-            ("run.rollbacks", rollbacks, "a member that resumes takes the others' model"),
+            ("run.rollbacks", run.rollbacks, "a member that resumes takes the others' model"),
         ):
             require(not value, f"{name} does not work in a swarm, where {instead}. Leave it out.")
+        require(not run.tokens, "run.tokens must be left out in a swarm, whose members agree on --run.steps.")
+        require(
+            not link.rates, "link.bandwidth simulates a link, but a swarm's links are real. Leave it out."
+        )
+
+    @property
+    def _outward_keys(self) -> list[str]:
+        """Returns the settings that make the run open connections or read secrets."""
+        keys = ("join", "listen", "password_file", "certificates") if self.is_on else ()
+        return [f"swarm.{key}" for key in keys]
+
+    def _models_held(self, outer: OuterConfig) -> int:
+        """Returns how many float32 models a member's first device holds, however they are sharded.
+
+        They are its proposal, a peer's, and their pull. Narrow messages are smaller, but come with the mean that they are
+        made from. In int4, a peer that is one round late costs a fourth.
+        """
+        return 3 + (outer.payload_dtype == "int4") if self.is_on else 0
+
+    def _describe(self, per_round: str) -> list[tuple[str, str]]:
+        """Returns a member's rows in the table that a run starts with."""
+        rows = [("swarm", f"these workers are one member, which sends {per_round} a round to the others")]
+        if self.listen:
+            rows.append(("", "and as much again for each member that joins here without listening itself"))
+        return rows
 
     def arguments(self) -> dict[str, Any]:
         """Returns the keyword arguments of `gasloc_jax.Swarm`, including the password."""

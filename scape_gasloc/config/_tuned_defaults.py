@@ -3,8 +3,7 @@
 from collections.abc import Collection
 from typing import Any
 
-from gasloc_jax._outer.base import stability_of
-from gasloc_jax._outer.defaults import complete_step
+from gasloc_jax.stability import complete_step, stability_of
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._outer_optimizer import make_outer
 
@@ -64,7 +63,7 @@ def whitened_defaults(config: Config, chosen: Collection[str] = ()) -> dict[str,
 def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     """Returns the best gossip settings for `gasloc-demo` that do not conflict with the user's `chosen` ones.
 
-    The schedule and the rounds do not follow the inner optimizer, which each member of a swarm may choose for itself.
+    The schedule and the rounds do not follow the inner optimizer, which each member run may choose for itself.
     """
     outer = config.outer
     if outer.name == "none":
@@ -79,7 +78,7 @@ def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
         values["outer.local_steps"] = _SHORT_ROUND
     # With more workers, or with a step that was meant for pairs, this graph may drive the workers apart.
     is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in OUTER_STEP)
-    if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config.swarm.is_on:
+    if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config._is_member:
         values["outer.topology"] = "exponential"
     return values
 
@@ -90,8 +89,8 @@ def outer_step(config: Config, chosen: Collection[str] = ()) -> dict[str, float]
     if outer.name not in (*PICKED_FOR, "noloco"):
         return {}
     optimizer = make_outer(config)
-    # All members of a swarm must pick the same, however many they are.
-    workers = _MANY if config.swarm.is_on else min(config.mesh.worker, _MANY * size)
+    # All member runs must pick the same, however many they are.
+    workers = _MANY if config._is_member else min(config.mesh.worker, _MANY * size)
     if outer.name == "noloco" and (stability := stability_of(optimizer)):
         momentum = stability.stable_momentum(optimizer.pool(workers), outer.momentum_in_use)
         return {_MOMENTUM: momentum} if momentum < outer.momentum_in_use else {}

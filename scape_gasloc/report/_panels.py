@@ -2,6 +2,8 @@
 
 import dataclasses
 
+from scape_gasloc.report import members
+
 
 @dataclasses.dataclass(frozen=True)
 class Panel:
@@ -122,8 +124,8 @@ PANELS = (
         unit="seconds",
     ),
     Panel(
-        "members of the swarm",
-        (("swarm_size", "members"),),
+        "members",
+        ((members.COUNT, "members"),),
         "The runs that trained together, this one included.",
         unit="members",
     ),

@@ -115,7 +115,7 @@ def write_report(folder: str | Path) -> Path:
     figure = "" if os.environ.get("_SCAPE_NO_FIGURE") else _plots(run)
     body = (
         f"<p>{_headline(run)}</p>{figure}"
-        f"<h2>Summary</h2>{_html_table(summary_rows(run.summary))}{_swarm_table(run)}{_changes_table(run)}"
+        f"<h2>Summary</h2>{_html_table(summary_rows(run.summary))}{_members_table(run)}{_changes_table(run)}"
         f"<h2>Made by</h2>{_html_table([(key, _format_value(value)) for key, value in made_by.items()])}"
         f"<h2>Settings</h2><pre>{html.escape(_json.dumps(settings, indent=1, ensure_ascii=False))}</pre>"
     )
@@ -146,11 +146,11 @@ def _plots(run: RunResults) -> str:
         return f"<p>The plots could not be drawn: {html.escape(repr(error))}</p>"
 
 
-def _swarm_table(run: RunResults) -> str:
-    """Renders the last known status of every swarm member as HTML, or returns "" without a swarm."""
-    seen = {x["name"]: (record["step"], x) for record in run.records for x in record.get("swarm", ())}
+def _members_table(run: RunResults) -> str:
+    """Renders the last known status of every member as HTML, or returns "" for a run that trains alone."""
+    seen = {x["name"]: (record["step"], x) for record in run.records for x in members.of_record(record)}
     rows = [(*members.cells(member), str(step)) for step, member in seen.values()]
-    return f"<h2>Swarm</h2>{html_grid((*members.HEADINGS, 'seen at step'), rows)}" if seen else ""
+    return f"<h2>{members.TITLE}</h2>{html_grid((*members.HEADINGS, 'seen at step'), rows)}" if seen else ""
 
 
 def html_grid(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -10,6 +10,8 @@ from rich.text import Text
 from scape_gasloc._units import amount, duration, quantity
 
 HEADINGS = ("member", "state", "round", "loss", "tokens/s", "sent", "received", "last exchange")
+TITLE = "Swarm"
+COUNT = "swarm_size"  # in metrics.jsonl
 _COPIED_FIELDS = ("name", "phase", "round", "loss", "steps", "tokens", "bytes_sent", "bytes_received")
 _SILENT_SECS = 5.0
 _IN_A_LINE = 6  # members
@@ -58,4 +60,11 @@ def in_a_line(members: Sequence[Record]) -> str:
         f"{name} ({state}, round {round}, loss {loss}, {speed}/s, sent {sent}, exchange {met.partition(' with')[0]})"
         for name, state, round, loss, speed, sent, _, met in map(cells, members[:_IN_A_LINE])
     ]
-    return ", ".join(words) + f" and {len(members) - _IN_A_LINE} more" * (len(members) > _IN_A_LINE)
+    return (
+        "swarm: " + ", ".join(words) + f" and {len(members) - _IN_A_LINE} more" * (len(members) > _IN_A_LINE)
+    )
+
+
+def of_record(record: Record) -> Sequence[Record]:
+    """Returns the members in a line of metrics.jsonl, which are none for a run that trains alone."""
+    return record.get("swarm", ())

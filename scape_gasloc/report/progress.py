@@ -62,13 +62,13 @@ class Progress:
 
     def update(self, record: Mapping[str, Any]) -> None:
         """Shows one record of metrics.jsonl."""
-        line, swarm = self.line(record), record.get("swarm")
+        line, statuses = self.line(record), members.of_record(record)
         if self._live is None:
-            self.note(f"{line}  swarm: {members.in_a_line(swarm)}" if swarm else line)
+            self.note(f"{line}  {members.in_a_line(statuses)}" if statuses else line)
             return
         row = Table.grid(padding=(0, 1))
         row.add_row(ProgressBar(self.total_steps, record["step"], width=20), line)
-        self._live.update(Group(row, members.table(swarm)) if swarm else row)
+        self._live.update(Group(row, members.table(statuses)) if statuses else row)
 
     def line(self, record: Mapping[str, Any]) -> str:
         """Formats a metrics record as the progress line."""

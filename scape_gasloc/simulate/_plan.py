@@ -1,14 +1,10 @@
 """Plans a run: the time of a step by its method and by alternatives, and how they scale."""
 
 import dataclasses
-import math
 from collections.abc import Iterator, Sequence
 from typing import Any, cast
 
-import numpy as np
-
 from scape_gasloc import models
-from scape_gasloc._units import amount
 from scape_gasloc.config import Config
 from scape_gasloc.config._outer_optimizer import make_outer
 from scape_gasloc.network._links import Machine, Network
@@ -18,13 +14,13 @@ from scape_gasloc.train import _hardware
 from scape_gasloc.train._hardware import Device, update_secs
 from scape_gasloc.train._overlap import exposed_despite_delay, hidden_secs
 from scape_gasloc.train.optimizers import make_optimizer
-from scape_jax._optax.node_traffic import node_bytes
+from scape_jax.costs import node_bytes
 
 DENSE = METHODS["adams"]  # the others are compared with it
 _COMPRESSION_OVER_PRODUCTS = 2.5  # its time over that of its matrix products, as measured on a CPU
 _REMAT = 4 / 3  # a second forward pass
 MAX_WORKERS = 16384  # a plan then takes about 20 s, and three times as long for twice as many
-_HOME_BITS = 1e9  # a second, up to which links may be those of homes
+
 CURVES = ("adams", "adams_bf16", "scape_d0.1", "scape_d0.01", "gasloc_1peer", "diloco")
 
 
@@ -187,23 +183,6 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     few_bits = (compressed_method(name, bits) for bits in (2, 1) for name in ("adamw", "adams", "muon"))
     dense = METHODS["adamw"], Method("muon", METHODS["adamw"].make), DENSE, METHODS["adams_bf16"]
     return [*dense, *few_bits, *signs, *sparse, *rounds]
-
-
-def swarm_advice(plan: Plan, step: Prediction) -> list[str]:
-    """Describes the upload load on a swarm's only reachable member. Returns [] if the run is unlikely to be a swarm."""
-    config, bits = plan.config, float(np.min(plan.network.upload_bits))
-    is_likely = config.outer.name == "gasloc" and bits <= _HOME_BITS
-    if plan.workers < 3 or not (config.swarm.is_on or is_likely):
-        return []
-    load = (plan.workers - 1) * step.sent_bytes * step.local_steps
-    secs, step_secs = 8 * load / bits, step.compute_secs + step.update_secs
-    needed = math.ceil(secs / step_secs)
-    remedy = f" Let more members listen, send less, or use --outer.local_steps {needed}."
-    return [
-        f"In a swarm, the table holds if all members reach each other. If only one listens, it uploads what the other "
-        f"{plan.workers - 1} receive: {amount(load)} a round, which takes {secs:,.1f} s beside "
-        f"{step_secs * step.local_steps:,.1f} s of local steps." + remedy * (needed > step.local_steps)
-    ]
 
 
 def curve_methods() -> list[Method]:

@@ -10,7 +10,7 @@ from scape_gasloc.config import Config
 from scape_gasloc.config._outer_section import _ALL_TO_ALL
 from scape_gasloc.simulate._simulate import Prediction
 from scape_gasloc.train._overlap import EXTRA_STEPS
-from scape_jax._scape.compensated.windows import warmup_ends
+from scape_jax.costs import warmup_ends
 
 # Steps to the dense loss over the dense run's, with AdamW in scripts/bench/race.py, by the steps of a round. All runs sent
 # int4, except for gossip's rounds of 5 and 30 in int8.

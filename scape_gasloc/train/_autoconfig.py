@@ -19,15 +19,15 @@ from scape_gasloc.train import preflight
 from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, flops_per_token, whitening_secs
 from scape_gasloc.train._memory import _on_cpu, estimate_memory, fits_with_checkpoint
 from scape_gasloc.train._sharing import cores, count_accelerators
-from scape_jax._whiten.cost import whitening_cost
+from scape_jax.costs import whitening_cost
 
 _PASSES, _MANY_TOKENS = 2, 20 * 10**6  # over a text with fewer tokens; a larger one is read once
-_STEPS = 300  # are aimed at; in a swarm, whose members must agree whatever their text, they are taken
+_STEPS = 300  # are aimed at; member runs, which must agree whatever their text, take them
 _SHORTEST = 32  # tokens of a sequence of plain text
 _CPU_SECS, _CORE_FLOPS = 1800, 4e10  # a run on CPUs should end within that time
 _LINE_SECS = 5  # between two lines of progress on a CPU
 _EVALUATED = 0.05  # tokens of an evaluation, as a share of those that are trained
-# The rate times the width, as in muP. It follows the model and the method alone, for the sake of swarms.
+# The rate times the width, as in muP. It follows the model and the method alone, so that member runs agree.
 # scripts/bench/finetune.py found those of AdamW, onebit and SCAPE. The other two are guesses for steps that are signs.
 _RATE_BY_WIDTH = 0.17
 _RATE_FACTORS = {"onebit": 0.5, "scape": 3, "distributed_lion": 0.2, "demo": 0.2}
@@ -85,8 +85,8 @@ def describe(config: Config, chosen: Collection[str], gpu: Device | None) -> str
         text = f"Without a --data.source, this assumes {_MANY_TOKENS / 1e6:.0f} M tokens of plain text."
     if cut := int(np.sum(_chat_lengths(data) > config.data.length + 1)):
         text += f" {cut:,} chats are longer than --data.length, so their later answers are learned without the beginning."
-    if config.swarm.is_on:
-        text += " All members of a swarm need the same --run.steps."
+    if config._is_member:
+        text += " All members need the same --run.steps."
     elif "run.steps" not in chosen and config.run.steps == _cpu_step_limit(config, gpu):
         text += " That is about half an hour's work for this CPU; a larger --run.steps reads more."
     return text
@@ -185,7 +185,7 @@ def _pick_steps(config: Config, given: _Inputs) -> dict[str, Any]:
     steps = min(math.ceil(_token_budget(config, data) / config.tokens_per_step), _cpu_step_limit(config, gpu))
     if config.run.tokens:
         steps = math.ceil(config.run.tokens / config.tokens_per_step)
-    steps = config.run.steps if "run.steps" in chosen else _STEPS if config.swarm.is_on else int(steps)
+    steps = config.run.steps if "run.steps" in chosen else _STEPS if config._is_member else int(steps)
     if config.outer.name == "none":
         return {"run.steps": steps}
     # A short run still gets ten rounds, all of full length.

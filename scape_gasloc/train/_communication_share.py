@@ -13,7 +13,7 @@ from scape_gasloc.train._hardware import UTILISATION
 from scape_gasloc.train._link_probe import Link
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train._overlap import EXTRA_STEPS, exposed_despite_delay, hidden_secs, overlap_start
-from scape_jax._compress.layout import sent_bytes
+from scape_jax.costs import compress_bytes
 
 _NOTABLE_SHARE = 0.2
 _SATURATED_SHARE = 0.85  # with overlap, the link slows a run only if it is nearly always busy
@@ -22,7 +22,7 @@ _LINES_BEFORE_ADVICE = 2  # in a row, since a compilation or a late peer may dis
 
 
 class CommunicationShare:
-    """Adds the share to the records of a run with several processes, or in a swarm.
+    """Adds the share to the records of a run with several processes, or with other members.
 
     Timed rounds measure it, with the wait for slower workers. Other exchanges are part of one program with the
     computation, so their time is estimated from the measured `link`. With overlap, that includes the hidden time,
@@ -37,7 +37,7 @@ class CommunicationShare:
         self, record: Mapping[str, Any], steps: int, secs: float, sent: list[float]
     ) -> dict[str, Any]:
         """Returns the share for a record of `steps` steps in `secs`, whose exchanges sent these bytes."""
-        if "exchange_secs" in record and (self._link or self._config.swarm.is_on):
+        if "exchange_secs" in record and (self._link or self._config._is_member):
             exchange, local = np.sum(record["exchange_secs"]), np.sum(record["local_secs"])
             return {SHARE: float(exchange / (exchange + local)), ESTIMATED: False}
         if self._link is None:
@@ -97,7 +97,7 @@ class CommunicationShare:
 
         if not optimizer._spec.compresses:
             bits, params = 1 if optimizer.bits == 2 else 2, models.abstract_params(config.model.build())
-            saved = gain(sent_bytes(params, config.mesh.data, bits=bits).total_bytes)
+            saved = gain(compress_bytes(params, config.mesh.data, bits=bits).total_bytes)
             if optimizer.bits and (hidden := self._overlap_gain(record[SHARE])) >= max(
                 saved, _WORTHWHILE_GAIN
             ):

@@ -15,8 +15,7 @@ from pallas_kernels import MIN_CAPABILITY
 from scape_gasloc import models
 from scape_gasloc._fields import did_you_mean
 from scape_gasloc.config._optimizers import OPTIMIZERS
-from scape_jax._compress.layout import leaf_stacks
-from scape_jax._whiten.cost import whitening_cost
+from scape_jax.costs import compress_stacks, whitening_cost
 
 
 @dataclasses.dataclass(frozen=True)
@@ -110,7 +109,7 @@ def update_secs(device: Device, optimizer: str, parameters: int) -> float:
 
 def compression_flops(model: models.Config) -> float:
     """Returns the FLOPs of `optimizer.bits` in a step: five products with the low-rank bases, and one at each refresh."""
-    stacks = filter(None, leaf_stacks(models.abstract_params(model)))
+    stacks = filter(None, compress_stacks(models.abstract_params(model)))
     return sum(x.count * x.long * x.short * 10.5 * sum(x.ranks) for x in stacks)
 
 

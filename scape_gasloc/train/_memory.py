@@ -24,8 +24,7 @@ from scape_gasloc.report.progress import amount
 from scape_gasloc.train._gpu_memory import device_bytes, usable_bytes, usable_share
 from scape_gasloc.train._hardware import Device
 from scape_gasloc.train._sharing import devices_for, devices_in_use, vmaps_workers
-from scape_jax._compress.layout import state_entries
-from scape_jax._whiten.cost import Cost, whitening_cost
+from scape_jax.costs import Cost, compress_state_entries, whitening_cost
 
 _BUDGET = 0.8  # share of the memory that picked settings should take, since a run holds more than its step
 _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
@@ -45,7 +44,7 @@ class MemoryEstimate:
     update_bytes: int
     activations_bytes: int
     outer_bytes: int = 0
-    swarm_bytes: int = 0
+    peers_bytes: int = 0
     other_bytes: int = 0
     overlap_bytes: int = 0
 
@@ -80,13 +79,10 @@ def estimate_memory(
     gaps = _GAPS * (memory.gradients_bytes + memory.update_bytes + memory.activations_bytes)
     if on_gpu and config.optimizer.sharded:  # XLA plans about this much more for the new working copy
         gaps += memory.parameters_bytes / 2
-    # A swarm member's first device holds three full models, however they are sharded: its proposal, a peer's, and their
-    # pull. Narrow messages are smaller, but come with the mean that they are made from. In int4, a peer that is one
-    # round late costs a fourth.
-    swarm_models = 3 + (config.outer.payload_dtype == "int4") if config.swarm.is_on else 0
+    of_peers = config._membership._models_held(config.outer)
     return dataclasses.replace(
         memory,
-        swarm_bytes=swarm_models * _F32 * models.num_params(config.model.build()),
+        peers_bytes=of_peers * _F32 * models.num_params(config.model.build()),
         other_bytes=int(gaps + _WORKSPACE_BYTES) if on_gpu else 0,
         # The predicted parameters, and the exchange's buffers beside the activations.
         overlap_bytes=_OVERLAP_BYTES * sharing * parameters if config.optimizer.overlap else 0,
@@ -276,7 +272,7 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
     else:
         size = kind.state_bytes + kind.owned_bytes / workers + age_bytes
         offloadable = size - age_bytes - kind.common_bytes + (_F32 if config._bits else 0)
-    of_compress = _F32 * state_entries(_local_params(config)) if config._bits else 0
+    of_compress = _F32 * compress_state_entries(_local_params(config)) if config._bits else 0
     size += _whitening_cost(config).state_bytes / _local_size(config) + of_compress / _local_size(config)
     offloaded = offloadable if optimizer.offload != "off" and on_gpu and config.outer.name == "none" else 0
     return size - offloaded, offloaded
@@ -363,8 +359,8 @@ def _needed_bytes(config: Config, gpu: Device | None = None) -> int:
     devices = _device_count(config, gpu)
     sharing = min(devices, jax.local_device_count()) if _on_cpu(gpu) else 1
     estimate = estimate_memory(config, on_gpu=not _on_cpu(gpu), devices=devices)
-    # Only the first device holds a swarm's buffers.
-    return (estimate.total_bytes - estimate.swarm_bytes) * sharing + estimate.swarm_bytes
+    # Only the first device holds the buffers for other members.
+    return (estimate.total_bytes - estimate.peers_bytes) * sharing + estimate.peers_bytes
 
 
 def what_fits(config: Config, available: float, gpu: Device | None = None) -> dict[str, Any] | None:

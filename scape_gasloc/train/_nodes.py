@@ -17,7 +17,7 @@ from scape_gasloc.config._resolution import Resolution, as_flags
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import count_accelerators
-from scape_jax._optax.node_traffic import flat_mesh_factor
+from scape_jax.costs import flat_mesh_factor
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _LAYOUT = {f"mesh.{key}" for key in ("data", "worker", "replicas", "fsdp", "tensor", "workers_per_device")}
@@ -37,7 +37,7 @@ def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolut
     """
     config = now.config
     is_per_worker = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
-    is_fixed = is_per_worker or config.optimizer.sharded or config.swarm.is_on
+    is_fixed = is_per_worker or config.optimizer.sharded or config._is_member
     # The hosts of a TPU slice have fast links. Asking JAX for the platform would fix the number of CPU devices.
     finds_tpu = jax.config.jax_platforms != "cpu" and not gpu_models() and package_version("libtpu")
     on_tpu = config.mesh.platform == "tpu" or (config.mesh.platform == "auto" and bool(finds_tpu))

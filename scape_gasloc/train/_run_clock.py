@@ -1,6 +1,6 @@
 """Lets a worker's learning rate follow the run's step, which its batches carry, and not its own count of updates.
 
-A worker that takes fewer local steps, or joins a swarm late, would otherwise never finish the schedule.
+A worker that takes fewer local steps, or joins late, would otherwise never finish the schedule.
 """
 
 import functools
@@ -18,8 +18,8 @@ from scape_gasloc.config import AXIS_NAME, Config
 from scape_gasloc.train.optimizers import make_optimizer, with_methods
 from scape_gasloc.train.schedules import Schedule
 
-CLOCK = "swarm_step"  # optional entry of a batch, int32 (rows,): the run's steps before this one
-_SETTLING_STEPS = 20  # of a swarm joiner's new moments, during which its learning rate rises
+CLOCK = "run_step"  # optional entry of a batch, int32 (rows,): the run's steps before this one
+_SETTLING_STEPS = 20  # of a joining member's new moments, during which its learning rate rises
 
 
 def spread_steps(start: int, length: int, counts: Sequence[int]) -> np.ndarray:
@@ -30,7 +30,7 @@ def spread_steps(start: int, length: int, counts: Sequence[int]) -> np.ndarray:
 def clocked_optimizer(config: Config, schedule: Schedule) -> scape_jax.Optimizer:
     """Builds an inner optimizer whose `update` and `apply` take the run's step as `now`, or else count their updates."""
     plain = make_optimizer(config, schedule, AXIS_NAME)
-    settling_steps = _SETTLING_STEPS if config.swarm.is_on else 1
+    settling_steps = _SETTLING_STEPS if config._is_member else 1
 
     def optimizer_at(now: Any) -> Any:
         def rate(updates: jax.Array) -> jax.Array:

@@ -16,10 +16,10 @@ from scape_gasloc.config import dotted, update
 from scape_gasloc.config._unused_settings import OF_A_RESUME
 from scape_gasloc.data._loader import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
+from scape_gasloc.swarm.member import MemberRounds
 from scape_gasloc.train import _last_good
 from scape_gasloc.train._link_clock import SIMULATED
 from scape_gasloc.train._setup import Setup, make_step
-from scape_gasloc.train._swarm_member import MemberRounds
 from scape_gasloc.train.method import DataParallel, Method
 from scape_gasloc.train.rounds import Rounds, split
 
@@ -86,7 +86,7 @@ def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
 
 def make_method(setup: Setup) -> Method:
     """Creates the training method: data-parallel steps, rounds, or rounds in a swarm."""
-    in_rounds = MemberRounds if setup.config.swarm.is_on else Rounds
+    in_rounds = MemberRounds if setup.config._is_member else Rounds
     return in_rounds(setup) if setup.in_rounds else DataParallel(setup)
 
 

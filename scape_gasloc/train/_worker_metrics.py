@@ -15,7 +15,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from _scape_common.hosts.texts import Gathering
 from scape_gasloc.config import WORKER_AXIS
 from scape_gasloc.train.method import Collected
-from scape_jax._core.exchange import step_stats
+from scape_jax import step_stats
 
 # The keys of a round's measurements that have a value for each worker. Only the last round of a line has the last two.
 FIGURES, TELEMETRY, TIMES = _PER_WORKER = "figures", "telemetry", "times"

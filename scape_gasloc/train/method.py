@@ -18,7 +18,7 @@ from scape_gasloc.data._loader import BatchLoader
 from scape_gasloc.evaluate import place
 from scape_gasloc.train._overlap import overlap_start
 from scape_gasloc.train._setup import Setup
-from scape_jax._core.exchange import step_stats
+from scape_jax import step_stats
 
 _LONG_WARM_UP = 50  # steps, which take about as long as a compilation
 NEW_TOKENS = "new_tokens"  # among the measurements of an advance that is not one whole batch

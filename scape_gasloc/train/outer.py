@@ -9,20 +9,20 @@ import optax
 import gasloc_jax
 import scape_jax
 from _scape_common.mesh.shared_mesh import Workers, device_mesh
-from gasloc_jax._outer.base import stability_of
+from gasloc_jax.stability import stability_of
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS, Config, division_of
 from scape_gasloc.config._outer_optimizer import make_outer
-from scape_gasloc.train._make_swarm import make_swarm
+from scape_gasloc.swarm.join import make_swarm
 from scape_gasloc.train._run_clock import by_the_clock
-from scape_jax._core.exchange import step_stats
+from scape_jax import step_stats
 
 
 def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc_jax.Round:
     """Builds the round for the model in `config`, given the optimizer `tx` from `inner_optimizer`."""
     loss_fn = models.loss_fn(config.model.build(), division_of(config))
     step_of = functools.partial(local_step, loss_fn, accumulate=config.data.accumulate)
-    workers: Any = make_swarm(config, mesh) if config.swarm.is_on else mesh
+    workers: Any = make_swarm(config, mesh) if config._is_member else mesh
     outer = make_outer(config)
     if stability := stability_of(outer):
         stability.checked.add(config.mesh.worker)  # by `check_stable`, which knows the rounds and the flags

@@ -92,7 +92,7 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> l
     sent = f"{amount(wire.total_bytes)} per device and step" if data > 1 else "no exchange"
     length = f"{steps if isinstance(outer.local_steps, int) else outer.local_steps} steps a round"
     adapted = f", adapted from {outer.fewest_steps} to {steps}" if outer.adapt else ""
-    graph = "" if workers == 1 and config.swarm.is_on else f"; {make_outer(config).describe(params, workers)}"
+    graph = "" if workers == 1 and config._is_member else f"; {make_outer(config).describe(params, workers)}"
     rows = [
         ("workers", f"{workers} islands of {data}{devices}"),
         ("inner", f"{optimizer}, {sent} inside an island"),
@@ -115,17 +115,14 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> l
                 "no bytes. Use --optimizer.name adamw, or islands of more devices (--mesh.data).",
             )
         )
-    if config.swarm.is_on:
-        per_round = amount(setup.step.wire_bytes(params))
-        rows.append(("swarm", f"these workers are one member, which sends {per_round} a round to the others"))
-        if config.swarm.listen:
-            rows.append(("", "and as much again for each member that joins here without listening itself"))
+    if config._is_member:
+        rows += config._membership._describe(amount(setup.step.wire_bytes(params)))
     elif outer.fragments > 1:
         per_round = amount(setup.step.wire_bytes(params))
         rows.append(
             ("fragments", f"{outer.fragments}, of which a round sends one: {per_round} in place of the above")
         )
-    if left := (config.run.steps - (0 if config.swarm.is_on else step)) % steps:
+    if left := (config.run.steps - (0 if config._is_member else step)) % steps:
         rows.append(("last round", f"{left} steps, which are left after the whole rounds"))
     return rows
 
@@ -167,7 +164,7 @@ def summarise(
     """Returns the results of a finished run. The training loss is the mean over the last 5 % of the steps."""
     config = setup.config
     last, logged = _training_columns(records)
-    if last and last["step"] < state.step - config.log.every and not config.swarm.is_on:
+    if last and last["step"] < state.step - config.log.every and not config._is_member:
         last = {}  # another host was rank 0 since, and has the log of the last steps
     tail = [
         x for step, x in zip(logged["step"], logged["loss_mean"], strict=True) if step > 0.95 * state.step

@@ -15,6 +15,7 @@ from scape_gasloc import models
 from scape_gasloc.commands import plan, pretrain
 from scape_gasloc.simulate import METHODS, exchange_of, gpu_compiler
 from scape_gasloc.simulate import _plan as planning
+from scape_gasloc.swarm.advice import swarm_advice
 from scape_gasloc.train._hardware import device_of, mfu_per_token
 from tests.gpu_compile import compile_memory
 from tests.scape_gasloc.runs_for_tests import ROOT
@@ -103,7 +104,7 @@ def test_a_swarms_plan_has_the_load_of_its_only_reachable_member():
     def advice(bandwidth):
         given = plan.Settings(workers=4, bandwidth=bandwidth, step_secs=1.0)
         made, _ = plan.make_plan(settings.preset("gasloc134m"), given)
-        return made, planning.swarm_advice(made, made.predict_configured())
+        return made, swarm_advice(made, made.predict_configured())
 
     made, (text,) = advice("20mbit")
     proposals = made.predict_configured().sent_bytes * made.local_steps

@@ -9,7 +9,7 @@ import pytest
 
 from _scape_common.hosts.group import Flags, describe
 from scape_gasloc.commands import pretrain
-from scape_gasloc.commands._swarm_advice import swarm_commands
+from scape_gasloc.swarm.advice import swarm_commands
 from scripts.bench._lib.hosts import start_logged
 from scripts.bench._lib.processes import Group
 from tests.helpers import long

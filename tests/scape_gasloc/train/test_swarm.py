@@ -22,10 +22,10 @@ from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE, read_password
 from scape_gasloc.distributed._watchdog import Watchdog
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report.progress import Progress
+from scape_gasloc.swarm.member import first_batch
 from scape_gasloc.train import build
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._state import start
-from scape_gasloc.train._swarm_member import first_batch
 from scripts.bench._lib.processes import Group
 from tests.gasloc_jax.members import until
 from tests.helpers import assert_close, long
@@ -102,7 +102,7 @@ def test_a_member_reads_at_its_slot_and_the_swarms_step(byte_corpus):
             next(ordinary.loader)["tokens"] for _ in range(ordinary.loader.batches_per_epoch // 2 + 8)
         ]
     np.testing.assert_array_equal(batch["tokens"][0], expected[-2:])
-    np.testing.assert_array_equal(batch["swarm_step"][0, :, 0], [6, 7])
+    np.testing.assert_array_equal(batch["run_step"][0, :, 0], [6, 7])
 
 
 def test_a_member_keeps_its_place_when_the_batch_changes_and_skips_batches(byte_corpus):

@@ -1,18 +1,25 @@
-"""Turns the command of a cluster whose devices differ into those of a swarm, whose members may have any."""
+"""Advises on swarms: the commands for a cluster whose devices differ, and the load on the only member that listens."""
 
+import math
 import os
 import shlex
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
+
 from _scape_common.hosts.group import ADDRESS, Group
 from scape_gasloc._shell_commands import here, install
+from scape_gasloc._units import amount
 from scape_gasloc.config import Config, dotted
 from scape_gasloc.config._outer_section import _ALL_TO_ALL, WITHOUT_STEP
+from scape_gasloc.simulate._plan import Plan
+from scape_gasloc.simulate._simulate import Prediction
 
 _NOT_IN_A_SWARM = (
     "outer.delay", "outer.adapt", "run.rollbacks", "optimizer.sharded", "link.bandwidth", "link.latency", "link.step_secs",
 )  # fmt: skip
+_HOME_BITS = 1e9  # a second, up to which links may be those of homes
 
 
 def swarm_commands(config: Config, arguments: Sequence[str], group: Group, picks_batch: bool) -> str:
@@ -65,3 +72,20 @@ def _member_settings(config: Config, processes: int) -> dict[str, Any]:
         "swarm.wait_for": 2,
         "swarm.password_file": "password.txt",
     }
+
+
+def swarm_advice(plan: Plan, step: Prediction) -> list[str]:
+    """Describes the upload load on a swarm's only reachable member. Returns [] if the run is unlikely to be a swarm."""
+    config, bits = plan.config, float(np.min(plan.network.upload_bits))
+    is_likely = config.outer.name == "gasloc" and bits <= _HOME_BITS
+    if plan.workers < 3 or not (config._is_member or is_likely):
+        return []
+    load = (plan.workers - 1) * step.sent_bytes * step.local_steps
+    secs, step_secs = 8 * load / bits, step.compute_secs + step.update_secs
+    needed = math.ceil(secs / step_secs)
+    remedy = f" Let more members listen, send less, or use --outer.local_steps {needed}."
+    return [
+        f"In a swarm, the table holds if all members reach each other. If only one listens, it uploads what the other "
+        f"{plan.workers - 1} receive: {amount(load)} a round, which takes {secs:,.1f} s beside "
+        f"{step_secs * step.local_steps:,.1f} s of local steps." + remedy * (needed > step.local_steps)
+    ]
