@@ -40,10 +40,13 @@ def place_param(x: Any, sharding: NamedSharding) -> jax.Array:
     if is_key(x):
         data = place_param(jax.random.key_data(x), sharding)
         return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
-    if not sharding.is_fully_addressable and not (isinstance(x, jax.Array) and not x.is_fully_addressable):
-        return place_host_array(np.asarray(x, jnp.result_type(x)), sharding)
-    # A weak type at the start would compile a step twice, since what it returns is strong.
-    return jax.device_put(jnp.asarray(x, jnp.result_type(x)), sharding)
+    dtype = jnp.result_type(
+        x
+    )  # a weak type at the start would compile a step twice, since what it returns is strong
+    is_global = isinstance(x, jax.Array) and not x.is_fully_addressable
+    if sharding.is_fully_addressable or is_global:
+        return jax.device_put(jnp.asarray(x, dtype), sharding)
+    return place_host_array(np.asarray(x, dtype), sharding)
 
 
 def copy_aliased_buffers(donated: PyTree, kept: PyTree) -> Any:

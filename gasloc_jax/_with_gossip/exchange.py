@@ -98,17 +98,30 @@ class Exchange:
 def _find_places(used: Mapping[Any, Any], stored: Mapping[Any, Any]) -> list[int]:
     """Returns the position among the stored arrays of each used one, given both by their paths.
 
-    A payload's residuals go by bucket and not by leaf. With fewer leaves, each takes the start of one that is long enough.
+    A payload keeps a residual for each bucket of leaves, so with fewer leaves the residuals have other shapes. Each then
+    uses the start of a stored one.
+
+    Raises:
+      LookupError: no stored residual has room for one of them.
     """
-    places = {path: path for path, x in used.items() if path in stored and stored[path].shape == x.shape}
-    free = [path for path in stored if path not in places and jax.tree_util.GetAttrKey("residual") in path]
-    for path in sorted((x for x in used if x not in places), key=lambda x: -used[x].size):
-        x = used[path]
-        fitting = [p for p in free if stored[p].shape[:-1] == x.shape[:-1] and stored[p].size >= x.size]
-        places[path] = fitting[0]
-        free.remove(fitting[0])
-    positions = {path: i for i, path in enumerate(stored)}
-    return [positions[places[path]] for path in used]
+    stored_path_of = {
+        path: path for path, x in used.items() if path in stored and stored[path].shape == x.shape
+    }
+    residual = jax.tree_util.GetAttrKey("residual")
+    spare = [path for path in stored if path not in stored_path_of and residual in path]
+    unmatched = [path for path in used if path not in stored_path_of]
+    for path in sorted(unmatched, key=lambda path: used[path].size, reverse=True):
+        fitting = [other for other in spare if _has_room(stored[other], used[path])]
+        if not fitting:
+            raise LookupError(path)
+        stored_path_of[path] = fitting[0]
+        spare.remove(fitting[0])
+    index_of = {path: i for i, path in enumerate(stored)}
+    return [index_of[stored_path_of[path]] for path in used]
+
+
+def _has_room(stored: Any, used: Any) -> bool:
+    return stored.shape[:-1] == used.shape[:-1] and stored.size >= used.size
 
 
 def _fit(x: jax.Array, like: Any) -> jax.Array:

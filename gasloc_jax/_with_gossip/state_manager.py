@@ -84,10 +84,13 @@ class StateManager:
 
     def start(self, state: Sequence[Any]) -> tuple[list[Any], GossipState]:
         """Broadcasts the initial state, and returns the arrays of all workers and the gossip state."""
-        leaves, dtypes = list(map(as_array, state_args.split(state, self._static)[1])), self._slots.dtypes()
-        if any(isinstance(x, jax.ShapeDtypeStruct) for x in leaves):
+        _, given = state_args.split(state, self._static)
+        leaves = [as_array(x) for x in given]
+        is_abstract = any(isinstance(x, jax.ShapeDtypeStruct) for x in leaves)
+        if is_abstract:
             return self._global_structs(), self._gossip
-        params = jax.tree.map(lambda i: leaves[i].astype(dtypes[i]), self._slots.tree)
+        dtypes = self._slots.dtypes()
+        params = jax.tree.map(lambda index: leaves[index].astype(dtypes[index]), self._slots.tree)
         gossip = _gossip_state(self._make_round(self._slots.tree).init(params))
         return self.ops.broadcast(leaves, self._specs), gossip
 

@@ -57,7 +57,7 @@ class Member:
 
     def donors(self, round: int = 0) -> list[Status]:
         """Returns the members from which this one must copy a model, or [] if it keeps its own."""
-        work = self._max_work_in_sync() if self._missing else self.membership.me.work
+        work = self._max_work_in_sync() if self._is_guest else self.membership.me.work
         me = dataclasses.replace(self.membership.me, round=max(self.membership.me.round, round), work=work)
         return _roster.donors(me, self._unrejected_peers(), self._lead)
 
@@ -89,9 +89,9 @@ class Member:
         hosts = [x for x in self._unrejected_peers() if x.phase != "joining" and x.origin == me.origin]
         if not hosts:  # a guest then has the best model there is
             self._missing.clear()
-        elif self._health.is_stalled and not self._missing:
+        elif self._health.is_stalled and not self._is_guest:
             self._become_guest()
-        phase = "joining" if self._needs_model or self._missing else "training"
+        phase = "joining" if self._needs_model or self._is_guest else "training"
         work = _roster.work_after(me, in_sync) if phase == "training" else me.work
         if self._health.has_worsened(is_alone=not hosts):
             work = 0  # so that its model replaces nobody's when it is back
@@ -191,25 +191,18 @@ class Member:
         distance: of a proposal from this member's own of the same round.
         """
         swarm, me, began = self._swarm, self.membership.me, time.monotonic()
-        round, steps = me.round, self._pace.steps
-        proposal = Message(message, round, steps, steps * swarm.tokens_per_step, me.drift)
-        sample = Message(message[:1], round) if self._sends_samples else None
-        self.membership.server.offer(round, proposal if self.offers else None, self._lead, sample)
-        if self._missing:  # a guest waits, or else a fast one would run ahead of its hosts
-            self._arrivals.wait_for_begin(self._lead + 1)
-        longest_secs = swarm.patience * self._pace.local_secs
-        arrivals, missed = self._arrivals.collect(round, longest_secs, swarm.wait_secs)
+        round = me.round
+        self._offer(message)
+        arrivals, missed = self._collect(round)
         wait_secs = time.monotonic() - began
         refused = self.membership.check_frozen_weights()  # a peer's may have been pending when it was asked
         arrivals = [x for x in arrivals if x.peer.id not in refused]
-        if self._missing:
-            self._missing -= collections.Counter(x.message.round % len(self._needs) for x in arrivals)
-            if not self._missing:
-                self.membership.update_status(work=self._max_work_in_sync())
+        if self._is_guest:
+            self._count_received_fragments(arrivals)
         elif self.offers:  # a member that trains down-weights outliers, and drops those with a share of 0
-            arrivals = [self._weigh_arrival(x, distance(x.message)) for x in arrivals]
-            missed += [x.peer.name for x in arrivals if not x.share]
-            arrivals = [x for x in arrivals if x.share]
+            weighed = [self._weigh_arrival(x, distance(x.message)) for x in arrivals]
+            missed += [x.peer.name for x in weighed if not x.share]
+            arrivals = [x for x in weighed if x.share]
         swarm.last = Meeting(
             on_time=tuple(x.peer.name for x in arrivals if x.message.round >= round),
             late=tuple(x.peer.name for x in arrivals if x.message.round < round),
@@ -221,6 +214,30 @@ class Member:
         if self._health.objections != me.objections:
             self.membership.update_status(objections=self._health.objections)
         return arrivals
+
+    @property
+    def _is_guest(self) -> bool:
+        """Returns whether this member still lacks some fragments of the others' model."""
+        return bool(self._missing)
+
+    def _offer(self, message: Sequence[np.ndarray]) -> None:
+        me, steps = self.membership.me, self._pace.steps
+        proposal = Message(message, me.round, steps, steps * self._swarm.tokens_per_step, me.drift)
+        sample = Message(message[:1], me.round) if self._sends_samples else None
+        self.membership.server.offer(me.round, proposal if self.offers else None, self._lead, sample)
+
+    def _collect(self, round: int) -> tuple[list[Arrival], list[str]]:
+        """Waits for the peers' proposals. Returns those that came in time, and the names of the other peers."""
+        if self._is_guest:  # or else a fast one would run ahead of its hosts
+            self._arrivals.wait_for_begin(self._lead + 1)
+        longest_secs = self._swarm.patience * self._pace.local_secs
+        return self._arrivals.collect(round, longest_secs, self._swarm.wait_secs)
+
+    def _count_received_fragments(self, arrivals: list[Arrival]) -> None:
+        """Notes what a guest has received. With its last fragment, it has as much work behind it as its hosts."""
+        self._missing -= collections.Counter(x.message.round % len(self._needs) for x in arrivals)
+        if not self._is_guest:
+            self.membership.update_status(work=self._max_work_in_sync())
 
     def _record_meeting(self, arrivals: list[Arrival]) -> None:
         """Puts this round's speed and peers into the status, which the next announcement carries."""

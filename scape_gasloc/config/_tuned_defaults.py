@@ -84,7 +84,7 @@ def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
 
 
 def outer_step(config: Config, chosen: Collection[str] = ()) -> dict[str, float]:
-    """Returns an outer step that suits the rounds, the graph and the half that the user has `chosen`, if one is needed."""
+    """Returns an outer step that suits the rounds and the graph. It keeps a rate or momentum that the user has `chosen`."""
     outer, size = config.outer, config.outer.group_size
     if outer.name not in (*PICKED_FOR, "noloco"):
         return {}
@@ -94,10 +94,11 @@ def outer_step(config: Config, chosen: Collection[str] = ()) -> dict[str, float]
     if outer.name == "noloco" and (stability := stability_of(optimizer)):
         momentum = stability.stable_momentum(optimizer.pool(workers), outer.momentum_in_use)
         return {_MOMENTUM: momentum} if momentum < outer.momentum_in_use else {}
-    rate = outer.learning_rate if _RATE in chosen else None
-    given = outer.momentum if _MOMENTUM in chosen else None
-    wanted = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)
-    return dict(zip(OUTER_STEP, complete_step(optimizer.mixer, workers, rate, given, wanted), strict=True))
+    chosen_rate = outer.learning_rate if _RATE in chosen else None
+    chosen_momentum = outer.momentum if _MOMENTUM in chosen else None
+    preferred_momentum = momentum_for(outer.steps_per_round * outer.fragments, config.run.steps)
+    rate, momentum = complete_step(optimizer.mixer, workers, chosen_rate, chosen_momentum, preferred_momentum)
+    return {_RATE: rate, _MOMENTUM: momentum}
 
 
 def _ties_head(config: Config) -> bool:

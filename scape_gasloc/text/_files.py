@@ -84,17 +84,26 @@ def open_text(path: pathlib.Path, encoding: str) -> Iterator[tuple[TextIO, Binar
 
 
 def split_text(file: TextIO, name: str, separator: str, limit: int, kind: Kind) -> Iterator[Item]:
-    """Yields the pieces between separators. One of more than `limit` characters is passed over, and not held."""
+    """Yields the pieces between separators. One that outgrows `limit` characters while it is read is not held."""
     rest, number, is_too_long = "", 0, False
+    # Reads grow with an unfinished piece, which is searched again after each of them.
     while chunk := file.read(max(CHUNK_CHARACTERS, len(rest))):
         if "\n\n" in separator:  # A line of blanks looks like an empty one, so it separates too.
-            chunk = _BLANK_LINES.sub("\n", f"\n{chunk}{file.readline(CHUNK_CHARACTERS)}")[1:]
+            chunk = _empty_blank_lines(chunk + file.readline(CHUNK_CHARACTERS))
         *pieces, rest = (rest + chunk).split(separator)
         for piece in pieces:
             number += 1
-            yield f"{name}:{number}", Kind.TOO_LONG if is_too_long else kind, "" if is_too_long else piece
+            if is_too_long:
+                yield f"{name}:{number}", Kind.TOO_LONG, ""
+            else:
+                yield f"{name}:{number}", kind, piece
             is_too_long = False
         if len(rest) > limit + len(separator):
             rest, is_too_long = rest[-len(separator) :], True  # A separator may begin in its end.
     if rest:
         yield f"{name}:{number + 1}", Kind.TOO_LONG if is_too_long else kind, rest
+
+
+def _empty_blank_lines(lines: str) -> str:
+    """Removes the blanks of lines that have nothing else. The pattern needs a line break before the first one too."""
+    return _BLANK_LINES.sub("\n", f"\n{lines}")[1:]

@@ -42,14 +42,20 @@ class CommunicationShare:
             return {SHARE: float(exchange / (exchange + local)), ESTIMATED: False}
         if self._link is None:
             return {}
-        exposed = sum(map(self._link.exchange_secs, sent))
-        if self._config.outer.delay and jax.default_backend() != "cpu":
-            # The delayed steps hide part of the exchange. A step's time follows from the others, which fill the remainder.
-            delayed = self._config.outer.delay * len(sent)
-            hidden = delayed * max(0.0, secs - exposed) / (steps - delayed)
-            exposed = max(exposed - hidden, exposed * exposed_despite_delay(self._config))
-        share = float(np.clip(exposed / secs, 0, 1))
+        exchange_secs = sum(map(self._link.exchange_secs, sent))
+        exposed_secs = self._after_delay(exchange_secs, len(sent), steps, secs)
+        share = float(np.clip(exposed_secs / secs, 0, 1))
         return {SHARE: share, ESTIMATED: True} | self._exposed_despite_overlap(record, share, steps, secs)
+
+    def _after_delay(self, exchange_secs: float, rounds: int, steps: int, secs: float) -> float:
+        """Returns the seconds of the exchanges that the steps of `outer.delay` do not hide."""
+        if not self._config.outer.delay or jax.default_backend() == "cpu":
+            return exchange_secs
+        delayed_steps = self._config.outer.delay * rounds
+        # The other steps take all of the time in which no exchange runs.
+        step_secs = max(0.0, secs - exchange_secs) / (steps - delayed_steps)
+        least_share = exposed_despite_delay(self._config)
+        return max(exchange_secs - delayed_steps * step_secs, least_share * exchange_secs)
 
     def _exposed_despite_overlap(
         self, record: Mapping[str, Any], share: float, steps: int, secs: float

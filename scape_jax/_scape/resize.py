@@ -64,15 +64,12 @@ def last_sent(state: OptState) -> list[Any]:
 def convert_scape_state(state: Any, like: Any) -> Any:
     """Converts the buffers of leaves that were dense and are sparse in `like`, or the reverse.
 
-    A dense leaf's moment is kept, as that of any entry is that leaves the mask. A sparse leaf's mean residual
-    becomes its moment. Master weights begin as zeros, and so take the values of the working copy.
+    A leaf that turns sparse keeps its moment, like any entry that leaves the mask. A leaf that turns dense takes the
+    workers' mean residual as its moment. Master weights begin as zeros, and so take the values of the working copy.
     """
-    (leaves, treedef), old_masks, new_masks = (
-        jax.tree.flatten(state.h),
-        leaves_or_none(state.mask),
-        leaves_or_none(like.mask),
-    )
-    if not len(leaves) == len(old_masks) == len(new_masks):
+    leaves, treedef = jax.tree.flatten(state.h)
+    old_masks, new_masks = leaves_or_none(state.mask), leaves_or_none(like.mask)
+    if not len(leaves) == len(old_masks) == len(new_masks):  # the state is that of another model
         return state
     turns_dense = [x is not None and y is None for x, y in zip(old_masks, new_masks, strict=True)]
     if any(turns_dense) and jax.tree.leaves(getattr(state, "master", None)):
@@ -80,9 +77,10 @@ def convert_scape_state(state: Any, like: Any) -> Any:
             "with sharded=True, a leaf that is now sent densely would lose its float32 master weights. Keep the density "
             "below 1 and `dense` as it was, or pass the earlier step's weights(params, opt_state) to this step's init."
         )
-    h = [
-        jnp.zeros_like(x) + x.mean(0, keepdims=True) if turns else x
-        for x, turns in zip(leaves, turns_dense, strict=True)
-    ]
+    h = [_mean_on_all_workers(x) if turns else x for x, turns in zip(leaves, turns_dense, strict=True)]
     fields = [name for name in ("mask", "next_mask", "age", "moment", "master") if name in state._fields]
     return match_leaves(state._replace(h=treedef.unflatten(h)), like, fields)
+
+
+def _mean_on_all_workers(x: jax.Array) -> jax.Array:
+    return jnp.zeros_like(x) + x.mean(0, keepdims=True)  # unlike a broadcast, this keeps the sharding of x

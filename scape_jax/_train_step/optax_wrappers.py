@@ -59,31 +59,42 @@ class _StepContext:
         extra: dict[str, Any],
     ) -> Any:
         """Calls `tx.update` with the step's extra arguments, and records the call."""
-        extra["value"] = extra.pop("own_value")
-        names = lambda tree: {name for name, _ in named_leaves(tree)}  # noqa: E731
-        # If an earlier optimizer in the chain has exchanged these gradients, the extra arguments come from its state.
-        for call in self.calls:
-            if call.workers and not call.tx.in_front and names(grads) & names(call.grads):
-                extra = extra_args_after_exchange(extra, call.new_state)
-        extra.setdefault("nonfinite", None)
-        if self.level is not None:
-            extra["level"] = WARM_UP if self.level == WARM_UP else tx.final_level
+        extra = self._extra_args(tx, grads, extra)
         # With master weights there are no updates. The new working copy takes their place on the way out of the wrappers.
         update: Any = tx.apply if tx.sharded else tx.update
         if self.replica is not None:
             replica = _replica_of(self.replica, grads)
-            if set(replica.axes) <= set(jax.sharding.get_abstract_mesh().manual_axes):
+            sees_shards = set(replica.axes) <= set(jax.sharding.get_abstract_mesh().manual_axes)
+            if sees_shards:
                 extra["parts"] = replica.parts
                 update = shard_messages(update, unused_axes(replica.specs, replica.sizes))
             else:
-                level = {"level": extra.pop("level", None)}
-                update = on_parts(Optimizer(tx.init, functools.partial(update, **level)), replica).update
+                at_level = functools.partial(update, level=extra.pop("level", None))  # which must stay static
+                update = on_parts(Optimizer(tx.init, at_level), replica).update
         results = update(grads, state, params, **extra)
         # The trees are copied, since a later transformation may mutate the containers.
         self.calls.append(
             _RecordedCall(tx, workers, *jax.tree.map(lambda x: x, (grads, state, params, *results)))
         )
         return results
+
+    def _extra_args(self, tx: Optimizer, grads: Grads, extra: dict[str, Any]) -> dict[str, Any]:
+        """Returns the extra arguments for one of our optimizers, given those that the wrappers have passed on."""
+        extra["value"] = extra.pop(
+            "own_value"
+        )  # the wrappers get the mean loss, but an exchange takes the local one
+        for earlier in self.calls:
+            has_exchanged = earlier.workers and not earlier.tx.in_front
+            if has_exchanged and _leaf_names(grads) & _leaf_names(earlier.grads):
+                extra = extra_args_after_exchange(extra, earlier.new_state)
+        extra.setdefault("nonfinite", None)
+        if self.level is not None:
+            extra["level"] = WARM_UP if self.level == WARM_UP else tx.final_level
+        return extra
+
+
+def _leaf_names(tree: PyTree) -> set[str]:
+    return {name for name, _ in named_leaves(tree)}
 
 
 def _replica_of(replica: Replica, subset: PyTree) -> Replica:
