@@ -1,4 +1,4 @@
-"""Resolves a run's settings by ordered rules, which docs/training.md lists.
+"""Resolves a run's settings by ordered rules, of which docs/training.md has a summary.
 
 The rules that need the text or the devices come last, in `commands/_finetuning.py` and `train/_nodes.py`.
 """

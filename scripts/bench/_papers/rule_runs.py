@@ -4,7 +4,8 @@ The learning rate is tuned for dense AdamS, and SCAPE takes it unchanged. Each r
 """
 
 import dataclasses
-from collections.abc import Iterator
+import functools
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from scripts.bench._lib.english import on_grid, shrink_flags
@@ -127,13 +128,24 @@ def changes(study: Study[RuleRun]) -> Iterator[Row]:
         sent = _bytes(study, run, dense)
         yield {"change": name, "steps": "3,000", "bytes": sent, "gap": study.cell(run, dense)}
 
-    dense = _dense(
-        study, setting=f"{_TWICE_THE_BATCH} --mesh.data 1", rate=0.002
-    )  # the same loss, but sooner
-    run = _dense_run(_STEPS, f"{_TWICE_THE_BATCH} --mesh.data 32", dense.rate).but(_scape(_SPARSE))
-    sent = _bytes(study, run, _dense(study), dense_factor=(31 / 32) / (7 / 8))  # a ring sends (W-1) / W
-    name = "32 workers at twice the batch"
-    yield {"change": name, "steps": f"{_STEPS:,}", "bytes": sent, "gap": study.cell(run, dense)}
+    yield from _at_twice_the_batch(study)
+
+
+def _at_twice_the_batch(study: Study[RuleRun]) -> Iterator[Row]:
+    """Yields the gap with 32 workers, and with the first seed what the workers and the learning rate add to it."""
+    one_worker = f"{_TWICE_THE_BATCH} --mesh.data 1"  # which has the same loss, but sooner
+    dense = _dense(study, setting=one_worker, rate=0.002)
+
+    def row(name: str, workers: int, rate: float, gap: Callable[[RuleRun, RuleRun], str]) -> Row:
+        run = _dense_run(_STEPS, f"{_TWICE_THE_BATCH} --mesh.data {workers}", rate).but(_scape(_SPARSE))
+        over_eight = (1 - 1 / workers) / (1 - 1 / 8)  # a dense ring's bytes
+        sent = _bytes(study, run, _dense(study), over_eight)
+        return {"change": name, "steps": f"{_STEPS:,}", "bytes": sent, "gap": gap(run, dense)}
+
+    first_seed = functools.partial(_gap, study)
+    yield row("twice the batch", 8, dense.rate, first_seed)
+    yield row("twice the batch, 32 workers", 32, dense.rate, study.cell)
+    yield row("the same at 0.7 times the rate", 32, on_grid(0.7 * dense.rate), first_seed)
 
 
 TABLES: dict[str, Table] = {table.__name__: table for table in (methods, rules, changes)}
