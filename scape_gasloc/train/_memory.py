@@ -98,6 +98,8 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
     accumulates, zeros = config.data.accumulate > 1, 0
     if on_gpu and optimizer.name != "scape" and not _is_unrolled(config):
         zeros = _F32 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
+    # The point at which a worker looks ahead lives as long as its activations.
+    point = _F32 * parameters if optimizer._compensates else 0
     return MemoryEstimate(
         # With optimizer.sharded the masters in float32 are part of the state.
         parameters_bytes=parameters * (_BF16 if optimizer.sharded and model.dtype == "bfloat16" else _F32),
@@ -105,7 +107,7 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
         optimizer_bytes=int(parameters * state),
         update_bytes=max(_scratch_bytes(config, on_gpu), zeros)
         + int(parameters * max(offloaded, outer_offloaded)),
-        activations_bytes=_activations_bytes(config, on_gpu),
+        activations_bytes=_activations_bytes(config, on_gpu) + point,
         outer_bytes=parameters * outer,
     )
 

@@ -95,6 +95,7 @@ RUNS: dict[tuple[str, str], str] = {
     ): f"{_TWO} 32gb --optimizer.name onebit --optimizer.offload on",
     ("Llama-3.2-1B", "2 workers, 80 GB"): f"{_TWO} 80gb --optimizer.name adamw --data.length 4096",
     ("Qwen2.5-1.5B", "SCAPE, 80 GB"): f"{_TWO} 80gb --optimizer.name scape",
+    ("Llama-3.2-1B", "SCAPE, offloaded, 24 GB"): f"{_TWO} 24gb --optimizer.name scape --optimizer.offload on",
     ("Qwen2.5-1.5B", "DiLoCo, offloaded, 80 GB"): f"{_TWO} 80gb --outer.name diloco --optimizer.offload on",
     ("Qwen2.5-1.5B", "Muon, 80 GB"): "--device 80gb --optimizer.name muon",
     ("TinyLlama-1.1B", "float32, 40 GB"): "--device v100-40gb --data.length 2048",
