@@ -139,6 +139,8 @@ def _scale_to_workers(
     busy_islands, computing = (islands, workers) if together else (1, 1)
     copies = islands + (islands > 1 and not together)
     waiting = members if members > 1 and not together else 0
+    # So do the points at which the members will look ahead. That of the one that computes is among its activations.
+    waiting_points = max(0, waiting - 1) if config.optimizer._compensates else 0
     # Update and exchange work in the memory that the activations have left, the exchange leaf by leaf.
     update = busy_islands * members * one.update_bytes if kind.compresses or config._bits else 0
     density = config.outer.payload_density  # Sparse gossip holds each worker's messages to all of its peers.
@@ -148,7 +150,7 @@ def _scale_to_workers(
         gradients_bytes=computing * one.gradients_bytes + waiting * model_bytes,
         optimizer_bytes=copies * state_of_island,
         update_bytes=max(one.update_bytes, update - computing * one.activations_bytes) + messages,
-        activations_bytes=computing * one.activations_bytes,
+        activations_bytes=computing * one.activations_bytes + waiting_points * model_bytes,
         outer_bytes=copies * one.outer_bytes,
     )
 
