@@ -199,7 +199,7 @@ def test_the_start_counts_the_swarms_memory_and_a_listeners_load(byte_corpus):
     more = estimate_memory(config).total_bytes - estimate_memory(rounds(byte_corpus)).total_bytes
     assert more == 12 * models.num_params(config.model.build())
     text = header_of(build(config))
-    assert "as much again for each member that joins here" in text and ", swarm " in text
+    assert "as much again for each member that joins here" in text and ", peers " in text
 
 
 def test_a_long_download_is_no_hang():
