@@ -58,16 +58,17 @@ DEMO_TRAIN = $(VENV)/bin/scape-gasloc train --config demo --model.n_layers 2 --m
 	--eval.every 500 --eval.batches 64 --log.every 250 --checkpoint.every 0
 DEMO_SCAPE = --optimizer.name scape --optimizer.density 0.1
 DEMO_GASLOC = --mesh.worker 4 --mesh.data 1 --outer.name gasloc --outer.topology exponential --outer.local_steps 4 \
-	--outer.payload_dtype int4 --outer.learning_rate 0.8 --outer.momentum 0.3 --outer.evaluate_workers False
+	--outer.payload_dtype int4 --outer.learning_rate 0.7 --outer.momentum 0.5 --outer.evaluate_workers False
 demo: $(VENV)/.installed-test
 	$(DEMO_TRAIN) --mesh.data 4 --optimizer.name adams --run.folder $(DEMO_FOLDER)/dense
 	$(DEMO_TRAIN) --mesh.data 4 --optimizer.name adams --optimizer.bits 2 --run.folder $(DEMO_FOLDER)/compress
 	$(DEMO_TRAIN) --mesh.data 4 $(DEMO_SCAPE) --run.folder $(DEMO_FOLDER)/scape
 	$(DEMO_TRAIN) $(DEMO_GASLOC) --optimizer.name adams --run.folder $(DEMO_FOLDER)/gasloc
 	@echo
-	@echo "With three seeds on Python 3.11, the validation loss minus the dense run's was:"
-	@echo "  compress  -0.011 to +0.023"
-	@echo "  gasloc    +0.032 to +0.090"
+	@echo "With three seeds, the validation loss minus the dense run's was:"
+	@echo "  compress  -0.005 to +0.006"
+	@echo "  scape     -0.017 to -0.009"
+	@echo "  gasloc    +0.049 to +0.057"
 	@echo "The workers share this machine. The plot's time axis simulates slow links."
 	@echo
 	@$(VENV)/bin/scape-gasloc compare $(addprefix $(DEMO_FOLDER)/,dense compress scape gasloc) --out $(DEMO_FOLDER)/compare.png

@@ -7,7 +7,6 @@ outer step is tuned in the same way. Tuning has a seed of its own, so it favours
 about half an hour on one core, and resumes where it was stopped.
 """
 
-import contextlib
 import dataclasses
 import functools
 import json
@@ -18,7 +17,7 @@ from collections.abc import Iterator
 
 from scape_gasloc.commands import _cli
 from scripts.bench._lib.common import save
-from scripts.bench._lib.study import Missing, Study, climb
+from scripts.bench._lib.study import Study, climb
 from scripts.bench._lib.tables import Row, byte_share
 from scripts.bench._lib.trainer import Command, train
 
@@ -67,12 +66,11 @@ def tuned_runs(study: Study[Command]) -> dict[str, Command]:
 def _table(study: Study[Command]) -> Iterator[Row]:
     best = tuned_runs(study)
     for name, run in best.items():
-        with contextlib.suppress(Missing):  # so that a changed rule leaves the other rows standing
-            runs = [dataclasses.replace(run, seed=seed) for seed in study.seeds]
-            sent = statistics.fmean(study.result(x)["bytes"] for x in runs)
-            row = {"run": name, "times fewer bytes": f"{study.result(best['dense'])['bytes'] / sent:.1f}"}
-            dense = None if name == "dense" else best["dense"]
-            yield row | {f"seed {seed}": study.cell(run, dense, [seed]) for seed in study.seeds}
+        runs = [dataclasses.replace(run, seed=seed) for seed in study.seeds]
+        sent = statistics.fmean(study.result(x)["bytes"] for x in runs)
+        row = {"run": name, "times fewer bytes": f"{study.result(best['dense'])['bytes'] / sent:.1f}"}
+        dense = None if name == "dense" else best["dense"]
+        yield row | {f"seed {seed}": study.cell(run, dense, [seed]) for seed in study.seeds}
 
 
 def _gasloc_lengths(study: Study[Command]) -> Iterator[Row]:
