@@ -40,9 +40,8 @@ def place_param(x: Any, sharding: NamedSharding) -> jax.Array:
     if is_key(x):
         data = place_param(jax.random.key_data(x), sharding)
         return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
-    dtype = jnp.result_type(
-        x
-    )  # a weak type at the start would compile a step twice, since what it returns is strong
+    # A weak type at the start would compile a step twice, since what it returns is strong.
+    dtype = jnp.result_type(x)
     is_global = isinstance(x, jax.Array) and not x.is_fully_addressable
     if sharding.is_fully_addressable or is_global:
         return jax.device_put(jnp.asarray(x, dtype), sharding)

@@ -60,9 +60,8 @@ def in_a_line(members: Sequence[Record]) -> str:
         f"{name} ({state}, round {round}, loss {loss}, {speed}/s, sent {sent}, exchange {met.partition(' with')[0]})"
         for name, state, round, loss, speed, sent, _, met in map(cells, members[:_IN_A_LINE])
     ]
-    return (
-        "swarm: " + ", ".join(words) + f" and {len(members) - _IN_A_LINE} more" * (len(members) > _IN_A_LINE)
-    )
+    more = f" and {len(members) - _IN_A_LINE} more" if len(members) > _IN_A_LINE else ""
+    return f"swarm: {', '.join(words)}{more}"
 
 
 def of_record(record: Record) -> Sequence[Record]:

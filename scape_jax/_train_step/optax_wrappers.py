@@ -80,9 +80,8 @@ class _StepContext:
 
     def _extra_args(self, tx: Optimizer, grads: Grads, extra: dict[str, Any]) -> dict[str, Any]:
         """Returns the extra arguments for one of our optimizers, given those that the wrappers have passed on."""
-        extra["value"] = extra.pop(
-            "own_value"
-        )  # the wrappers get the mean loss, but an exchange takes the local one
+        # The wrappers get the mean loss, but an exchange takes the local one.
+        extra["value"] = extra.pop("own_value")
         for earlier in self.calls:
             has_exchanged = earlier.workers and not earlier.tx.in_front
             if has_exchanged and _leaf_names(grads) & _leaf_names(earlier.grads):
