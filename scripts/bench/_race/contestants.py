@@ -1,127 +1,86 @@
-"""The contestants of the race: how each exchanges, and which of its settings are tuned."""
+"""The contestants of the race, each as flags of the trainer. The rivals in PyTorch take their settings from such flags, too."""
 
-from collections.abc import Mapping
-from types import MappingProxyType
-from typing import Any, NamedTuple
+import dataclasses
+from typing import NamedTuple
 
 from scripts.bench._lib import revisions
+from scripts.bench._lib.english import SHAPES, shrink_flags
 
-DENSITY_WARMUP = 0.1  # of a run
+WORKERS, ROWS = 4, 8  # and sequences in a worker's step
 
 
 class Contestant(NamedTuple):
     """A way to train.
 
     Attributes:
-      label: its name in tables and legends.
-      form: flags of our trainer, or else the name of an exchange of torch_worker.py.
-      ladders: the settings that tuning moves in turn. Variants after the first start from it, and move only one.
-      start: where tuning starts, as changes of the baseline's best run.
-      variants: settings that trade bytes for steps, so that only a timing can choose.
+      flags: what a user gives, beside the model, the text and the learning rate.
+      rate_of: the contestant whose learning rate it takes. Without one, its own rate is tuned.
+      in_torch: the exchange of torch_worker.py that runs it, if our trainer does not.
     """
 
-    label: str
-    form: str
-    ladders: tuple[str, ...] = ()
-    start: Mapping[str, Any] = MappingProxyType({})
-    variants: tuple[dict[str, Any], ...] = ({},)
-
-    @property
-    def is_torch(self) -> bool:
-        return not self.form.startswith("--")
-
-    def methods(self, optimizer: str) -> set[str]:
-        """Returns those of our methods that it uses."""
-        if self.is_torch:
-            return {"compress"} if self.form == "compress" else set()
-        return revisions.of_flags(f"--optimizer.name {optimizer} {self.form}")
+    flags: str
+    rate_of: str = ""
+    in_torch: str = ""
 
 
-def _in_rounds(label: str, form: str, *lengths: int) -> Contestant:
-    """Its b2 and weight decay are from whitening.py's search for the best rounds."""
-    start = {"outer_rate": 0.7, "outer_momentum": 0.7, "b1": 0.8, "b2": 0.999, "weight_decay": 0.025}
-    ladders = ("outer_momentum", "outer_rate", "rate", "embedding_factor", "b1")
-    return Contestant(label, form, ladders, start, tuple({"local_steps": x} for x in lengths))
+def _rounds(name: str, more: str = "") -> str:
+    mesh = f"--mesh.data 1 --mesh.worker {WORKERS}"
+    return f"{_ADAMW} {mesh} --outer.name {name} --outer.evaluate_workers False --outer.measure False {more}"
 
 
-_STEPS = "--mesh.data {workers}"
-_ROUNDS = "--mesh.data 1 --mesh.worker {workers} --outer.evaluate_workers False"
-BASELINE, BFLOAT16, COMPRESS = "DDP", "DDP, bfloat16", "compress"
-PEERS = {
-    BFLOAT16: Contestant("DDP in bfloat16", "bfloat16"),
-    # At rank 64 it would compress no matrix of this model.
-    "DDP, PowerSGD": Contestant(
-        "DDP with PowerSGD", "PowerSGD", ("rate",), variants=tuple({"rank": x} for x in (8, 4, 16, 32))
-    ),
-    # Its delay is left out: torchft drops the steps that are taken meanwhile.
-    "torchft's DiLoCo": _in_rounds("torchft's DiLoCo in bfloat16", "DiLoCo", 30, 10, 60),
-}
+# docs/gossip.md advises these for rounds, and they lower the dense loss, too.
+_ADAMW = "--optimizer.name adamw --optimizer.b2 0.999 --optimizer.weight_decay 0.01"
+_SCAPE = "--optimizer.name scape --optimizer.rule compensated"
+_INT4, _LONG = "--outer.payload_dtype int4", "--outer.local_steps 50"
+DENSE, SCAPE, ONEBIT, GASLOC, DILOCO = "dense AdamW", "SCAPE", "`onebit`", "GASLoC", "our DiLoCo"
 CONTESTANTS = {
-    BASELINE: Contestant("DDP", "float32", ("rate", "embedding_factor", "b1", "b2", "weight_decay")),
-    **PEERS,
-    "DDP, compress": Contestant("DDP with `compress`", "compress"),
-    # It shows what our trainer takes without compression.
-    "bfloat16": Contestant("our all-reduce in bfloat16", f"{_STEPS} --optimizer.payload_dtype bfloat16"),
-    COMPRESS: Contestant("`compress`", f"{_STEPS} --optimizer.bits 2"),
-    "GASLoC": _in_rounds(
-        "GASLoC in `int8`",
-        f"{_ROUNDS} --outer.name gasloc --outer.topology exponential --outer.payload_dtype int8",
-        10,
-        5,
-        30,
-    ),
+    DENSE: Contestant(_ADAMW),
+    "PyTorch's DDP, bfloat16": Contestant(_ADAMW, DENSE, "bfloat16"),
+    "`compress`": Contestant(f"{_ADAMW} --optimizer.bits 2", DENSE),
+    SCAPE: Contestant(_SCAPE),
+    "SCAPE, density 1/128": Contestant(f"{_SCAPE} --optimizer.density {1 / 128}", SCAPE),
+    ONEBIT: Contestant("--optimizer.name onebit --optimizer.whiten True"),
+    GASLOC: Contestant(_rounds("gasloc")),
+    "GASLoC, `int4`": Contestant(_rounds("gasloc", _INT4), GASLOC),
+    DILOCO: Contestant(_rounds("diloco")),
+    "our DiLoCo, `int4`": Contestant(_rounds("diloco", _INT4), DILOCO),
+    "our DiLoCo, `int4`, rounds of 50": Contestant(_rounds("diloco", f"{_INT4} {_LONG}"), DILOCO),
     # torchft can send fewer than 16 bits only from GPUs.
-    "DiLoCo": _in_rounds(
-        "our DiLoCo in `int4`", f"{_ROUNDS} --outer.name diloco --outer.payload_dtype int4", 10, 5, 30
-    ),
-    # These two are optimizers themselves. They start from docs/choosing.md, and run for both goals.
-    "onebit": Contestant(
-        "whitened `onebit`",
-        f"{_STEPS} --optimizer.whiten True --optimizer.linger 3",
-        ("rate",),
-        {"optimizer": "onebit", "rate": 0.00566, "embedding_factor": 8.0, "b1": 0.95},
-    ),
-    "SCAPE": Contestant(
-        "whitened SCAPE",
-        f"{_STEPS} --optimizer.whiten True --optimizer.rule paper --optimizer.density 0.1 "
-        f"--optimizer.density_warmup_fraction {DENSITY_WARMUP}",
-        ("rate",),
-        {"optimizer": "scape", "rate": 0.0113, "embedding_factor": 8.0, "b1": 0.9},
-    ),
+    "torchft's DiLoCo, bfloat16": Contestant(_rounds("diloco"), DILOCO, "DiLoCo"),
+    "torchft's DiLoCo, bfloat16, rounds of 50": Contestant(_rounds("diloco", _LONG), DILOCO, "DiLoCo"),
 }
-DEFAULT_CONTESTANTS = tuple(CONTESTANTS)
-OVERLAP, DOUBLED = "compress, overlap", "compress, twice the batch"
-CONTESTANTS[OVERLAP] = Contestant(
-    "`compress` with overlap", f"{CONTESTANTS[COMPRESS].form} --optimizer.overlap True"
-)
-CONTESTANTS[DOUBLED] = Contestant("`compress` with twice the batch", CONTESTANTS[COMPRESS].form, ("rate",))
-# It takes the best settings in int8, untuned.
-CONTESTANTS["GASLoC, int4"] = Contestant(
-    "GASLoC in `int4`",
-    CONTESTANTS["GASLoC"].form.replace("int8", "int4"),
-    (),
-    {**CONTESTANTS["GASLoC"].start, "outer_momentum": 0.8, "embedding_factor": 16.0, "b1": 0.5},
-    ({"local_steps": 10}, {"local_steps": 15}),
-)
-CONTESTANTS["DiLoCo, plain rotation"] = CONTESTANTS["DiLoCo"]._replace(
-    label="our DiLoCo in `int4`, plain rotation",
-    form=f"{CONTESTANTS['DiLoCo'].form} --outer.random_signs False",
-)
-CHOICES = tuple(CONTESTANTS)
-# The others stand only in the long race.
-ADAMS, UNTUNED = "AdamS", "SCAPE, compensated"
-CONTESTANTS[ADAMS] = Contestant("dense AdamS", _STEPS)
-CONTESTANTS[UNTUNED] = Contestant(
-    "untuned SCAPE", f"{_STEPS} --optimizer.rule compensated --optimizer.density {1 / 128}"
-)
-# It is only timed. Its warm-up ends with the first step of a run of `long.PROBE_LINES` lines.
-STEADY = "SCAPE, compensated, steady"
-CONTESTANTS[STEADY] = Contestant(
-    "SCAPE after its warm-up", f"{CONTESTANTS[UNTUNED].form} --optimizer.density_warmup_fraction 0.002"
-)
-CONTESTANTS["DiLoCo, int2"] = CONTESTANTS["DiLoCo"]._replace(
-    label="our DiLoCo in `int2`", form=CONTESTANTS["DiLoCo"].form.replace("int4", "int2")
-)
-CONTESTANTS["onebit, sparse"] = CONTESTANTS["onebit"]._replace(
-    label="whitened `onebit` at density 0.25", form=f"{CONTESTANTS['onebit'].form} --optimizer.density 0.25"
-)
+
+
+@dataclasses.dataclass(frozen=True)
+class Run:
+    """A contestant's run.
+
+    Attributes:
+      contestant: a key of `CONTESTANTS`.
+      size: millions of parameters, a key of `english.SHAPES`.
+      rate: the peak for the layers and the head, from which a cosine leads to a tenth.
+      mbit: the speed of each worker's link, in a run that is only timed.
+    """
+
+    contestant: str
+    size: float
+    steps: int
+    rate: float
+    seed: int = 0
+    mbit: float = 0
+
+    def flags(self) -> str:
+        """Returns the flags of `scape-gasloc train`, with the warm-up and the embedding's rate of docs/choosing.md."""
+        width, _ = SHAPES[self.size]
+        parts = (
+            f"--config scape-demo {shrink_flags(self.size, WORKERS * ROWS)} --model.tie_embeddings False",
+            f"--mesh.data {WORKERS} --run.steps {self.steps} --run.seed {self.seed}",
+            f"--schedule.learning_rate {self.rate:g} --schedule.end_learning_rate {self.rate / 10:g}",
+            f"--schedule.warmup_fraction {min(0.2, 200 / self.steps):g}",
+            f"--optimizer.embedding_factor {width / 8:g} --optimizer.no_decay norm embed",
+            CONTESTANTS[self.contestant].flags,
+        )
+        return " ".join(parts)
+
+    def methods(self) -> set[str]:
+        return set() if CONTESTANTS[self.contestant].in_torch else revisions.of_flags(self.flags())

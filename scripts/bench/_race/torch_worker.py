@@ -22,41 +22,22 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 
 from examples.torch_hook import CompressState, compress_hook
 from scripts.bench._lib.interface import HEADER_BYTES, count_sent
-from scripts.bench._race.task import MUON_MOMENTUM, Run, threads
 from scripts.bench._race.torch_llama import Llama
 
 _LIGHTHOUSE_PORT = 29510
 _TIMEOUT = datetime.timedelta(minutes=10)  # The first worker evaluates while the others wait.
 
 
-def optimizers(model: Llama, run: Run) -> list[torch.optim.Optimizer]:
+def adamw(model: Llama, settings: dict[str, Any]) -> torch.optim.Optimizer:
     """As in our trainer, norms have no weight decay, and nor has the embedding, which has a rate of its own."""
-    matrices, groups = [], dict[tuple[float, float], list[Any]]()
+    groups = dict[tuple[float, float], list[Any]]()
     for name, x in model.named_parameters():
         is_embedding = name.startswith("embed")
-        decay = 0.0 if is_embedding or x.ndim == 1 else run.weight_decay
-        if run.optimizer == "muon" and name.startswith("layers") and x.ndim == 2:
-            matrices.append(x)
-        else:
-            groups.setdefault((run.embedding_factor if is_embedding else 1.0, decay), []).append(x)
-    rest = [{"params": x, "factor": factor, "weight_decay": decay} for (factor, decay), x in groups.items()]
-    if not matrices:
-        return [torch.optim.AdamW(rest, betas=(run.b1, run.b2), fused=True)]
-    same: dict[str, Any] = {"weight_decay": run.weight_decay, "adjust_lr_fn": "match_rms_adamw"}
-    muon = torch.optim.Muon([{"params": matrices, "factor": 1.0}], momentum=MUON_MOMENTUM, **same)
-    muon.state.update({x: {"momentum_buffer": torch.zeros_like(x).as_subclass(_Wide)} for x in matrices})
-    # optax's Muon gives the rest Nesterov's momentum, too, and has no schedule for it.
-    return [
-        muon,
-        torch.optim.NAdam(rest, betas=(run.b1, run.b2), momentum_decay=1e6, decoupled_weight_decay=True),
-    ]
-
-
-class _Wide(torch.Tensor):
-    """Keeps Muon in float32, as ours is. It orthogonalises in bfloat16, which takes many CPUs eight times as long."""
-
-    def bfloat16(self, **unused: Any) -> torch.Tensor:
-        return self.as_subclass(torch.Tensor)
+        factor = settings["embedding_factor"] if is_embedding else 1.0
+        decay = 0.0 if is_embedding or x.ndim == 1 else settings["weight_decay"]
+        groups.setdefault((factor, decay), []).append(x)
+    params = [{"params": x, "factor": factor, "weight_decay": decay} for (factor, decay), x in groups.items()]
+    return torch.optim.AdamW(params, betas=(settings["b1"], settings["b2"]), fused=True)
 
 
 def in_bfloat16(group: Any, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
@@ -86,7 +67,9 @@ def sent_bytes() -> int:
 
 
 @contextlib.contextmanager
-def diloco(model: Llama, inner: torch.optim.Optimizer, run: Run, first_host: str) -> Iterator[None]:
+def diloco(
+    model: Llama, inner: torch.optim.Optimizer, settings: dict[str, Any], first_host: str
+) -> Iterator[None]:
     """While it lasts, the steps of `inner` exchange after each round, in one all-reduce of bfloat16."""
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
@@ -99,13 +82,14 @@ def diloco(model: Llama, inner: torch.optim.Optimizer, run: Run, first_host: str
             return work
 
     address, own = f"{first_host}:{_LIGHTHOUSE_PORT}", socket.gethostname()
-    lighthouse = LighthouseServer(address, run.workers, quorum_tick_ms=10) if dist.get_rank() == 0 else None
+    workers, momentum = dist.get_world_size(), settings["momentum"]
+    lighthouse = LighthouseServer(address, workers, quorum_tick_ms=10) if dist.get_rank() == 0 else None
     store = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False)
     dist.barrier()
     manager = Manager(
         pg=Narrow(timeout=_TIMEOUT),
         use_async_quorum=False,
-        min_replica_size=run.workers,
+        min_replica_size=workers,
         load_state_dict=model.load_state_dict,
         state_dict=model.state_dict,
         replica_id=own,
@@ -118,10 +102,9 @@ def diloco(model: Llama, inner: torch.optim.Optimizer, run: Run, first_host: str
         lighthouse_addr=urlunsplit(("http", address, "", "", "")),
         init_sync=False,  # all start from the same weights
     )
-    outer = torch.optim.SGD(
-        model.parameters(), run.outer_rate, run.outer_momentum, nesterov=run.outer_momentum > 0
-    )
-    with DiLoCo(manager, [model], inner, outer, run.local_steps, pin_memory=False, use_bucketization=True):
+    outer = torch.optim.SGD(model.parameters(), settings["learning_rate"], momentum, nesterov=momentum > 0)
+    steps = settings["local_steps"]
+    with DiLoCo(manager, [model], inner, outer, steps, pin_memory=False, use_bucketization=True):
         yield
     dist.barrier()
     manager.shutdown()
@@ -129,53 +112,46 @@ def diloco(model: Llama, inner: torch.optim.Optimizer, run: Run, first_host: str
         lighthouse.shutdown()
 
 
-def main(folder: pathlib.Path) -> None:
-    task = json.loads((folder / "task.json").read_text())
-    run, rank = Run(**task["run"]), int(os.environ["JAX_PROCESS_ID"])
-    address = os.environ["JAX_COORDINATOR_ADDRESS"]
-    torch.set_num_threads(threads(run.workers))
-    dist.init_process_group("gloo", f"tcp://{address}", _TIMEOUT, run.workers, rank)
-    model, text = (
-        Llama(dict(np.load(folder / "weights.npz")), task["model"]),
-        np.load(folder / "text.npz"),
-    )
-    batches, rates = torch.tensor(text["train"]).long().chunk(run.workers, 1)[rank], text["rates"].tolist()
-    inner, in_rounds = optimizers(model, run), task["form"] == "DiLoCo"
-    loss_of = model if in_rounds else ddp(model, task["form"], run.rank)
+def train(folder: pathlib.Path, task: dict[str, Any], first_host: str) -> Iterator[dict[str, Any]]:
+    """Trains, and yields the lines of the log. Only the first worker evaluates."""
+    rank, workers, text = dist.get_rank(), dist.get_world_size(), np.load(folder / "text.npz")
+    batches, rates = torch.tensor(text["train"]).long().chunk(workers, 1)[rank], text["rates"].tolist()
+    held_out = torch.tensor(text["held_out"]).long()
+    model = Llama(dict(np.load(folder / "weights.npz")), task["model"])
+    optimizer, in_rounds = adamw(model, task["optimizer"]), task["exchange"] == "DiLoCo"
+    loss_of = model if in_rounds else ddp(model, task["exchange"], rank=0)
     loss_of = torch.compile(loss_of) if task["compiled"] else loss_of
-
-    def write(**record: Any) -> None:
-        if rank == 0:
-            with (folder / "metrics.jsonl").open("a") as file:
-                file.write(json.dumps(record) + "\n")
-
-    with diloco(model, inner[-1], run, address.split(":")[0]) if in_rounds else contextlib.nullcontext():
-        logged, began, before = 0, time.perf_counter(), sent_bytes()
+    with diloco(model, optimizer, task["outer"], first_host) if in_rounds else contextlib.nullcontext():
+        tokens_since, began, sent_before = 0, time.perf_counter(), sent_bytes()
         for step, (tokens, rate) in enumerate(zip(batches, rates, strict=True), 1):
             model.zero_grad()
-            (loss := loss_of(tokens)).backward()
-            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            for optimizer in inner:
-                for group in optimizer.param_groups:
-                    group["lr"] = group["factor"] * rate
-                optimizer.step()
-            # DDP compiles once more after it has ordered its buckets.
-            if step % run.log_every and (in_rounds or step != 2):
+            loss_of(tokens).backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), task["optimizer"]["clip_norm"])
+            for group in optimizer.param_groups:
+                group["lr"] = group["factor"] * rate
+            optimizer.step()
+            tokens_since += workers * tokens[:, 1:].numel()
+            if step % task["log"]["every"] and step < len(batches):
                 continue
-            tokens_per_sec = (
-                (step - logged) * run.workers * tokens[:, 1:].numel() / (time.perf_counter() - began)
-            )
-            write(
-                step=step,
-                loss=loss.item(),
-                tokens_per_sec=tokens_per_sec,
-                bytes_sent_total=sent_bytes() - before,
-            )
-            if rank == 0 and (step == run.steps or (task["evaluates"] and step % run.evaluate_every == 0)):
+            speed = tokens_since / (time.perf_counter() - began)
+            yield {"step": step, "tokens_per_sec": speed, "bytes_sent_total": sent_bytes() - sent_before}
+            if rank == 0 and task["eval"]["every"]:
                 with torch.no_grad():
-                    losses = [model(rows).item() for rows in torch.tensor(text["held_out"]).long()]
-                write(step=step, validation_loss=np.mean(losses))
-            logged, began = step, time.perf_counter()
+                    losses = [model(x).item() for x in held_out]
+                yield {"step": step, "validation_loss": np.mean(losses)}
+            tokens_since, began = 0, time.perf_counter()
+
+
+def main(folder: pathlib.Path) -> None:
+    task = json.loads((folder / "task.json").read_text())
+    address = os.environ["JAX_COORDINATOR_ADDRESS"]
+    rank, workers = int(os.environ["JAX_PROCESS_ID"]), int(os.environ["JAX_NUM_PROCESSES"])
+    torch.set_num_threads(task["threads"])
+    dist.init_process_group("gloo", f"tcp://{address}", _TIMEOUT, workers, rank)
+    for line in train(folder, task, address.split(":")[0]):
+        if rank == 0:
+            with (folder / "metrics.jsonl").open("a") as file:
+                file.write(json.dumps(line) + "\n")
     dist.barrier()
     dist.destroy_process_group()
 
