@@ -19,7 +19,7 @@ from examples.torch_hook import CompressState, average_gradients, compress_hook
 from scape_gasloc.launch.workers import answer, commands
 from scripts.bench._peers.task import LEARNING_RATE, Task
 from scripts.bench._peers.torch import GPT, join_group
-from scripts.bench._race.torch_worker import ddp
+from scripts.bench._peers.torch_ddp import ddp
 
 _QWEN_SHAPES = [(151936, 896)] + 24 * ([(896, 896), (128, 896), (4864, 896)] * 2 + [(896, 4864)])
 _FINETUNE_STEPS, _HELD_OUT_ROWS = 30, 32

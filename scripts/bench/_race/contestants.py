@@ -1,4 +1,4 @@
-"""The contestants of the race, each as flags of the trainer. The rivals in PyTorch take their settings from such flags, too."""
+"""The contestants of the race, each as flags of the trainer. The rivals in PyTorch take their settings from these, too."""
 
 import dataclasses
 from typing import NamedTuple

@@ -15,7 +15,7 @@ from scripts.bench._race.contestants import CONTESTANTS, DENSE, Run
 def steps_to_loss(study: Study[Run], run: Run, dense: Run) -> float:
     """Estimates the steps in which `run` would end at the dense loss.
 
-    The loss is taken as linear in the logarithm of the steps, with the slope between the dense run and one of half its length.
+    The loss is taken as linear in the logarithm of the steps, with the slope between the dense run and one half as long.
     """
     slope = (study.loss(replace(dense, steps=dense.steps // 2)) - study.loss(dense)) / math.log(2)
     return run.steps * math.exp((study.loss(run) - study.loss(dense)) / slope)

@@ -1,4 +1,4 @@
-"""A worker of race.py in PyTorch: DDP, plain or with a hook, or torchft's DiLoCo. Runs in the environment of torchft.txt.
+"""A worker of race.py in PyTorch: DDP in bfloat16, or torchft's DiLoCo. Runs in the environment of torchft.txt.
 
 Its folder has task.json, weights.npz and text.npz. It writes metrics.jsonl there as our trainer does.
 """
@@ -18,9 +18,8 @@ from urllib.parse import urlunsplit
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
-from examples.torch_hook import CompressState, compress_hook
 from scripts.bench._lib.interface import HEADER_BYTES, count_sent
 from scripts.bench._race.torch_llama import Llama
 
@@ -43,21 +42,6 @@ def adamw(model: Llama, settings: dict[str, Any]) -> torch.optim.Optimizer:
 def in_bfloat16(group: Any, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
     """DDP refuses this hook by its name unless NCCL is there, although gloo adds bfloat16, too."""
     return default_hooks.bf16_compress_hook(group, bucket)
-
-
-def ddp(model: torch.nn.Module, exchange: str, rank: int) -> Any:
-    """exchange: float32, bfloat16, compress, or PowerSGD, which takes the `rank`."""
-    # PowerSGD waits for three collectives in each bucket, so one bucket has the fewest round trips.
-    buckets: dict[str, Any] = {"bucket_cap_mb": 1e4} if exchange == "PowerSGD" else {}
-    wrapped = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, **buckets)
-    if exchange == "bfloat16":
-        wrapped.register_comm_hook(None, in_bfloat16)
-    elif exchange == "compress":
-        wrapped.register_comm_hook(CompressState(overlap=True), compress_hook)
-    elif exchange == "PowerSGD":
-        state = powerSGD_hook.PowerSGDState(None, rank, start_powerSGD_iter=2, orthogonalization_epsilon=1e-8)
-        wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-    return wrapped
 
 
 def sent_bytes() -> int:
@@ -119,7 +103,10 @@ def train(folder: pathlib.Path, task: dict[str, Any], first_host: str) -> Iterat
     held_out = torch.tensor(text["held_out"]).long()
     model = Llama(dict(np.load(folder / "weights.npz")), task["model"])
     optimizer, in_rounds = adamw(model, task["optimizer"]), task["exchange"] == "DiLoCo"
-    loss_of = model if in_rounds else ddp(model, task["exchange"], rank=0)
+    loss_of: Any = model
+    if not in_rounds:
+        loss_of = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+        loss_of.register_comm_hook(None, in_bfloat16)
     loss_of = torch.compile(loss_of) if task["compiled"] else loss_of
     with diloco(model, optimizer, task["outer"], first_host) if in_rounds else contextlib.nullcontext():
         tokens_since, began, sent_before = 0, time.perf_counter(), sent_bytes()

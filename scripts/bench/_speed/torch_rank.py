@@ -11,8 +11,8 @@ import torch
 
 from scape_gasloc.launch.workers import answer, commands
 from scripts.bench._peers.torch import join_group
+from scripts.bench._peers.torch_ddp import ddp
 from scripts.bench._race.torch_llama import Llama
-from scripts.bench._race.torch_worker import ddp
 
 
 def _memory_bytes(field: str) -> int:
