@@ -27,7 +27,7 @@ from scape_jax._core.adams import ScaleByAdamSState, adams_rule, scale_by_adams
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.exchange import StepStats, step_stats
 from scape_jax._core.resize import resize_workers
-from scape_jax._core.wire import WireBytes, wire_bytes
+from scape_jax._core.wire import WireBytes
 from scape_jax._grad.value_and_grad import value_and_grad
 from scape_jax._onebit.optimizer import onebit, scale_by_onebit
 from scape_jax._onebit.state import LingeringOneBitState, OneBitState
@@ -45,6 +45,7 @@ from scape_jax._train_step.per_shard import on_parts
 from scape_jax._train_step.train_step import TrainStep
 from scape_jax._train_step.worker_step import loss_and_grads
 from scape_jax._whiten.transformation import WhitenState, whiten
+from scape_jax.methods import wire_bytes
 
 __all__ = [
     "STATIC_ARGS",

@@ -222,7 +222,7 @@ class Saved:
     def check_sharding(self, config: Config) -> None:
         """Raises ValueError if the state depends on the sharding within a worker, and that sharding has changed.
 
-        SCAPE's masks, onebit's rows, whitening factors, low-rank bases and quantization residuals are all per device.
+        Masks, rows, factors of matrices and quantization residuals are all per device.
         """
         has_residual = config.outer.has_residual
         # Master weights cannot restart, and neither can what the devices of an island hold.

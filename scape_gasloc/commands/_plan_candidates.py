@@ -18,6 +18,7 @@ from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.config._resolver import resolve
+from scape_gasloc.config.presets import LITTLE_STATE
 from scape_gasloc.simulate._plan import Plan
 from scape_gasloc.simulate._time_to_loss import ROUND_LENGTHS, Candidate, steps_to_loss
 from scape_gasloc.supervise._survivors import require_survivable
@@ -66,7 +67,7 @@ class Search:
         config, nodes = self.plan.config, self.plan.num_links
         if nodes == 1 or config.mesh.workers_per_device > 1:  # such a run uses no link
             return []
-        name = "adamw" if config.optimizer._spec.compresses else config.optimizer.name
+        name = "adamw" if config.optimizer._method.compresses else config.optimizer.name
         if self._train_arguments.resume is not None:  # only bits and overlap may change
             bits = [x for x in (0, 2) if x != config.optimizer.bits and config.outer.name == "none"]
             ways = {name + "_2bit" * bool(x): Changes({"optimizer.bits": x}) for x in bits}
@@ -78,9 +79,8 @@ class Search:
                 }
             return [x for label, changes in ways.items() for x in self._try(label, self.arguments, changes)]
         runs = list(self._variants_of(name)) or list(self._variants_of("adams"))
-        if not any(x.config.optimizer.bits for x in runs):  # none fits; onebit has under half the state
-            onebit = {"optimizer.name": "onebit", "optimizer.density": 1, "optimizer.whiten": True}
-            runs += self._with_method("onebit", nodes, onebit)
+        if not any(x.config.optimizer.bits for x in runs):  # none fits
+            runs += self._with_method(str(LITTLE_STATE["optimizer.name"]), nodes, LITTLE_STATE)
         for density in _DENSITIES:
             scape = {"optimizer.name": "scape", "optimizer.rule": "compensated", "optimizer.density": density}
             runs += self._with_method(f"scape_d{density:g}", nodes, scape)

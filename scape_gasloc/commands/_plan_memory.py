@@ -6,6 +6,7 @@ from typing import Any
 
 from scape_gasloc.config import Config
 from scape_gasloc.config._resolution import as_flags
+from scape_gasloc.config.presets import LITTLE_STATE
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._hardware import Device
 from scape_gasloc.train._memory import _BUDGET, _needed_bytes, what_fits
@@ -14,7 +15,6 @@ Changes = dict[str, Any]
 _SHARDED, _OFFLOADED = {"optimizer.sharded": True}, {"optimizer.offload": "on"}
 # What is tried beside micro-batches and recomputation. These change the results only by rounding.
 _SAME_RUN: tuple[Changes, ...] = ({}, {"model.loss_chunk": 256}, _OFFLOADED, _SHARDED | _OFFLOADED)
-_ONEBIT = {"optimizer.name": "onebit", "optimizer.bits": 0, "optimizer.density": 1, "optimizer.whiten": True}
 _NO_OVERLAP: Changes = {"optimizer.overlap": False}
 
 
@@ -26,8 +26,8 @@ def advice(
     run_with: returns the config that further flags give, with its automatic settings, and all flags that `train` needs.
     """
     # After the same run come the methods of docs/choosing.md that have less state, and then more devices.
-    methods = [_ONEBIT if config.optimizer.bits else {"optimizer.name": "adams"}]
-    methods += [_ONEBIT | _OFFLOADED] * bool(config.optimizer.bits)
+    methods = [LITTLE_STATE if config.optimizer.bits else {"optimizer.name": "adams"}]
+    methods += [LITTLE_STATE | _OFFLOADED] * bool(config.optimizer.bits)
     sharded = ({"mesh.fsdp": config.mesh.fsdp * n} for n in (2, 4, 8))
     tries = [*_SAME_RUN, *methods * (config.optimizer.name in ("adamw", "muon")), *sharded]
     for changes in [{}, *(x | _NO_OVERLAP for x in tries)] if config.optimizer.overlap else tries:

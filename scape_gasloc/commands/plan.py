@@ -11,9 +11,6 @@ on GPUs. No weights are fetched or allocated: bytes come from formulas, and time
 measured (--tokens-per-sec, --step-secs) or estimated from a data sheet. Exchanges inside a node are not counted. A GB is
 10^9 bytes, and most cards have up to 7 percent more.
 
-The steps to the dense loss come from runs of small models. One bit takes the factor of whitened onebit, and SCAPE has
-factors by density and length. Other sparse methods take that of its published rule, whitened, at density 0.1.
-
 Exit codes: 0 done; 2 wrong settings; 130 after Ctrl-C.
 """
 

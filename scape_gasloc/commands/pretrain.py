@@ -64,7 +64,6 @@ from scape_gasloc.commands import _consent, _exit_immediately, _finetuning, _new
 from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._flag_values import flag_name, respell_values
 from scape_gasloc.config import _resolver
-from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._resolution import Resolution
 from scape_gasloc.config._unused_settings import OF_A_RESUME, harmless_settings, unused_settings
 from scape_gasloc.config.presets import _PAPER_RECIPES, PRESETS
@@ -89,6 +88,7 @@ from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import keep_heap_for, prepare_heap
 from scape_gasloc.train.continuation import continuation, describe_rates
 from scape_gasloc.train.summary import worse_warning
+from scape_jax.methods import METHODS
 
 _NEWEST = "newest"
 _LOST_SECS = 5.0
@@ -385,7 +385,7 @@ def _settings_to_resume(run: Place, step: int | None) -> settings.Config:
 
 def _parse_or_show_help(words: list[str], base: _resolver.Request) -> dict[str, Any]:
     """Returns the dotted settings that the words give. --help shows those of `base` as the defaults, and exits."""
-    optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in OPTIMIZERS.items())
+    optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in METHODS.items())
     description = f"{here(__doc__ or '')}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
     defaults = _resolver.resolve(base).config if {"-h", "--help"} & {*words} else settings.Config()
     return parse_flags(words, default=defaults, prog=program(), description=description)

@@ -18,7 +18,6 @@ from scape_gasloc._files import ABOUT, Place, write_whole
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig
-from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._outer_section import OuterConfig
 from scape_gasloc.config._sections import (
     CheckpointConfig,
@@ -33,6 +32,7 @@ from scape_gasloc.config._settings_file import read_settings
 from scape_gasloc.config._swarm_section import SwarmConfig
 from scape_gasloc.migrations import SETTINGS_STAMP
 from scape_jax._scape.options import COMPENSATED_WARMUP_STEPS
+from scape_jax.methods import METHODS
 
 AXIS_NAME = "data"  # inside an island
 WORKER_AXIS = "worker"  # between islands
@@ -74,7 +74,7 @@ class Config(Settings):
                 self._check_rounds()
         if self.mesh.sound and self.optimizer.sound:
             require(
-                self.mesh.devices_of_worker <= 1 or not OPTIMIZERS[self.optimizer.name].needs_whole_matrices,
+                self.mesh.devices_of_worker <= 1 or not METHODS[self.optimizer.name].needs_whole_matrices,
                 f"optimizer.name {self.optimizer.name} works on whole matrices, but mesh.fsdp or mesh.tensor divides them. "
                 "Set both to 1, or choose another optimizer.",
             )

@@ -8,15 +8,14 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 import scape_jax
 from scape_gasloc._fields import Settings, require
-from scape_gasloc.config._optimizers import OPTIMIZERS, Spec, names_taking
-from scape_jax._compress.layout import BITS
+from scape_jax.methods import BITS, METHODS, Method
 
 if TYPE_CHECKING:
     OptimizerName = str
 else:
-    OptimizerName = Literal[tuple(OPTIMIZERS)]
+    OptimizerName = Literal[tuple(METHODS)]
 
-_DENSE = " or ".join(name for name, kind in OPTIMIZERS.items() if not kind.compresses)
+_DENSE = " or ".join(name for name, kind in METHODS.items() if not kind.compresses)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -98,12 +97,12 @@ class OptimizerConfig(Settings):
     """The trainer sets this to the step at which a resume switched to this optimizer, whose warm-ups count from there."""
 
     @property
-    def _spec(self) -> Spec:
-        return OPTIMIZERS[self.name]
+    def _method(self) -> Method:
+        return METHODS[self.name]
 
     @property
     def has_density(self) -> bool:
-        return self._spec.takes("density")
+        return self._method.takes("density")
 
     @property
     def _compensates(self) -> bool:
@@ -123,7 +122,11 @@ class OptimizerConfig(Settings):
     @property
     def _depends_on_sharding(self) -> bool:
         """Returns whether the state is tied to one sharding of the model over a worker's devices."""
-        return self._spec.has_rows or self.whiten or self.bits > 0
+        return self._method.has_rows or self.whiten or self.bits > 0
+
+    @property
+    def _can_overlap(self) -> bool:
+        return not (self._method.compresses or self.whiten or self.offload != "off")
 
     @property
     def offload_wanted(self) -> bool | Literal["auto"]:
@@ -142,12 +145,12 @@ class OptimizerConfig(Settings):
 
     def check(self) -> None:
         # The optimizer checks the settings that it has. The others must still be ones that SCAPE could take.
-        keys, takes = ("b1", "b2", "density"), self._spec.takes
+        keys, takes = ("b1", "b2", "density"), self._method.takes
         accepted = filter(takes, (*keys, "block_size"))
-        when = "" if self._spec.build is scape_jax.scape else f" with optimizer.name {self.name}"
-        self._validate_with(functools.partial(self._spec.build, 0.0), *accepted, when=when)
+        when = "" if self._method.build is scape_jax.scape else f" with optimizer.name {self.name}"
+        self._validate_with(functools.partial(self._method.build, 0.0), *accepted, when=when)
         self._validate_with(functools.partial(scape_jax.scape, 0.0), *(key for key in keys if not takes(key)))
-        if not self._spec.has_rows:
+        if not self._method.has_rows:
             self._require_min(32, block_size="4096 is usual.")
         if takes("linger"):
             self._require_min(0, linger="0 disables it.")
@@ -168,7 +171,7 @@ class OptimizerConfig(Settings):
         self._require_fractions("density_warmup_fraction")
         allows_xla = self.implementation in ("auto", "xla")
         require(
-            not self.sharded or (self._spec.takes("sharded") and allows_xla),
+            not self.sharded or (self._method.takes("sharded") and allows_xla),
             f"optimizer.sharded needs optimizer.name {names_taking('sharded')} and implementation auto or xla, got "
             f"{self.name} and {self.implementation}. Leave it out for the others.",
         )
@@ -180,7 +183,7 @@ class OptimizerConfig(Settings):
         if self.bits:
             self._check_bits()
         require(
-            not self.overlap or not (self._spec.compresses or self.whiten or self.offload != "off"),
+            not self.overlap or self._can_overlap,
             f"optimizer.overlap needs optimizer.name {_DENSE}, whiten False and offload off, got {self.name}, {self.whiten} "
             f"and {self.offload}. Set these, or use --optimizer.overlap False.",
         )
@@ -191,7 +194,7 @@ class OptimizerConfig(Settings):
             f"optimizer.bits must be 0, 1, 2 or 4, got {self.bits}. 2 is usual, and 0 disables it.",
         )
         require(
-            not self._spec.compresses,
+            not self._method.compresses,
             f"optimizer.bits needs optimizer.name {_DENSE}, got {self.name}, which compresses in its own way. Choose one of "
             "these, or use --optimizer.bits 0.",
         )
@@ -204,11 +207,16 @@ class OptimizerConfig(Settings):
             )
 
 
+def names_taking(setting: str) -> str:
+    """Lists the optimizers that accept a setting, for error messages."""
+    return " or ".join(name for name, method in METHODS.items() if method.takes(setting))
+
+
 def allows_bits(chosen: Collection[str]) -> bool:
     """Returns whether AdamW with `optimizer.bits` supports all the `chosen` settings."""
     keys = {key.removeprefix("optimizer.") for key in chosen if key.startswith("optimizer.")}
     of_trainer = ("bits", "overlap", "offload", "no_decay", "embedding_factor")
-    return "payload_dtype" not in keys and all(k in of_trainer or OPTIMIZERS["adamw"].takes(k) for k in keys)
+    return "payload_dtype" not in keys and all(k in of_trainer or METHODS["adamw"].takes(k) for k in keys)
 
 
 def path_predicate(words: tuple[str, ...]) -> Callable[[str], bool]:

@@ -17,8 +17,10 @@ from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._outer_section import PUBLISHED_STEP
 from scape_gasloc.config._resolution import Resolution, as_flags, changes
 from scape_gasloc.config._unused_settings import OF_A_RESUME
-from scape_gasloc.config.presets import _FULL_SIZE, _UNTUNED, preset
+from scape_gasloc.config.presets import _FULL_SIZE, _UNTUNED, gossip_defaults, preset
 from scape_gasloc.migrations import StoredSettings
+from scape_gasloc.whitening.defaults import whitened_defaults
+from scape_jax.methods import METHODS
 
 _DEFAULTS = dotted(Config())
 _B2 = "optimizer.b2"
@@ -157,11 +159,11 @@ def _tune_preset(now: Resolution) -> Resolution:
     ):
         now = now.derive({"optimizer.density": 1.0}, "a worker that sends no gradients")
     if now.preset == "gasloc-demo":
-        now = now.derive(tuning.gossip_defaults(now.config, now.given), "gossip in the demo")
+        now = now.derive(gossip_defaults(now.config, now.given), "gossip in the demo")
     # A preset that has a momentum keeps its step.
     if not now.preset or preset(now.preset).outer.momentum is None:
         now = now.derive(tuning.outer_step(now.config, now.given), "the length and number of the rounds")
-    tuned = tuning.whitened_defaults(now.config, now.given) if now.preset in _UNTUNED else {}
+    tuned = whitened_defaults(now.config, now.given) if now.preset in _UNTUNED else {}
     has_rate = _PEAK in tuned or _PEAK in now.given
     if now.preset in _FULL_SIZE and not has_rate and not now.config.checkpoint.parameters_from:
         scaled = tuning.scaled_schedule(now.config, preset(now.preset), now.given)
@@ -247,8 +249,8 @@ def _remedies(now: Resolution) -> dict[str, dict[str, Any]]:
         remedies["mesh.worker"] = {"mesh.worker": 1, "mesh.data": mesh.workers}
     if model := config.model.shape():
         remedies["data.length"] = {"data.length": model.max_length}
-    if config.optimizer.name == "onebit":
-        remedies["optimizer.density"] = {"optimizer.density": 1.0}
+    if method := METHODS.get(config.optimizer.name):
+        remedies["optimizer.density"] = {"optimizer.density": method.density}
     if config.outer.group_size > 1:
         remedies["outer.payload_dtype"] = {"outer.payload_dtype": "int4"}
     if config.outer.name == "dadam":

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 
 from scape_gasloc._fields import dotted
 from scape_gasloc.config._config import Config
-from scape_gasloc.config._optimizers import names_taking
+from scape_gasloc.config._optimizer_section import names_taking
 from scape_gasloc.config._outer_section import _ALL_TO_ALL, FEW_BITS, WITHOUT_STEP
 from scape_gasloc.config._unmatched_patterns import idle_words
 
@@ -64,7 +64,7 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
     optimizer = config.optimizer
     for key in dotted(optimizer):
         argument = _ARGUMENTS.get(key, key)
-        is_used = optimizer._spec.takes(argument) or (key == "implementation" and config._bits)
+        is_used = optimizer._method.takes(argument) or (key == "implementation" and config._bits)
         # What no optimizer takes is applied by the trainer.
         if not is_used and (others := names_taking(argument)):
             yield f"optimizer.{key}", f"with optimizer.name {optimizer.name}, only with {others}"

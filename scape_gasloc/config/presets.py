@@ -5,6 +5,8 @@ gpt345m, llama500m and llama1p8b are the runs of SCAPE (arXiv 2607.01678), gaslo
 """
 
 import dataclasses
+from collections.abc import Collection
+from typing import Any
 
 from scape_gasloc._fields import did_you_mean, update
 from scape_gasloc.config._config import Config
@@ -20,7 +22,8 @@ from scape_gasloc.config._sections import (
     RunConfig,
     ScheduleConfig,
 )
-from scape_gasloc.config._tuned_defaults import whitened_defaults
+from scape_gasloc.config._tuned_defaults import OUTER_STEP
+from scape_gasloc.whitening.defaults import whitened_defaults
 
 # The tokenizer of Llama 2, from a model that needs no account on the hub.
 _LLAMA = "TinyLlama/TinyLlama-1.1B-Chat-v1.0"
@@ -30,6 +33,14 @@ _TEXTS = {
     "data/slimpajama-6b-llama": ("slimpajama6b", _LLAMA),
     "data/fineweb-llama": ("fineweb-10bt", _LLAMA),
     "data/fineweb-100gb-llama": ("HuggingFaceFW/fineweb --subset sample-100BT --max-text-mb 100000", _LLAMA),
+}
+_SHORT_ROUND = 4  # local steps; with int4 and one peer, about 1/50 of the bytes of dense training
+# What `plan` advises if a compressed run does not fit: it has under half the state of AdamW with bits.
+LITTLE_STATE = {
+    "optimizer.name": "onebit",
+    "optimizer.bits": 0,
+    "optimizer.density": 1,
+    "optimizer.whiten": True,
 }
 
 
@@ -60,6 +71,29 @@ def gasloc_demo() -> Config:
         outer=OuterConfig(name="gasloc", local_steps=10),
         mesh=MeshConfig(worker=8, platform="cpu"),
     )
+
+
+def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
+    """Returns the best gossip settings for `gasloc-demo` that do not conflict with the user's `chosen` ones.
+
+    The schedule and the rounds do not follow the inner optimizer, which each member run may choose for itself.
+    """
+    outer = config.outer
+    if outer.name == "none":
+        return {}
+    values: dict[str, Any] = {"schedule.learning_rate": 0.0028, "schedule.warmup_fraction": 0.2}
+    # SPICE has no int4, and on the complete graph it would change DAdam's rule. int8 is too coarse for fine-tuning.
+    if outer.payload_density == 1 and not ("dadam" in outer.name and outer.topology == "complete"):
+        values["outer.payload_dtype"] = "int4"
+    if config.optimizer.name == "adamw":
+        values |= {"optimizer.whiten": True, "optimizer.b2": 0.999, "optimizer.weight_decay": 0.01}
+    if outer.name != "dadam" and not outer.delay and outer.fewest_steps <= _SHORT_ROUND:
+        values["outer.local_steps"] = _SHORT_ROUND
+    # With more workers, or with a step that was meant for pairs, this graph may drive the workers apart.
+    is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in OUTER_STEP)
+    if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config._is_member:
+        values["outer.topology"] = "exponential"
+    return values
 
 
 def tune_with_whitening(config: Config) -> Config:

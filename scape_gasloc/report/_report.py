@@ -18,11 +18,11 @@ import numpy as np
 from scape_gasloc import _json
 from scape_gasloc._files import ABOUT, Place, place
 from scape_gasloc._units import SHARE, communication_share
-from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.migrations import migrate_summary
 from scape_gasloc.report import members, metrics
 from scape_gasloc.report._panels import PANELS, Panel
 from scape_gasloc.report.progress import amount, describe_skips, duration, quantity, spread
+from scape_jax.methods import METHODS
 
 if TYPE_CHECKING:  # the import takes a third of a second, which a run's first step need not wait for
     from matplotlib.axes import Axes
@@ -78,7 +78,7 @@ class RunResults:
     @property
     def _inner(self) -> str:
         optimizer = self.config["optimizer"]
-        kind = OPTIMIZERS.get(optimizer["name"])
+        kind = METHODS.get(optimizer["name"])
         density = f" at density {optimizer['density']:g}" if kind is None or kind.takes("density") else ""
         bits = optimizer.get("bits")
         return optimizer["name"] + (f" with {bits}-bit gradients" if bits else density)

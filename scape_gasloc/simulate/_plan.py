@@ -13,8 +13,8 @@ from scape_gasloc.simulate._simulate import Prediction, predict
 from scape_gasloc.train import _hardware
 from scape_gasloc.train._hardware import Device, update_secs
 from scape_gasloc.train._overlap import exposed_despite_delay, hidden_secs
-from scape_gasloc.train.optimizers import make_optimizer
-from scape_jax.costs import node_bytes
+from scape_gasloc.train.optimizers import make_optimizer, stages_of
+from scape_jax.methods import COMPRESS, node_bytes
 
 DENSE = METHODS["adams"]  # the others are compared with it
 _COMPRESSION_OVER_PRODUCTS = 2.5  # its time over that of its matrix products, as measured on a CPU
@@ -90,10 +90,11 @@ class Plan:
         """Predicts a step by the method that the settings name."""
         config = self.config
         machine = self.machine(config.optimizer.name, self.tokens())
-        if config.optimizer.whiten and self.device is not None:
-            whitening = _hardware.whitening_secs(self.device, config.model.build())
-            whitening /= config.mesh.devices_of_worker
-            machine = dataclasses.replace(machine, update_secs=cast(float, machine.update_secs) + whitening)
+        if self.device is not None:  # The time of `compress` depends on the workers, and is added with them.
+            stages = [stage for stage in stages_of(config) if stage is not COMPRESS]
+            secs = sum(_hardware.stage_secs(self.device, stage, config.model.build()) for stage in stages)
+            secs /= config.mesh.devices_of_worker
+            machine = dataclasses.replace(machine, update_secs=cast(float, machine.update_secs) + secs)
         step = self._predict_step(method := method_from_config(config), machine, self.workers)
         if config.outer.delay:
             delayed = self._predict_step(method, machine, self.workers, config.outer.delay)
@@ -122,9 +123,10 @@ class Plan:
         """Returns the time of `compress` in a step, from the card's data sheet or else from the measured speed."""
         config, model = self.config, self.config.model.build()
         if card := self.device or self.card:
-            return _hardware.compression_secs(card, model) / config.mesh.devices_of_worker
+            return _hardware.stage_secs(card, COMPRESS, model) / config.mesh.devices_of_worker
         # Training on this many tokens takes as many FLOPs as the compression.
-        tokens = _hardware.compression_flops(model) / _hardware.flops_per_token(model, config.data.length)
+        operations = COMPRESS.cost(models.abstract_params(model), False).operations
+        tokens = operations / _hardware.flops_per_token(model, config.data.length)
         # Each replica compresses the whole gradient.
         replicas = config.mesh.workers * config.mesh.replicas / self.workers
         return _COMPRESSION_OVER_PRODUCTS * tokens * self.token_secs * replicas

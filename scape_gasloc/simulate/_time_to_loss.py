@@ -10,7 +10,7 @@ from scape_gasloc.config import Config
 from scape_gasloc.config._outer_section import _ALL_TO_ALL
 from scape_gasloc.simulate._simulate import Prediction
 from scape_gasloc.train._overlap import EXTRA_STEPS
-from scape_jax.costs import warmup_ends
+from scape_jax.methods import warmup_ends
 
 # Steps to the dense loss over the dense run's, with AdamW in scripts/bench/race.py, by the steps of a round. All runs sent
 # int4, except for gossip's rounds of 5 and 30 in int8.
@@ -18,7 +18,7 @@ _ALL_REDUCE_ROUNDS = {1: 1.0, 5: 1.29, 10: 1.32, 30: 1.74}
 _GOSSIP_ROUNDS = {1: 1.0, 5: 1.26, 10: 1.38, 15: 1.5, 30: 1.82}
 # Two workers, for which gossip is an all-reduce, lost far less with GASLoC in the race with --curves.
 _TWO_WORKER_ROUNDS = {1: 1.0, 10: 1.09, 30: 1.18}
-# The means of AdamW and Muon for whitened onebit and SCAPE, which stand for all methods of their kind.
+# The means of AdamW and Muon for onebit and SCAPE's published rule, which stand for all methods of their kind.
 _ONE_BIT, _SPARSE = 1.05, 1.37
 # The same for SCAPE's rule "compensated", by density and length. Its losses in `scripts/bench/scape_paper.py --tables rules`
 # are interpolated over the logarithm of the steps.
@@ -64,7 +64,7 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
     factor = 1.0
     if optimizer.name == "onebit" or config._bits == 1:
         factor = _ONE_BIT
-    elif optimizer._spec.compresses:
+    elif optimizer._method.compresses:
         factor = _sparse_factor(config, dense_steps)
     if outer.name == "none":
         return round(factor * EXTRA_STEPS**optimizer.overlap * dense_steps)
@@ -94,12 +94,12 @@ def basis_of_steps(candidates: Sequence[Candidate]) -> str:
         "The steps of overlap come from scripts/bench/compress.py."
     )
     if any(x.config._bits == 1 for x in candidates):
-        text += " One bit takes the factor of whitened onebit."
-    if any(x.config.optimizer._spec.compresses and x.config.optimizer.name != "onebit" for x in candidates):
+        text += " One bit takes the factor of onebit."
+    if any(x.config.optimizer._method.compresses and x.config.optimizer.name != "onebit" for x in candidates):
         text += (
-            f" Whitened SCAPE at density 0.1 needed {_SPARSE:g} times the dense steps on four workers, on average over "
-            "AdamW and Muon, but no more than AdamW in the one run on two workers. The estimate uses the larger factor "
-            "for every sparse method, density and number of workers. The exception is "
+            f" SCAPE's published rule at density 0.1 needed {_SPARSE:g} times the dense steps on four workers, on "
+            "average over AdamW and Muon, but no more than AdamW in the one run on two workers. The estimate uses the "
+            "larger factor for every sparse method, density and number of workers. The exception is "
             "SCAPE's default rule, whose factor is measured by density and length."
         )
     return text

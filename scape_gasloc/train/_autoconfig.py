@@ -11,15 +11,14 @@ from pallas_kernels import MIN_CAPABILITY, capability
 from scape_gasloc import models
 from scape_gasloc.config import Config, update
 from scape_gasloc.config._optimizer_section import allows_bits
-from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._tuned_defaults import outer_step
 from scape_gasloc.data._packing import RowLayout, has_prompts
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.train import preflight
-from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, flops_per_token, whitening_secs
+from scape_gasloc.train._hardware import DEVICES, UTILISATION, Device, flops_per_token, stage_secs
 from scape_gasloc.train._memory import _on_cpu, estimate_memory, fits_with_checkpoint
 from scape_gasloc.train._sharing import cores, count_accelerators
-from scape_jax.costs import whitening_cost
+from scape_jax.methods import METHODS, WHITEN
 
 _PASSES, _MANY_TOKENS = 2, 20 * 10**6  # over a text with fewer tokens; a larger one is read once
 _STEPS = 300  # are aimed at; member runs, which must agree whatever their text, take them
@@ -28,11 +27,9 @@ _CPU_SECS, _CORE_FLOPS = 1800, 4e10  # a run on CPUs should end within that time
 _LINE_SECS = 5  # between two lines of progress on a CPU
 _EVALUATED = 0.05  # tokens of an evaluation, as a share of those that are trained
 # The rate times the width, as in muP. It follows the model and the method alone, so that member runs agree.
-# scripts/bench/finetune.py found those of AdamW, onebit and SCAPE. The other two are guesses for steps that are signs.
 _RATE_BY_WIDTH = 0.17
-_RATE_FACTORS = {"onebit": 0.5, "scape": 3, "distributed_lion": 0.2, "demo": 0.2}
+_PUBLISHED_RULE_RATE = 3  # over AdamW's
 _WHITENING_SHARE = 0.25  # of the time of a step on a GPU
-_WITH_ROOTS = 1.5  # whitening on a CPU, over its products alone
 _OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.rule", "optimizer.whiten", "optimizer.bits"}
 
 
@@ -105,11 +102,12 @@ def _pick_optimizer(config: Config, given: _Inputs) -> dict[str, Any]:
         return {"optimizer.name": name, "optimizer.b1": 0.95}
     warmup = 0.0 if config.optimizer._compensates else 0.1  # that rule has a default of its own
     sparse = {"optimizer.density": 0.1, "optimizer.density_warmup_fraction": warmup}
-    return {"optimizer.name": name} | (sparse if OPTIMIZERS[name].takes("density") else {})
+    return {"optimizer.name": name} | (sparse if METHODS[name].takes("density") else {})
 
 
 def _pick_lr(config: Config, given: _Inputs) -> dict[str, Any]:
-    factor = 1 if config.optimizer._compensates else _RATE_FACTORS.get(config.optimizer.name, 1)
+    is_published = config.optimizer.name == "scape" and config.optimizer.rule == "paper"
+    factor = _PUBLISHED_RULE_RATE if is_published else config.optimizer._method.finetuning_rate
     rate = _RATE_BY_WIDTH * factor / max(config.model.build().width, 128)
     return {"schedule.learning_rate": max(float(f"{rate:.2g}"), config.schedule.end_learning_rate)}
 
@@ -226,11 +224,11 @@ def _pick_whitening(config: Config, given: _Inputs) -> dict[str, Any]:
         return {}
     model, flops = config.model.build(), _step_flops(config) / config.mesh.data
     if _on_cpu(given.gpu):
-        extra_work = whitening_cost(models.abstract_params(model)).operations * _WITH_ROOTS / flops
+        extra_work = WHITEN.cost(models.abstract_params(model), False).operations / flops
         is_cheap = config.run.steps * (1 + extra_work) <= _cpu_step_limit(config, given.gpu)
     else:
         gpu = DEVICES["h100"]
-        is_cheap = whitening_secs(gpu, model) <= _WHITENING_SHARE * flops / (UTILISATION * gpu.flops)
+        is_cheap = stage_secs(gpu, WHITEN, model) <= _WHITENING_SHARE * flops / (UTILISATION * gpu.flops)
     picked = {"optimizer.whiten": True}
     return picked if is_cheap and fits_with_checkpoint(update(config, picked), given.gpu) else {}
 

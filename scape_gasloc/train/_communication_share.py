@@ -13,7 +13,7 @@ from scape_gasloc.train._hardware import UTILISATION
 from scape_gasloc.train._link_probe import Link
 from scape_gasloc.train._memory import memory_problem
 from scape_gasloc.train._overlap import EXTRA_STEPS, exposed_despite_delay, hidden_secs, overlap_start
-from scape_jax.costs import compress_bytes
+from scape_jax import wire_bytes
 
 _NOTABLE_SHARE = 0.2
 _SATURATED_SHARE = 0.85  # with overlap, the link slows a run only if it is nearly always busy
@@ -101,9 +101,11 @@ class CommunicationShare:
             shorter = record[SHARE] * (1 - link.exchange_secs(fewer_bytes) / link.exchange_secs(sent))
             return min(shorter, record.get(EXPOSED, 1.0))
 
-        if not optimizer._spec.compresses:
+        if not optimizer._method.compresses:
             bits, params = 1 if optimizer.bits == 2 else 2, models.abstract_params(config.model.build())
-            saved = gain(compress_bytes(params, config.mesh.data, bits=bits).total_bytes)
+            saved = gain(
+                wire_bytes(params, num_workers=config.mesh.data, method="compress", bits=bits).total_bytes
+            )
             if optimizer.bits and (hidden := self._overlap_gain(record[SHARE])) >= max(
                 saved, _WORTHWHILE_GAIN
             ):
@@ -123,7 +125,7 @@ class CommunicationShare:
         """Returns the share of the time to a loss that switching overlap on would save."""
         optimizer, on_gpu = self._config.optimizer, jax.default_backend() != "cpu"
         is_serial = not on_gpu and jax.local_device_count() > 1
-        if optimizer.overlap or optimizer.whiten or optimizer.offload != "off" or is_serial:
+        if optimizer.overlap or not optimizer._can_overlap or is_serial:
             return 0.0
         if memory_problem(update(self._config, {"optimizer.overlap": True})):
             return 0.0

@@ -8,7 +8,6 @@ from pathlib import Path
 from scape_gasloc import models
 from scape_gasloc._files import Place
 from scape_gasloc.config import Config
-from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._memory import _outer_bytes_per_parameter, _state_bytes_per_parameter
 
@@ -18,7 +17,7 @@ def checkpoint_bytes(config: Config, share: float = 1.0) -> int:
     state, outer = (
         f(config, on_gpu=False)[0] for f in (_state_bytes_per_parameter, _outer_bytes_per_parameter)
     )
-    common = OPTIMIZERS[config.optimizer.name].common_bytes
+    common = config.optimizer._method.replicated_bytes
     # An island stores its float32 parameters, outer state and replicated state once, and the rest for each worker.
     islands, workers = math.ceil(share * config.mesh.worker), share * config.mesh.workers
     per_parameter = islands * (4 + outer + common) + workers * (state - common)

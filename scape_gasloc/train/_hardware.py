@@ -14,8 +14,7 @@ except ImportError:  # Windows
 from pallas_kernels import MIN_CAPABILITY
 from scape_gasloc import models
 from scape_gasloc._fields import did_you_mean
-from scape_gasloc.config._optimizers import OPTIMIZERS
-from scape_jax.costs import compress_stacks, whitening_cost
+from scape_jax.methods import METHODS, Stage
 
 
 @dataclasses.dataclass(frozen=True)
@@ -57,8 +56,6 @@ _MEMORY_SHARE = 0.8  # share of the peak memory bandwidth that passes over all p
 
 # Bytes that the outer optimizer moves for each parameter: anchor, momentum, received values and parameters.
 _OUTER_BYTES = 24.0
-# The same for `optimizer.bits` with its kernels and without, by tests/gpu_compile/compile_compress.py.
-_COMPRESS_BYTES, _COMPRESS_XLA_BYTES = 51.0, 110.0
 
 
 def device_of(name: str) -> Device:
@@ -103,30 +100,12 @@ def flops_per_token(model: models.Config, length: int) -> float:
 
 def update_secs(device: Device, optimizer: str, parameters: int) -> float:
     """Estimates the seconds of one update by the named optimizer, or by the "outer" optimizer."""
-    moved = _OUTER_BYTES if optimizer == "outer" else OPTIMIZERS[optimizer].update_bytes
+    moved = _OUTER_BYTES if optimizer == "outer" else METHODS[optimizer].update_bytes
     return moved * parameters / (_MEMORY_SHARE * device.memory_bytes_per_sec)
 
 
-def compression_flops(model: models.Config) -> float:
-    """Returns the FLOPs of `optimizer.bits` in a step: five products with the low-rank bases, and one at each refresh."""
-    stacks = filter(None, compress_stacks(models.abstract_params(model)))
-    return sum(x.count * x.long * x.short * 10.5 * sum(x.ranks) for x in stacks)
-
-
-def compression_secs(device: Device, model: models.Config) -> float:
-    """Estimates the seconds that `optimizer.bits` adds to a step, ignoring its small QR decompositions."""
-    # The kernels take three TF32 products, each at half the peak rate: 6 times as long. An older card's peak is float32's.
-    slowdown, moved = (
-        (6, _COMPRESS_BYTES) if device.capability >= MIN_CAPABILITY else (1, _COMPRESS_XLA_BYTES)
-    )
-    products = slowdown * compression_flops(model) / (UTILISATION * device.flops)
-    return products + moved * models.num_params(model) / (_MEMORY_SHARE * device.memory_bytes_per_sec)
-
-
-def whitening_secs(device: Device, model: models.Config) -> float:
-    """Estimates the mean seconds that `optimizer.whiten` adds to a step."""
-    cost = whitening_cost(models.abstract_params(model))
-    # Products in float32 run on tensor cores at half the peak; those of the roots, in full precision, at a sixteenth.
-    tf32, full = (2, 16) if device.capability >= MIN_CAPABILITY else (1, 1)
-    products = (tf32 * cost.operations + full * cost.root_operations) / (UTILISATION * device.flops)
+def stage_secs(device: Device, stage: Stage, model: models.Config) -> float:
+    """Estimates the mean seconds that a stage before the optimizer adds to a step."""
+    cost = stage.cost(models.abstract_params(model), device.capability >= MIN_CAPABILITY)
+    products = cost.operations / (UTILISATION * device.flops)
     return products + cost.moved_bytes / (_MEMORY_SHARE * device.memory_bytes_per_sec)

@@ -17,14 +17,14 @@ from scape_gasloc import models
 from scape_gasloc._available_memory import available_bytes
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._config import division_of
-from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.models._attention import needs_mask
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._gpu_memory import device_bytes, usable_bytes, usable_share
 from scape_gasloc.train._hardware import Device
 from scape_gasloc.train._sharing import devices_for, devices_in_use, vmaps_workers
-from scape_jax.costs import Cost, compress_state_entries, whitening_cost
+from scape_gasloc.train.optimizers import stages_of
+from scape_jax.methods import Cost
 
 _BUDGET = 0.8  # share of the memory that picked settings should take, since a run holds more than its step
 _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
@@ -129,11 +129,11 @@ def _scale_to_workers(
 
     `parameters` is the model's parameter count. With `together` the workers compute at once (vmap), and otherwise in turns.
     """
-    kind, model_bytes = OPTIMIZERS[config.optimizer.name], _F32 * parameters
+    kind, model_bytes = config.optimizer._method, _F32 * parameters
     # Members of an island hold parameters, masks and dense moments once. Without rounds there is one island.
     members = min(workers, config.mesh.data)
     islands = workers // members
-    state, common = _state_bytes_per_parameter(config, on_gpu=False)[0], kind.common_bytes
+    state, common = _state_bytes_per_parameter(config, on_gpu=False)[0], kind.replicated_bytes
     state_of_island = int(parameters * (common + members * (state - common)))
     # An island that takes its turn works on a copy of its state. Gradients wait for the exchange, side by side.
     busy_islands, computing = (islands, workers) if together else (1, 1)
@@ -233,39 +233,36 @@ def _has_fused_update(config: Config) -> bool:
     optimizer = config.optimizer
     if optimizer.implementation not in ("auto", "triton") or config.mesh.devices_of_worker > 1:
         return False
-    if not OPTIMIZERS[optimizer.name].takes("implementation"):
+    if not optimizer._method.takes("implementation"):
         return False
     return capability() is None or not (old_gpu_reason() or unavailable_reason("triton"))
 
 
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the peak scratch memory of the update and its collectives, excluding the gradients."""
-    optimizer, kind = config.optimizer, OPTIMIZERS[config.optimizer.name]
+    optimizer, kind = config.optimizer, config.optimizer._method
     # The bytes per parameter below are fitted to XLA's compiled programs.
-    if config._bits:
-        per_parameter = 15 if on_gpu else 16
-    elif not on_gpu:
+    if not on_gpu:
         per_parameter = _F32
-    elif optimizer._compensates and not optimizer.whiten:
+    elif optimizer._compensates:
         per_parameter = 2
-    elif optimizer.whiten:
-        per_parameter = 13 if kind.compresses and not _has_fused_update(config) else 8
     elif optimizer.sharded:  # the new bfloat16 copy of the parameters
         per_parameter = 1 + _BF16
     elif kind.compresses and not _has_fused_update(config):
         per_parameter = 8
     else:  # the parameters that a round receives
         per_parameter = 1 if config.outer.name == "none" else _F32
-    total = _whitening_cost(config).scratch_bytes
+    total = sum(cost.scratch_bytes for cost in _stage_costs(config))
     if kind.needs_whole_matrices:  # Muon iterates on all matrices at once, each with three Gram matrices
-        per_parameter = max(per_parameter, 6)
-        total += 2 * whitening_cost(_local_params(config)["layers"]).state_bytes
+        stacks = [x.shape for x in jax.tree.leaves(_local_params(config)["layers"]) if x.ndim == 3]
+        total = max(total, 5 * _local_size(config))
+        total += 3 * _F32 * sum(layers * min(sides) ** 2 for layers, *sides in stacks)
     return total + per_parameter * models.num_params(config.model.build()) // config.mesh.devices_of_worker
 
 
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
     """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
-    optimizer, workers, kind = config.optimizer, config.mesh.data, OPTIMIZERS[config.optimizer.name]
+    optimizer, workers, kind = config.optimizer, config.mesh.data, config.optimizer._method
     # SCAPE counts in one byte for how many steps an entry was not sent, if its rule needs that.
     age_bytes = 1 if optimizer._compensates else 0
     # What differs between workers can be offloaded: the residual, and moments and masters of the rows that they own.
@@ -274,17 +271,16 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
         offloadable = _F32 + _F32 * owned_arrays / workers
         size = offloadable + _MASK_BYTES + age_bytes
     else:
-        size = kind.state_bytes + kind.owned_bytes / workers + age_bytes
-        offloadable = size - age_bytes - kind.common_bytes + (_F32 if config._bits else 0)
-    of_compress = _F32 * compress_state_entries(_local_params(config)) if config._bits else 0
-    size += _whitening_cost(config).state_bytes / _local_size(config) + of_compress / _local_size(config)
+        size = kind.state_bytes + kind.sharded_bytes / workers + age_bytes
+        offloadable = size - age_bytes - kind.replicated_bytes + (_F32 if config._bits else 0)
+    size += sum(cost.state_bytes for cost in _stage_costs(config)) / _local_size(config)
     offloaded = offloadable if optimizer.offload != "off" and on_gpu and config.outer.name == "none" else 0
     return size - offloaded, offloaded
 
 
-def _whitening_cost(config: Config) -> Cost:
-    """Returns the cost of `optimizer.whiten` for one device's shard, which is zero if it is off."""
-    return whitening_cost(_local_params(config) if config.optimizer.whiten else {})
+def _stage_costs(config: Config) -> list[Cost]:
+    """Returns what the stages before the optimizer cost for one device's shard."""
+    return [stage.cost(_local_params(config), True) for stage in stages_of(config)]
 
 
 def _local_params(config: Config) -> Any:

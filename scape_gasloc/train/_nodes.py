@@ -17,7 +17,7 @@ from scape_gasloc.config._resolution import Resolution, as_flags
 from scape_gasloc.distributed import gpu_models
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import count_accelerators
-from scape_jax.costs import flat_mesh_factor
+from scape_jax.methods import flat_mesh_factor
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _LAYOUT = {f"mesh.{key}" for key in ("data", "worker", "replicas", "fsdp", "tensor", "workers_per_device")}

@@ -15,7 +15,7 @@ import gasloc_jax
 import scape_jax
 from _scape_common.typing import Params
 from scape_gasloc.config import AXIS_NAME, Config
-from scape_gasloc.train.optimizers import make_optimizer, with_methods
+from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.schedules import Schedule
 
 CLOCK = "run_step"  # optional entry of a batch, int32 (rows,): the run's steps before this one
@@ -41,7 +41,7 @@ def clocked_optimizer(config: Config, schedule: Schedule) -> scape_jax.Optimizer
     def method(name: str) -> Callable[..., Any]:
         return lambda *args, now=None, **extra: getattr(optimizer_at(now), name)(*args, **extra)
 
-    return with_methods(plain, method("update"), method("apply"))
+    return plain.with_fields(update=method("update"), apply=method("apply"))
 
 
 def by_the_clock(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gasloc_jax.LocalStep:
@@ -54,7 +54,9 @@ def by_the_clock(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gas
             return plain.step(params, state, batch, *share)
         batch = dict(batch)
         now = batch.pop(CLOCK)[0]
-        bound = with_methods(tx, *(f and functools.partial(f, now=now) for f in (tx.update, tx.apply)))
+        bound = tx.with_fields(
+            update=functools.partial(tx.update, now=now), apply=functools.partial(tx.apply, now=now)
+        )
         return step_of(bound).step(params, state, batch, *share)
 
     return plain._replace(step=step)

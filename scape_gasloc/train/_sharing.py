@@ -22,7 +22,7 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
     """
     mesh = config.mesh
     keep_heap_for(config)
-    # Whitening loads LAPACK later. Its own threads would spin on the cores that XLA's need, and round by their number.
+    # Some steps load LAPACK later. Its own threads would spin on the cores that XLA's need, and round by their number.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     if config.optimizer.overlap and cores() == 1:  # a waiting collective occupies one of XLA's threads
         os.environ.setdefault("PJRT_NPROC", "2")

@@ -11,31 +11,27 @@ import optax
 import scape_jax
 from _scape_common.typing import Grads, OptState, Params
 from scape_gasloc.config import Config, OptimizerConfig, path_predicate
-from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.train.schedules import Schedule
-from scape_jax._core.chain import chain_with_metadata
+from scape_jax.methods import COMPRESS, WHITEN, Stage, chain_with_metadata
 
 
-def make_optimizer(
-    config: Config, schedule: Schedule, axis_name: str
-) -> optax.GradientTransformationExtraArgs:
+def stages_of(config: Config) -> dict[Stage, dict[str, Any]]:
+    """Returns what the gradients pass before the optimizer, in that order and with each stage's settings."""
+    stages: dict[Stage, dict[str, Any]] = {WHITEN: {}} if config.optimizer.whiten else {}
+    if config._bits:
+        backend = "xla" if config.optimizer.implementation == "xla" else None
+        stages[COMPRESS] = {"bits": config._bits, "implementation": backend}
+    return stages
+
+
+def make_optimizer(config: Config, schedule: Schedule, axis_name: str) -> scape_jax.Optimizer:
     """Builds the optimizer that `config.optimizer` describes, communicating over `axis_name`."""
-    bits, factor = config._bits, config.optimizer.embedding_factor
-    tx = _build_base_optimizer(config, schedule, None if bits else axis_name)
-    tx = tx if factor == 1 else _with_embedding_factor(tx, factor)
-    backend: Any = "xla" if config.optimizer.implementation == "xla" else None
-    tx = chain_with_metadata(scape_jax.compress(axis_name, bits, implementation=backend), tx) if bits else tx
-    tx = chain_with_metadata(scape_jax.whiten(axis_name=axis_name), tx) if config.optimizer.whiten else tx
-    # These are known to keep the replicas equal. A start would trace them twice to prove that.
-    tx.update.exchanges_over = axis_name
-    return tx
-
-
-def with_methods(tx: Any, update: Callable[..., Any], apply: Callable[..., Any]) -> scape_jax.Optimizer:
-    """Returns `tx` with `update` replaced, and `apply` if it has one, keeping its communication metadata."""
-    result = scape_jax.Optimizer(tx.init, update)
-    result.__dict__.update(vars(tx), apply=tx.apply and apply)
-    return result
+    tx = _build_base_optimizer(config, schedule, None if config._bits else axis_name)
+    if config.optimizer.embedding_factor != 1:
+        tx = _with_embedding_factor(tx, config.optimizer.embedding_factor)
+    for stage, settings in reversed(stages_of(config).items()):
+        tx = chain_with_metadata(stage.build(axis_name=axis_name, **settings), tx)
+    return tx.with_fields(exchanges_over=axis_name)
 
 
 def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
@@ -52,7 +48,7 @@ def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
         new, state = tx.apply(grads, state, params, **extra)
         return new | {"embed": jax.tree.map(scale_step, params["embed"], new["embed"])}, state
 
-    return with_methods(tx, update, apply)
+    return tx.with_fields(update=update, apply=tx.apply and apply)
 
 
 def _build_base_optimizer(config: Config, schedule: Schedule, axis_name: str | None) -> Any:
@@ -73,10 +69,10 @@ def _build_base_optimizer(config: Config, schedule: Schedule, axis_name: str | N
         arguments["block_size"] = settings._scape_block_size
         if settings.skip_nonfinite and settings.finite_check == "kept":
             arguments["skip_nonfinite"] = "kept"
-    kind = OPTIMIZERS[settings.name]
+    method = settings._method
     # An optimizer that took over in the middle of the run counts its own steps.
     rate = (lambda count: schedule(count + settings.switched_at)) if settings.switched_at else schedule
-    return kind.build(rate, **{name: x for name, x in arguments.items() if kind.takes(name)})
+    return method.build(rate, **{name: x for name, x in arguments.items() if method.takes(name)})
 
 
 def decay_mask(config: OptimizerConfig) -> Callable[[Any], Any]:

@@ -15,7 +15,7 @@ from pallas_kernels import MIN_CAPABILITY, capability, old_gpu_reason, unavailab
 from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.config import Config
-from scape_gasloc.config._optimizers import OPTIMIZERS, names_taking
+from scape_gasloc.config._optimizer_section import names_taking
 from scape_gasloc.data._downloads import tokens_here
 from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data._packing import PROMPTS
@@ -95,7 +95,7 @@ def missing_kernel(config: Config) -> str | None:
     if name in ("auto", "xla"):
         return None
     asked, advice = f"optimizer.implementation: {name} ", "Pass --optimizer.implementation auto."
-    if not OPTIMIZERS[config.optimizer.name].takes("implementation"):
+    if not config.optimizer._method.takes("implementation"):
         return (
             f"{asked}is for {names_taking('implementation')}, this run has {config.optimizer.name}. {advice}"
         )

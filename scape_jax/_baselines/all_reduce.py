@@ -4,22 +4,23 @@ As all optimizers here they average over the workers themselves, clip once, and 
 not finite, so that a comparison with SCAPE changes one thing at a time.
 """
 
-from typing import Any, NamedTuple
+import functools
+from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
 from _scape_common.adams import usable_eps
-from _scape_common.typing import LeafMask, Params
+from _scape_common.typing import LeafMask
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
 from scape_jax._core.chain import Optimizer, make_optimizer, upcast_float16
 from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._core.layout import check_real, path_name
+from scape_jax._core.method import Method
 from scape_jax._core.varying import AxisName
-from scape_jax._core.wire import WireBytes, all_gather_method_bytes, num_entries, register_wire_bytes
+from scape_jax._core.wire import dense_bytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
 
@@ -161,23 +162,34 @@ def _make_dense_optimizer(
     payload_dtype = payload_dtype or "float32"
     averaged = all_reduce_gradients(payload_dtype=payload_dtype, **vars(exchange))
     rule = upcast_float16(optax.chain(averaged, moments))
-    wire: dict[str, Any] = {"method": "all_reduce", "payload_dtype": payload_dtype}
     tx = make_optimizer(
         rule,
         learning_rate,
         weight_decay,
         weight_decay_mask,
         norm_finds_nonfinite=exchange.skip_nonfinite,
-        **wire,
     )
-    return auto_shard_map(tx, exchange.axis_name, learning_rate, compresses=False)
+    wire = functools.partial(dense_bytes, payload_dtype=payload_dtype)
+    return auto_shard_map(tx, exchange.axis_name, learning_rate, compresses=False, wire=wire)
 
 
-@register_wire_bytes("all_reduce")
-def _wire_bytes(
-    params: Params, num_workers: int, step: int | None, payload_dtype: DTypeLike | None = "float32", **_: Any
-) -> WireBytes:
-    total = num_entries(params)
-    return all_gather_method_bytes(
-        params, num_workers, total, total * jnp.dtype(payload_dtype).itemsize, gathered=0
-    )
+ADAMW = Method(
+    summary="dense AdamW",
+    build=adamw,
+    settings=("b1", "b2", "eps", "payload_dtype"),
+    sent_bytes=dense_bytes,
+    state_bytes=8,
+    replicated_bytes=8,
+    update_bytes=28,
+    compresses=False,
+)
+ADAMS = Method(
+    summary="dense AdamS",
+    build=adams,
+    settings=(*ADAMW.settings, "bias_correction"),
+    sent_bytes=dense_bytes,
+    state_bytes=4,
+    replicated_bytes=4,
+    update_bytes=20,
+    compresses=False,
+)

@@ -10,6 +10,7 @@ paper leaves open. On worker n, with learning rate eta:
     theta <- theta - eta (sign(IDCT(Q)) + lam theta)
 """
 
+import functools
 from typing import Any, NamedTuple
 
 import jax
@@ -26,8 +27,9 @@ from scape_jax._core.chain import make_optimizer
 from scape_jax._core.checks import check_payload_dtype, check_rates, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats
 from scape_jax._core.layout import BLOCK_SIZE
+from scape_jax._core.method import Method
 from scape_jax._core.varying import AxisName
-from scape_jax._core.wire import WireBytes, register_wire_bytes
+from scape_jax._core.wire import WireBytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
 DENSITY = 32 / 4096  # as published
@@ -152,13 +154,24 @@ def demo(
     }
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     rule = make_chunked_rule(DemoState, step, exchange, **chunk_options)
-    wire = {"method": "demo", "payload_dtype": payload_dtype, **chunk_options}
-    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
-    return auto_shard_map(tx, axis_name, learning_rate)
+    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask)
+    wire = functools.partial(_wire_bytes, payload_dtype=payload_dtype or "float32", **chunk_options)
+    return auto_shard_map(tx, axis_name, learning_rate, wire=wire)
 
 
-@register_wire_bytes("demo")
-def _wire_bytes(params: Params, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+def _wire_bytes(params: Params, num_workers: int, step: int | None = None, **options: Any) -> WireBytes:
     size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
     value_bits = 8 * jnp.dtype(options.get("payload_dtype", "float32")).itemsize
     return chunk_bytes(params, num_workers, *size, value_bits, levels=0)
+
+
+DEMO = Method(
+    summary="DeMo",
+    build=demo,
+    settings=("density", "block_size", "payload_dtype"),
+    sent_bytes=_wire_bytes,
+    state_bytes=4,
+    update_bytes=36,
+    density=DENSITY,
+    finetuning_rate=0.2,  # a guess for steps that are signs
+)

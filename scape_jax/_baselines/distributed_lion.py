@@ -22,8 +22,9 @@ from scape_jax._baselines.vote import majority_vote, vote_bytes
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.checks import clamp_decay
 from scape_jax._core.exchange import StepStats
+from scape_jax._core.method import Method
 from scape_jax._core.varying import AxisName
-from scape_jax._core.wire import WireBytes, num_entries, register_wire_bytes, scatter_gather_method_bytes
+from scape_jax._core.wire import WireBytes, num_entries, scatter_gather_method_bytes
 from scape_jax._optax.make_method import make_method
 
 
@@ -110,9 +111,19 @@ def distributed_lion(
     )
 
 
-@register_wire_bytes("distributed_lion")
 def _wire_bytes(params: Params, num_workers: int, step: int | None = None, **_: Any) -> WireBytes:
     to_owner, answer = vote_bytes([jnp.shape(p) for p in jax.tree.leaves(params)], num_workers)
     return scatter_gather_method_bytes(
         params, num_workers, num_entries(params), to_owner, answer, num_dense=0
     )
+
+
+DISTRIBUTED_LION = Method(
+    summary="a majority vote on the signs of Lion",
+    build=distributed_lion,
+    settings=("b1", "b2"),
+    sent_bytes=_wire_bytes,
+    state_bytes=4,
+    update_bytes=28,
+    finetuning_rate=0.2,  # a guess for steps that are signs
+)

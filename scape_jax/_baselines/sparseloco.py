@@ -9,6 +9,7 @@ Source: Sarfi, Thérien, Lidin and Belilovsky, arXiv 2508.15706, Algorithm 1 wit
     theta  <- theta - alpha mean of q^n over the workers that sent the entry
 """
 
+import functools
 from typing import Any, NamedTuple
 
 import jax
@@ -26,8 +27,9 @@ from scape_jax._core.chain import make_optimizer
 from scape_jax._core.checks import check_hyperparameters, check_rates, clamp_decay, has_weight_decay
 from scape_jax._core.exchange import Exchange, StepStats
 from scape_jax._core.layout import BLOCK_SIZE
+from scape_jax._core.method import Method
 from scape_jax._core.varying import AxisName
-from scape_jax._core.wire import WireBytes, register_wire_bytes
+from scape_jax._core.wire import WireBytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
 DENSITY = 64 / 4096  # as published
@@ -180,11 +182,21 @@ def sparseloco(
     }
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     rule = make_chunked_rule(SparseLoCoState, step, exchange, **chunk_options)
-    tx = make_optimizer(rule, outer_learning_rate, 0.0, None, method="sparseloco", **chunk_options)
-    return auto_shard_map(tx, axis_name, learning_rate)
+    tx = make_optimizer(rule, outer_learning_rate, 0.0, None)
+    return auto_shard_map(tx, axis_name, learning_rate, wire=functools.partial(_wire_bytes, **chunk_options))
 
 
-@register_wire_bytes("sparseloco")
-def _wire_bytes(params: Params, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+def _wire_bytes(params: Params, num_workers: int, step: int | None = None, **options: Any) -> WireBytes:
     size = options.get("density", DENSITY), options.get("block_size", BLOCK_SIZE)
     return chunk_bytes(params, num_workers, *size, value_bits=2, levels=2)
+
+
+SPARSELOCO = Method(
+    summary="SparseLoCo with one local step",
+    build=sparseloco,
+    settings=("density", "b1", "b2", "eps", "block_size"),
+    sent_bytes=_wire_bytes,
+    state_bytes=12,
+    update_bytes=44,
+    density=DENSITY,
+)

@@ -1,5 +1,6 @@
 """Implements top-k gradient sparsification with error feedback, the baseline for SCAPE."""
 
+import dataclasses
 import functools
 import itertools
 from typing import Any, Literal, NamedTuple
@@ -21,9 +22,10 @@ from scape_jax._core.chain import make_optimizer, upcast_float16
 from scape_jax._core.checks import check_density, check_hyperparameters, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._core.layout import BLOCK_SIZE, DENSITY, leaf_layouts, num_kept_entries
+from scape_jax._core.method import Method
 from scape_jax._core.state_layout import convert_state, match_leaves
 from scape_jax._core.varying import AxisName
-from scape_jax._core.wire import WireBytes, all_gather_method_bytes, register_wire_bytes
+from scape_jax._core.wire import WireBytes, all_gather_method_bytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
 
@@ -185,16 +187,15 @@ def topk(
         moments = scale_by_adams(b1, b2, eps, bias_correction)
     exchange = topk_gradients(density, axis_name, clip_norm, skip_nonfinite, block_size, skip_spike)
     rule = upcast_float16(optax.chain(exchange, moments))
-    wire: dict[str, Any] = {"method": "topk", "density": density, "block_size": block_size}
-    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask, **wire)
-    return auto_shard_map(tx, axis_name, learning_rate)
+    tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask)
+    sizes = {"density": DENSITY if density is None else density, "block_size": block_size or BLOCK_SIZE}
+    return auto_shard_map(tx, axis_name, learning_rate, wire=functools.partial(sent_bytes, **sizes))
 
 
-@register_wire_bytes("topk")
-def _wire_bytes(
+def sent_bytes(
     params: Params,
     num_workers: int,
-    step: int | None,
+    step: int | None = None,
     density: float = DENSITY,
     block_size: int = BLOCK_SIZE,
     **_: Any,
@@ -204,3 +205,23 @@ def _wire_bytes(
     kept = sum(num_kept_entries(lay.size, density) for lay in layouts if lay.sparse)
     dense = sum(lay.size for lay in layouts if not lay.sparse)
     return all_gather_method_bytes(params, num_workers, kept + dense, dense * 4, gathered=kept * 8)
+
+
+TOPK_ADAMW = Method(
+    summary="AdamW on top-k gradients with error feedback",
+    build=functools.partial(topk, optimizer="adamw"),
+    settings=("density", "b1", "b2", "eps", "bias_correction", "block_size"),
+    sent_bytes=sent_bytes,
+    state_bytes=12,
+    replicated_bytes=8,
+    update_bytes=28,
+    density=DENSITY,
+)
+TOPK_ADAMS = dataclasses.replace(
+    TOPK_ADAMW,
+    summary="the same with AdamS",
+    build=functools.partial(topk, optimizer="adams"),
+    state_bytes=8,
+    replicated_bytes=4,
+    update_bytes=20,
+)

@@ -16,11 +16,11 @@ from _scape_common.typing import Params, PyTree
 from pallas_kernels._compress.blocks import Blocks
 from scape_jax._core.layout import is_norm_or_bias
 from scape_jax._core.matrices import Matrices, infer_matrices
+from scape_jax._core.method import Cost
 from scape_jax._core.wire import (
     CONTROL_BYTES,
     WireBytes,
     num_entries,
-    register_wire_bytes,
     ring_all_gather_bytes,
     step_bytes,
 )
@@ -144,13 +144,22 @@ def group_by_shape(stacks: list[Stack | None]) -> list[Group]:
     return [Group({i: leaves[i] for i in group}) for group in groups]
 
 
-def state_entries(params: Params) -> int:
-    """Returns the number of entries in one worker's `compress` state."""
-    stacks = filter(None, leaf_stacks(params))
-    return num_entries(params) + sum(x.count * x.memory_entries for x in stacks)
+def cost(params: Params, has_tensor_cores: bool) -> Cost:
+    """Estimates the cost of `compress` on one device, without its small QR decompositions."""
+    stacks, entries = list(filter(None, leaf_stacks(params))), num_entries(params)
+    # A step has five products with the low-rank bases, and one more at each refresh.
+    operations = sum(10.5 * x.entries * sum(x.ranks) for x in stacks)
+    # The kernels take three TF32 products, each at half the peak rate. Older cards have no kernels. The bytes are those of
+    # tests/gpu_compile/compile_compress.py.
+    slowdown, moved_bytes = (6, 51) if has_tensor_cores else (1, 110)
+    return Cost(
+        state_bytes=4 * (entries + sum(x.count * x.memory_entries for x in stacks)),
+        scratch_bytes=14 * entries,
+        moved_bytes=moved_bytes * entries,
+        operations=slowdown * operations,
+    )
 
 
-@register_wire_bytes("compress")
 def sent_bytes(
     params: Params, num_workers: int, step: int | None = None, bits: int = 2, **_: Any
 ) -> WireBytes:

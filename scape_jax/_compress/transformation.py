@@ -4,7 +4,7 @@
 """
 
 import functools
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Unpack
 
 import jax
 import jax.numpy as jnp
@@ -13,12 +13,14 @@ import optax
 from _scape_common.mesh.devices import on_gpu
 from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import Grads, Params
-from scape_jax._compress.layout import BITS, leaf_stacks, sent_bytes
+from scape_jax._compress.layout import BITS, cost, leaf_stacks, sent_bytes
 from scape_jax._compress.step import Buffers, exchange_leaves
 from scape_jax._core.chain import Optimizer
-from scape_jax._core.exchange import Control, Exchange, Implementation, StepStats
+from scape_jax._core.exchange import Control, Exchange, Implementation, Role, StepStats
 from scape_jax._core.layout import BLOCK_SIZE, leaf_layouts
+from scape_jax._core.method import Stage
 from scape_jax._core.state_layout import convert_state, match_leaves
+from scape_jax._core.step_args import StepArgs
 from scape_jax._core.varying import AxisName
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
@@ -42,7 +44,7 @@ class CompressState(NamedTuple):
     stats: StepStats
 
     per_worker = ("residual",)  # type: ignore[misc]
-    hands_on = True  # type: ignore[misc]
+    role = Role.EXCHANGE  # type: ignore[misc]
 
     def _convert(self, like: Any) -> Any:
         # Version 0.2 had no memory for matrices with "norm" in their path.
@@ -106,7 +108,9 @@ def compress(
             stats=exchange.init_stats(),
         )
 
-    def update(updates: Grads, state: Any, params: Params = None, **extra: Any) -> tuple[Any, CompressState]:
+    def update(
+        updates: Grads, state: Any, params: Params = None, **extra: Unpack[StepArgs]
+    ) -> tuple[Any, CompressState]:
         state = convert_state(state, jax.eval_shape(init, updates))
         gradients, stacks = exchange.gradients(updates, state, init, extra), leaf_stacks(updates)
         if gradients.overlap.predicts:
@@ -140,3 +144,6 @@ def _resolve_implementation(implementation: Implementation) -> Implementation:
             "compress has no kernels for workers that share a device. Use implementation=None."
         )
     return implementation or (None if on_gpu() and not is_shared() else "xla")
+
+
+COMPRESS = Stage(compress, cost)

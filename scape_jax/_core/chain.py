@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Unpack
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +15,9 @@ from scape_jax._core.checks import check_rates, has_weight_decay
 from scape_jax._core.exchange import communicating_states, extra_args_after_exchange, is_communicating_state
 from scape_jax._core.leaf_mask import depend_on
 from scape_jax._core.state_layout import check_local_state
-from scape_jax._core.wire import wire_bytes
+from scape_jax._core.step_args import StepArgs
+from scape_jax._core.varying import AxisName
+from scape_jax._core.wire import WireBytes
 
 
 class MasterWeightFns(NamedTuple):
@@ -36,27 +38,40 @@ class Optimizer(optax.GradientTransformationExtraArgs):
 
     Attributes:
       apply: (grads, state, params, **extra) -> (new params, new state), update and apply_updates in one; or None.
-      wire: (params, num_workers, step) -> WireBytes, by keyword; the closed form for these settings.
+      wire: (params, num_workers, step) -> WireBytes, by keyword; the closed form for these settings, or None.
       final_level: index of the density level that stays in force after `final_count` steps.
       final_count: steps of the density warm-up.
       loops: whether the warm-up is a loop, so that a program for `final_level` gains nothing on CPUs.
       learning_rate: as it was given; None for a bare rule.
       pending_steps: (zeros like the parameters, state) -> the answer to a `Probe`; None if it holds no entries back.
       sharded: functions that `make_train_step` needs if the step takes a working copy of the parameters; else None.
-      in_front: whether it only preprocesses local gradients, which a later optimizer exchanges.
+      exchanges_over: the axis over which it is known to keep the replicas equal, so that no step need check that.
+      preprocesses: whether it only changes local gradients, which a later optimizer exchanges.
       is_injected: whether it makes an optimizer anew in each update, as optax.inject_hyperparams does.
     """
 
     apply: Callable[..., Any] | None = None
-    wire: Callable[..., Any]
+    wire: Callable[..., WireBytes] | None = None
     final_level: int = 0
     final_count: int = 0
     loops: bool = False
     learning_rate: Any = None
     pending_steps: Callable[[Grads, OptState], Grads] | None = None
     sharded: MasterWeightFns | None = None
-    in_front: bool = False
+    exchanges_over: AxisName = None
+    preprocesses: bool = False
     is_injected: bool = False
+
+    @classmethod
+    def of(cls, tx: optax.GradientTransformation) -> Optimizer:
+        """Returns `tx` if it is an `Optimizer`, and else one without metadata."""
+        return tx if isinstance(tx, cls) else cls(*optax.with_extra_args_support(tx))
+
+    def with_fields(self, *, init: Any = None, update: Any = None, **attributes: Any) -> Optimizer:
+        """Returns a copy in which these functions and attributes are replaced."""
+        copy = Optimizer(init or self.init, update or self.update)
+        vars(copy).update(vars(self), **attributes)
+        return copy
 
 
 def upcast_float16(rule: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
@@ -120,32 +135,29 @@ def select_state(ok: jax.Array, new_state: OptState, old_state: OptState) -> Any
     )
 
 
-def chain_with_metadata(front: optax.GradientTransformationExtraArgs, tx: Optimizer) -> Optimizer:
+def chain_with_metadata(front: Optimizer, tx: Optimizer) -> Optimizer:
     """Chains `front` and `tx` inside a worker like `optax.chain`, but keeps the metadata and fused `apply` of `tx`.
 
     If `front` has an exchange, `tx` must have none.
     """
-    front_exchanges = hasattr(front, "wire")
+    front_exchanges = not front.preprocesses
 
     def call(
-        method: Any, grads: Grads, state: OptState, params: Params = None, **extra: Any
+        method: Any, grads: Grads, state: OptState, params: Params = None, **extra: Unpack[StepArgs]
     ) -> tuple[Any, Any]:
         if "probe" in extra:
             return method(grads, state[1], params, **extra)[0], state
-        # An exchange in `front` takes the local loss and non-finite flag. `tx` then gets the mean loss and no local flag,
-        # so that all workers skip the same steps.
-        control = {x: extra[x] for x in ("value", "nonfinite", "overlap") if front_exchanges and x in extra}
-        grads, front_state = front.update(grads, state[0], params, parts=extra.get("parts"), **control)
+        grads, front_state = front.update(grads, state[0], params, **extra)
         extra = extra_args_after_exchange(extra, front_state) if front_exchanges else extra
         results, tx_state = method(grads, state[1], params, **extra)
         return results, (select_state(step_was_taken(state[1], tx_state), front_state, state[0]), tx_state)
 
-    optimizer = Optimizer(optax.chain(front, tx).init, functools.partial(call, tx.update))
-    optimizer.__dict__.update(vars(tx))
-    optimizer.apply = None if tx.apply is None else functools.partial(call, tx.apply)
-    if front_exchanges:
-        optimizer.wire = front.wire  # type: ignore[attr-defined]
-    return optimizer
+    return tx.with_fields(
+        init=optax.chain(front, tx).init,
+        update=functools.partial(call, tx.update),
+        apply=tx.apply and functools.partial(call, tx.apply),
+        wire=front.wire if front_exchanges else tx.wire,
+    )
 
 
 def per_leaf_weight_decay(
@@ -172,12 +184,10 @@ def make_optimizer(
     weight_decay_mask: LeafMask,
     *,
     norm_finds_nonfinite: bool = False,
-    **wire: Any,
 ) -> Optimizer:
     """Builds the optimizer theta <- theta - eta (rule + lam theta), whose state is frozen when `rule` skips a step.
 
     norm_finds_nonfinite: `rule` skips a step by the norm of the mean of all entries, which spares `apply` a pass over them.
-    wire: the method and its options, as `wire_bytes` takes them.
 
     Raises:
       ValueError: learning_rate or weight_decay is not a finite number >= 0.
@@ -194,6 +204,4 @@ def make_optimizer(
         updates, new_state = optimizer.update(grads, state, params, **{"nonfinite": nonfinite} | extra)
         return apply_unless_skipped(params, updates, state, new_state)
 
-    optimizer.apply = apply
-    optimizer.wire = functools.partial(wire_bytes, **wire)
-    return optimizer
+    return optimizer.with_fields(apply=apply)

@@ -5,8 +5,9 @@ sums, so that either all take a step or none does.
 """
 
 import dataclasses
+import enum
 import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -24,6 +25,7 @@ from scape_jax._core.checks import check_positive_or_none
 from scape_jax._core.norms import clip_factor, sum_of_squares
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.state_layout import check_local_state, match_leaves
+from scape_jax._core.step_args import StepArgs
 from scape_jax._core.varying import AxisName, mark_replicated
 
 Implementation = Literal["xla", "pallas", "triton", None]
@@ -61,9 +63,16 @@ def is_communicating_state(state: OptState) -> bool:
     return isinstance(getattr(state, "stats", None), StepStats)
 
 
-def is_preprocessor_state(state: OptState) -> bool:
-    """Returns whether this is the state of a transformation of local gradients before their exchange."""
-    return getattr(type(state), "in_front", False)
+class Role(enum.Enum):
+    """Says what a transformation makes of the local gradients. A state's type names its own as the attribute `role`."""
+
+    PREPROCESSOR = enum.auto()  # other local gradients, as `whiten` does
+    EXCHANGE = enum.auto()  # their mean, for an optimizer that knows nothing of workers, as `compress` does
+    OPTIMIZER = enum.auto()
+
+
+def role_of(state: OptState) -> Role:
+    return getattr(type(state), "role", Role.OPTIMIZER)
 
 
 def communicating_states(opt_state: OptState) -> list[Any]:
@@ -76,16 +85,19 @@ def communicating_states(opt_state: OptState) -> list[Any]:
 def step_stats(opt_state: OptState) -> StepStats:
     """Returns a step's statistics, preferring those of an optimizer after `compress` to those of `compress` itself."""
     states = communicating_states(opt_state)
-    return next((x for x in states if not getattr(type(x), "hands_on", False)), states[0]).stats
+    return next((x for x in states if role_of(x) is Role.OPTIMIZER), states[0]).stats
 
 
-def extra_args_after_exchange(extra: dict[str, Any], state: OptState) -> dict[str, Any]:
+def extra_args_after_exchange(extra: StepArgs, state: OptState) -> StepArgs:
     """Returns the extra arguments for an optimizer that follows an exchange, with the mean loss for the local one.
 
     With a local loss or non-finite flag, the workers would not all skip the same steps.
     """
-    loss = {"value": step_stats(state).loss} if extra.get("value") is not None else {}
-    return {name: x for name, x in extra.items() if name != "nonfinite"} | loss
+    after = extra.copy()
+    after.pop("nonfinite", None)
+    if extra.get("value") is not None:
+        after["value"] = step_stats(state).loss
+    return after
 
 
 class Control(NamedTuple):
@@ -164,14 +176,13 @@ class Exchange:
         updates: Grads,
         state: OptState,
         init: Callable[[Any], Any],
-        extra_args: Mapping[str, Any],
+        extra_args: StepArgs,
         *,
         always_check_finite: bool = False,
     ) -> Gradients:
         """Checks the arguments of an optimizer's update() and prepares the gradients for the exchange.
 
-        Of `extra_args` it reads `value`, this worker's loss; `nonfinite`, float32 () in place of a check of the
-        gradients; `parts`; and `overlap`. always_check_finite: check them even if that skips no step.
+        always_check_finite: check them even if that skips no step.
         """
         parts = extra_args.get("parts")
         collectives.check_local(updates, self.axis_name)

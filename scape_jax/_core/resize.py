@@ -20,7 +20,7 @@ from _scape_common.arrays.resize import resize_worker_axis
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.checks import check_integer
 from _scape_common.typing import OptState, PyTree
-from scape_jax._core.exchange import is_communicating_state, is_preprocessor_state
+from scape_jax._core.exchange import Role, is_communicating_state, role_of
 from scape_jax._core.flax_boxes import unbox
 from scape_jax._core.layout import BLOCK_SIZE
 from scape_jax._core.overlap import OverlapState
@@ -59,14 +59,19 @@ def resize_workers(
     row_length = None if block_size == "leaf" else int(block_size)
 
     def is_state(node: PyTree) -> bool:
-        return isinstance(node, OverlapState) or is_communicating_state(node) or is_preprocessor_state(node)
+        return (
+            isinstance(node, OverlapState)
+            or is_communicating_state(node)
+            or role_of(node) is Role.PREPROCESSOR
+        )
 
     def resize(node: PyTree) -> Any:
         if isinstance(node, OverlapState):
             gradients = jax.tree.map(lambda x: resize_worker_axis(x, num_workers), node.gradients)
             return node._replace(optimizer=resize_workers(node.optimizer, num_workers), gradients=gradients)
         if not (
-            is_preprocessor_state(node) or (is_communicating_state(node) and hasattr(node, "per_worker"))
+            role_of(node) is Role.PREPROCESSOR
+            or (is_communicating_state(node) and hasattr(node, "per_worker"))
         ):
             return node
         _check_global(node)

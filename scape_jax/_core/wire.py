@@ -1,17 +1,15 @@
 """Computes in closed form how many bytes a worker sends in a step.
 
-Each method registers its formula with `@register_wire_bytes(name)`.
-
 Ring algorithms: an all-reduce of n bytes sends 2 (W-1)/W n bytes per worker, an all-gather of n bytes per worker (W-1) n.
 """
 
 import dataclasses
-from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import DTypeLike
 
 from _scape_common.typing import Params
 
@@ -54,19 +52,6 @@ class WireBytes:
         return self.dense_total_bytes / self.total_bytes if self.total_bytes else float("inf")
 
 
-_FORMULAS: dict[str, Callable[..., WireBytes]] = {}
-
-
-def register_wire_bytes[Formula: Callable[..., WireBytes]](method: str) -> Callable[[Formula], Formula]:
-    """Registers a function (params, num_workers, step, **options) as the formula of `wire_bytes(method=method)`."""
-
-    def register(formula: Formula) -> Formula:
-        _FORMULAS[method] = formula
-        return formula
-
-    return register
-
-
 def ring_all_reduce_bytes(operand_bytes: int, num_workers: int) -> int:
     return round(2 * (num_workers - 1) * operand_bytes / num_workers)
 
@@ -79,40 +64,18 @@ def ring_reduce_scatter_bytes(operand_bytes: int, num_workers: int) -> int:
     return round((num_workers - 1) * operand_bytes / num_workers)
 
 
-def wire_bytes(
-    params: Params, *, num_workers: int, step: int | None = None, method: str = "scape", **options: Any
+def dense_bytes(
+    params: Params,
+    num_workers: int,
+    step: int | None = None,
+    payload_dtype: DTypeLike | None = "float32",
+    **_: Any,
 ) -> WireBytes:
-    """Returns the bytes that one worker sends in a step, in closed form and without running anything.
-
-    Args:
-      params: the parameters or their ShapeDtypeStructs.
-      num_workers: W.
-      step: step number from 1 (step 1 is dense, warm-up steps have their own densities); None for a step after all warm-up
-        that gathers a mask.
-      method: "compress", "scape", "all_reduce" (`adams`, `adamw`), "topk", "demo", "sparseloco", "onebit" or
-        "distributed_lion".
-      **options: those of the optimizer. "scape" uses density, block_size, codec, payload_dtype, dense, density_warmup_steps,
-        rule and sharded, and ignores the others. "all_reduce" takes payload_dtype, "topk" and "sparseloco" density and
-        block_size, "demo" all three, "onebit" density, block_size, dense and density_warmup_steps.
-
-    Raises:
-      ValueError: num_workers or step below 1, or an option outside its range.
-
-    Example:
-      >>> import jax, jax.numpy as jnp, scape_jax
-      >>> params = {"w": jax.ShapeDtypeStruct((4096, 4096), jnp.float32)}
-      >>> sent = scape_jax.wire_bytes(params, num_workers=64, density=0.01)
-      >>> round(sent.ratio)
-      265
-    """
-    if num_workers < 1:
-        raise ValueError(f"num_workers must be >= 1, got {num_workers}.")
-    if step is not None and step < 1:
-        raise ValueError(f"step counts from 1, got {step}.")
-    if method not in _FORMULAS:
-        raise ValueError(f"method must be one of {', '.join(map(repr, sorted(_FORMULAS)))}, got {method!r}.")
-    given = {name: x for name, x in options.items() if x is not None}
-    return _FORMULAS[method](params, num_workers, step, **given)
+    """Returns the bytes of an all-reduce of all entries."""
+    total = num_entries(params)
+    return all_gather_method_bytes(
+        params, num_workers, total, total * jnp.dtype(payload_dtype).itemsize, gathered=0
+    )
 
 
 def float32_all_reduce_bytes(params: Params, num_workers: int) -> int:

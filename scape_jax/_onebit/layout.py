@@ -9,7 +9,7 @@ from _scape_common.typing import Params, PyTree
 from scape_jax._core.checks import check_density
 from scape_jax._core.density import DensityLevels
 from scape_jax._core.layout import BLOCK_SIZE, LeafLayout, leaf_layouts
-from scape_jax._core.wire import WireBytes, register_wire_bytes, scatter_gather_method_bytes
+from scape_jax._core.wire import WireBytes, scatter_gather_method_bytes
 
 
 def period_levels(density: Any, block_size: int, warmup_steps: int) -> DensityLevels:
@@ -45,11 +45,10 @@ def rows_per_worker(layouts: Sequence[LeafLayout], num_workers: int) -> int:
     return -(-sum(layout.rows for layout in layouts if layout.sparse) // num_workers)
 
 
-@register_wire_bytes("onebit")
-def _wire_bytes(
+def sent_bytes(
     params: Params,
     num_workers: int,
-    step: int | None,
+    step: int | None = None,
     *,
     density: float = 1.0,
     block_size: int = BLOCK_SIZE,

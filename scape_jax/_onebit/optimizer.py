@@ -49,11 +49,11 @@ from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import check_hyperparameters, clamp_decay
 from scape_jax._core.exchange import Exchange, Implementation
 from scape_jax._core.layout import BLOCK_SIZE, warn_if_dense_by_name
+from scape_jax._core.method import Method
 from scape_jax._core.varying import AxisName, mark_replicated, mark_varying
-from scape_jax._core.wire import wire_bytes
 from scape_jax._onebit.backend import check_implementation, select_passes
 from scape_jax._onebit.exchange import BitExchange
-from scape_jax._onebit.layout import period_levels, quantized_layouts, rows_per_worker
+from scape_jax._onebit.layout import period_levels, quantized_layouts, rows_per_worker, sent_bytes
 from scape_jax._onebit.state import LingeringOneBitState, OneBitState
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
@@ -192,7 +192,7 @@ def scale_by_onebit(
             stats=stats,
         )
 
-    wire = functools.partial(wire_bytes, method="onebit", density=density, block_size=row, dense=dense)
+    wire = functools.partial(sent_bytes, density=density, block_size=row, dense=dense)
     return auto_shard_map(
         optax.GradientTransformationExtraArgs(init, update),
         axis_name,
@@ -291,3 +291,26 @@ def onebit(
         final_level=rule.final_level,
         final_count=rule.final_count,
     )
+
+
+ONEBIT = Method(
+    summary="one bit per parameter",
+    build=onebit,
+    settings=(
+        "density",
+        "b1",
+        "b2",
+        "eps",
+        "block_size",
+        "dense",
+        "density_warmup_steps",
+        "implementation",
+        "linger",
+    ),
+    sent_bytes=sent_bytes,
+    state_bytes=4,
+    sharded_bytes=4,
+    update_bytes=27,
+    finetuning_rate=0.5,
+    has_rows=True,
+)

@@ -4,7 +4,7 @@ import contextvars
 import dataclasses
 import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 import jax
 import jax.numpy as jnp
@@ -18,9 +18,10 @@ from _scape_common.mesh.user_mesh import find_mesh, is_bound, typed_spec
 from _scape_common.typing import Grads, OptState, Params, PyTree
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.density import Level
-from scape_jax._core.exchange import communicating_states
+from scape_jax._core.exchange import Role, communicating_states, role_of
 from scape_jax._core.flax_boxes import OVERWRITTEN, annotate_state
 from scape_jax._core.state_layout import StateLayout, convert_state, infer_state_layout
+from scape_jax._core.step_args import StepArgs
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax import chain_checks, diagnostics
 from scape_jax._optax.gradient_audit import audit_exchange
@@ -53,12 +54,15 @@ def auto_shard_map(
       **attributes: further attributes of `Optimizer`.
     """
     dispatcher = ShardMapDispatcher(tx, axis_name, learning_rate, compresses)
-    optimizer = Optimizer(dispatcher.init, functools.partial(dispatcher.call, "update"))
-    optimizer.__dict__.update(getattr(tx, "__dict__", {}), learning_rate=learning_rate, **attributes)
-    if optimizer.apply is not None:
-        optimizer.apply = functools.partial(dispatcher.call, "apply")
-    dispatcher.optimizer = optimizer
-    return optimizer
+    optimizer = Optimizer.of(tx)
+    dispatcher.optimizer = optimizer.with_fields(
+        init=dispatcher.init,
+        update=functools.partial(dispatcher.call, "update"),
+        apply=optimizer.apply and functools.partial(dispatcher.call, "apply"),
+        learning_rate=learning_rate,
+        **attributes,
+    )
+    return dispatcher.optimizer
 
 
 def _has_overwritten(grads: Grads) -> bool:
@@ -79,7 +83,7 @@ def _has_several_workers(grads: Grads, axes: tuple[str, ...]) -> bool:
 
 def _returns_mean(state: OptState) -> bool:
     """Returns whether a state is that of `compress`, which hands the mean gradient on to an optimizer."""
-    return getattr(type(state), "hands_on", False)
+    return role_of(state) is Role.EXCHANGE
 
 
 @dataclasses.dataclass(eq=False)
@@ -119,14 +123,16 @@ class ShardMapDispatcher:
         if self.workers:
             diagnostics.check_wrappers()
         check_replicated_over_workers(params, self.workers, placement.mesh)
-        if not self.optimizer.in_front:
+        if not self.optimizer.preprocesses:
             diagnostics.warn_if_updates_underflow(params, self.learning_rate)
             self._check_equal_on_hosts(params)
         state = self._init(placement, params)
         # Outside of the jit, which cannot return the references that Flax's boxes may hold.
         return annotate_state(state, lambda: self._state_layout(placement, params).specs, params)
 
-    def call(self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
+    def call(
+        self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Unpack[StepArgs]
+    ) -> Any:
         """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
         if "probe" in extra:
             return self._answer(extra["probe"], updates, state), state
@@ -138,7 +144,7 @@ class ShardMapDispatcher:
         if step is not None:  # make_train_step calls it through wrappers
             return step.run(self.optimizer, self.workers, updates, state, params, extra)
         results, new_state = self._dispatch(method, updates, state, params, extra)
-        if method == "update" and self.workers and not self.optimizer.in_front:
+        if method == "update" and self.workers and not self.optimizer.preprocesses:
             # Our own steps compute `nonfinite` from all gradients.
             results = chain_checks.mark_exchange(updates, results, returns_mean, "nonfinite" not in extra)
         if method == "update" and self.learning_rate is not None:
@@ -152,7 +158,7 @@ class ShardMapDispatcher:
         probe.is_answered = True
         return self.optimizer.pending_steps(zeros, state)
 
-    def _dispatch(self, method: str, updates: Grads, state: OptState, params: Params, extra: Any) -> Any:
+    def _dispatch(self, method: str, updates: Grads, state: OptState, params: Params, extra: StepArgs) -> Any:
         if _has_overwritten(updates):
             return self._call_around_overwritten(method, updates, state, params, extra)
         nodes, treedef = jax.tree.flatten(updates, is_leaf=is_per_worker_gradient)
@@ -163,7 +169,7 @@ class ShardMapDispatcher:
         values = [x.stacked for x in nodes] if is_per_worker else nodes
         like = (values, int(is_per_worker)) if params is None else (jax.tree.leaves(params), 0)
         placement = self._find_placement((params, values), *like)
-        if self._saves_bytes and self.workers and jax.process_count() > 1 and hasattr(self.optimizer, "wire"):
+        if self._saves_bytes and self.workers and jax.process_count() > 1 and self.optimizer.wire:
             shapes = treedef.unflatten(jax.ShapeDtypeStruct(x.shape[is_per_worker:], x.dtype) for x in values)
             warn_if_link_wasted(self.optimizer, shapes, self.workers, placement)
         if placement is None:
@@ -174,9 +180,11 @@ class ShardMapDispatcher:
 
     @property
     def _saves_bytes(self) -> bool:
-        return self.compresses and not self.optimizer.in_front
+        return self.compresses and not self.optimizer.preprocesses
 
-    def _call_in_worker(self, method: str, grads: Grads, state: OptState, params: Params, extra: Any) -> Any:
+    def _call_in_worker(
+        self, method: str, grads: Grads, state: OptState, params: Params, extra: StepArgs
+    ) -> Any:
         """Calls the transformation directly, since its axis is bound or it has none."""
         if self._saves_bytes and self.workers:
             diagnostics.check_not_averaged(grads, self.workers)
@@ -197,28 +205,28 @@ class ShardMapDispatcher:
         grads: Grads,
         state: OptState,
         params: Params,
-        extra: Any,
+        extra: StepArgs,
     ) -> Any:
         """Enters `shard_map` from a user's step. If `is_per_worker`, the gradients have a leading worker axis."""
         sizes = placement.mesh.shape
         if self._saves_bytes and not is_per_worker and any(sizes[a] > 1 for a in self.workers or sizes):
             diagnostics.warn_already_summed(self.axis_name or "data")
         check_replicated_over_workers(params, self.workers, placement.mesh)
-        scalars = {name: extra[name] for name in ("value", "nonfinite") if name in extra}
-        run = self._call_preprocessor if self.optimizer.in_front else self._call
+        scalars = {name: x for name, x in extra.items() if name in ("value", "nonfinite")}
+        run = self._call_preprocessor if self.optimizer.preprocesses else self._call
         with jax.named_scope(SCOPE):
             results, new_state = run(
                 placement, method, is_per_worker, extra.get("level"), grads, state, params, scalars
             )
         new_state = diagnostics.check_state_may_grow(state, new_state)
-        if is_per_worker and self.optimizer.in_front:
+        if is_per_worker and self.optimizer.preprocesses:
             results = jax.tree.map(lambda x: PerWorkerGradient(x, self.workers), results)
         elif (is_per_worker or _returns_mean(state)) and any(sizes[a] > 1 for a in self.workers):
             results = audit_exchange(jax.tree.leaves(grads), results, is_per_worker, _returns_mean(state))
         return results, new_state
 
     def _call_around_overwritten(
-        self, method: str, updates: Any, state: OptState, params: Params, extra: Any
+        self, method: str, updates: Any, state: OptState, params: Params, extra: StepArgs
     ) -> Any:
         """Passes on the new state of fp8 layers, which is the global batch's already, and exchanges zeros in its place."""
         like = find_nodes(updates, is_per_worker_gradient)[0]
@@ -327,7 +335,7 @@ class ShardMapDispatcher:
             getattr(self.tx, method), level=level, parts=replica and replica.parts
         )
 
-        stays_per_worker = is_per_worker and self.optimizer.in_front
+        stays_per_worker = is_per_worker and self.optimizer.preprocesses
 
         def on_device(grads: Grads, state: OptState, params: Params, scalars: Any) -> Any:
             results, state = step(

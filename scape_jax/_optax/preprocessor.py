@@ -23,7 +23,6 @@ def make_preprocessor(tx: optax.GradientTransformationExtraArgs, axis_name: Axis
       axis_name: None for that of the optimizer in the same chain.
       name: for messages.
     """
-    optimizer = Optimizer(lambda params: init(params), lambda *args, **extra: update(*args, **extra))
 
     @functools.cache
     def dispatcher(workers: tuple[str, ...]) -> ShardMapDispatcher:
@@ -45,7 +44,7 @@ def make_preprocessor(tx: optax.GradientTransformationExtraArgs, axis_name: Axis
             _check_workers(gradient, state, name)
         return dispatcher(workers).call("update", updates, state, params, **extra)
 
-    optimizer.in_front = True
+    optimizer = Optimizer(init, update).with_fields(preprocesses=True)
     return optimizer
 
 

@@ -18,6 +18,8 @@ from scape_jax._core.adams import BiasCorrection, output_dtypes
 from scape_jax._core.chain import Optimizer, decaying_leaves, per_leaf_weight_decay
 from scape_jax._core.checks import check_rates
 from scape_jax._core.exchange import Implementation
+from scape_jax._core.layout import DENSITY
+from scape_jax._core.method import Method
 from scape_jax._core.varying import AxisName
 from scape_jax._optax.auto_shard_map import auto_shard_map
 from scape_jax._scape import sharded as sharded_parameters
@@ -27,7 +29,7 @@ from scape_jax._scape.options import ClipOrder, Codec, Rule, ScapeOptions, Score
 from scape_jax._scape.output import OutputSpec
 from scape_jax._scape.paper import step as published
 from scape_jax._scape.state import init
-from scape_jax._scape.wire import scape_bytes
+from scape_jax._scape.wire import bytes_for_options, scape_bytes
 
 
 def scale_by_scape(density: float | None = None, **options: Any) -> optax.GradientTransformationExtraArgs:
@@ -55,7 +57,7 @@ def scale_by_scape(density: float | None = None, **options: Any) -> optax.Gradie
 def _wrap_with_metadata(
     tx: Any, opts: ScapeOptions, learning_rate: optax.ScalarOrSchedule | None
 ) -> Optimizer:
-    optimizer = auto_shard_map(
+    return auto_shard_map(
         tx,
         opts.axis_name,
         learning_rate,
@@ -64,9 +66,8 @@ def _wrap_with_metadata(
         loops=opts.compensates,
         final_count=opts.densities.final_count,
         pending_steps=functools.partial(pending_steps, opts, learning_rate),
+        exchanges_over=opts.axis_name,
     )
-    optimizer.update.exchanges_over = opts.axis_name  # on the function, which every wrapper replaces
-    return optimizer
 
 
 def _take_step(opts: ScapeOptions, *arguments: Any) -> tuple[Any, Any]:
@@ -124,8 +125,7 @@ def _make_scape_optimizer(
         decays = functools.partial(decaying_leaves, weight_decay_mask)
         optimizer = sharded_parameters.make_sharded_optimizer(opts, rates, decays, _take_step)
     else:
-        optimizer = Optimizer(functools.partial(init, opts), update)
-        optimizer.apply = apply
+        optimizer = Optimizer(functools.partial(init, opts), update).with_fields(apply=apply)
     return _wrap_with_metadata(optimizer, opts, learning_rate)
 
 
@@ -153,7 +153,7 @@ def scape(
     skip_spike: float | None = None,
     implementation: Implementation = None,
     sharded: Any = False,
-) -> optax.GradientTransformationExtraArgs:
+) -> Optimizer:
     r"""Builds SCAPE, an AdamS with decoupled weight decay that exchanges only a fraction `density` of the entries.
 
     It takes dense AdamS's settings. With e the residual (error feedback) and n the workers, the entries that are sent get
@@ -240,3 +240,16 @@ def scape(
     opts = ScapeOptions(**{field.name: arguments[field.name] for field in dataclasses.fields(ScapeOptions)})
     check_rates(learning_rate, weight_decay)
     return _make_scape_optimizer(opts, learning_rate, weight_decay, weight_decay_mask)
+
+
+SCAPE = Method(
+    summary="SCAPE",
+    build=scape,
+    settings=tuple(field.name for field in dataclasses.fields(ScapeOptions)),
+    sent_bytes=bytes_for_options,
+    state_bytes=4.25,
+    replicated_bytes=0.25,
+    update_bytes=27.6,
+    density=DENSITY,
+    has_rows=True,
+)

@@ -136,6 +136,4 @@ def make_sharded_optimizer(
         )
 
     optimizer = Optimizer(functools.partial(init, opts), update)
-    optimizer.apply = apply
-    optimizer.sharded = MasterWeightFns(copy, weights, gather)
-    return optimizer
+    return optimizer.with_fields(apply=apply, sharded=MasterWeightFns(copy, weights, gather))

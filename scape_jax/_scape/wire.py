@@ -4,17 +4,14 @@ import dataclasses
 from typing import Any
 
 from _scape_common.typing import Params
-from scape_jax._core.wire import (
-    WireBytes,
-    register_wire_bytes,
-)
+from scape_jax._core.wire import WireBytes
 from scape_jax._scape.compensated import exchange as compensated
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.paper import wire as paper
 
 
-@register_wire_bytes("scape")
-def _wire_bytes(params: Params, num_workers: int, step: int | None, **options: Any) -> WireBytes:
+def bytes_for_options(params: Params, num_workers: int, step: int | None = None, **options: Any) -> WireBytes:
+    """Returns `scape_bytes` for arguments of `scape`, of which it ignores those that are no `ScapeOptions`."""
     names = {field.name for field in dataclasses.fields(ScapeOptions)}
     opts = ScapeOptions(**{name: x for name, x in options.items() if name in names})
     return scape_bytes(opts, params, num_workers=num_workers, step=step)

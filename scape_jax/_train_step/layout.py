@@ -6,7 +6,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
 from _scape_common.adapters.initial_params import place_param
@@ -17,6 +16,7 @@ from _scape_common.mesh.replica import Parts, Replica, axes_in, is_spec, make_re
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.mesh.shared_mesh import Workers, device_mesh, result_sharding, tracing_mesh
 from _scape_common.typing import OptState, Params, Specs
+from scape_jax._core.chain import Optimizer
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.state_layout import StateLayout, infer_state_layout
 from scape_jax._core.varying import AxisName, axis_tuple
@@ -70,7 +70,7 @@ class StepLayout:
     ):
         mesh = device_mesh(workers)
         self.workers, self.mesh, self.axis_name, self.offload = workers, mesh, axis_name, offload
-        self._tx, self.replica_axes = tx, replica_axes
+        self._tx, self.replica_axes = Optimizer.of(tx), replica_axes
         self._axes = axis_tuple(axis_name)
         self._input_structs = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), params
@@ -154,7 +154,7 @@ class StepLayout:
     @functools.cached_property
     def tx(self) -> Any:
         """Returns the optimizer with its exchange metadata, recovering that if optax has wrapped it."""
-        if hasattr(self._tx, "wire") or getattr(self._tx, "apply", None):
+        if self._tx.wire or self._tx.apply:
             return self._tx
         state, specs = self._unchecked_state, self.param_specs
 
@@ -167,7 +167,7 @@ class StepLayout:
     @property
     def sharded(self) -> Any:
         """Returns the optimizer's `MasterWeightFns` if the step takes a working copy of the parameters, and else None."""
-        return getattr(self.tx, "sharded", None)
+        return self.tx.sharded
 
     @property
     def has_other_transformations(self) -> bool:
@@ -182,9 +182,9 @@ class StepLayout:
           ValueError: `tx` does not exchange gradients, or leaves workers with different parameters.
         """
         state, param_specs = self._unchecked_state, self.param_specs
-        if getattr(self._tx.update, "exchanges_over", None) == self.axis_name:
+        if self._tx.exchanges_over == self.axis_name:
             return state  # the check would trace it once more, which takes up to a third of a restart
-        extra = {"level": getattr(self.tx, "final_level", 0) or None, "parts": self.parts}
+        extra = {"level": self.tx.final_level or None, "parts": self.parts}
         update = functools.partial(
             self.update, **{name: value for name, value in extra.items() if value is not None}
         )
@@ -217,7 +217,7 @@ class StepLayout:
     @property
     def update(self) -> Callable:
         """Returns the optimizer's `update`, or its fused `apply` if the master weights are sharded."""
-        return optax.with_extra_args_support(self.tx).update if self.sharded is None else self.tx.apply
+        return self.tx.update if self.sharded is None else self.tx.apply
 
     @functools.cached_property
     def on_host(self) -> Any:

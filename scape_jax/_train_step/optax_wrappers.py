@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax import lax
 
 from _scape_common.arrays.finite import any_nonfinite
@@ -23,6 +22,7 @@ from scape_jax._compat import warn
 from scape_jax._core.chain import Optimizer, chain_with_metadata, select_state, step_was_taken
 from scape_jax._core.density import WARM_UP, Level
 from scape_jax._core.exchange import StepStats, communicating_states, extra_args_after_exchange
+from scape_jax._core.step_args import StepArgs
 from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
 from scape_jax._train_step.per_shard import on_parts
@@ -43,8 +43,9 @@ class _RecordedCall(NamedTuple):
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True, eq=False)
 class _StepContext:
-    """Passes the step's density level and sharding to wrapped optimizers, and records their `calls`."""
+    """Passes the step's loss, density level and sharding to wrapped optimizers, and records their `calls`."""
 
+    local_loss: jax.Array | None
     level: Level
     replica: Replica | None
     calls: list[_RecordedCall]
@@ -56,7 +57,7 @@ class _StepContext:
         grads: Grads,
         state: OptState,
         params: Params,
-        extra: dict[str, Any],
+        extra: StepArgs,
     ) -> Any:
         """Calls `tx.update` with the step's extra arguments, and records the call."""
         extra = self._extra_args(tx, grads, extra)
@@ -78,12 +79,12 @@ class _StepContext:
         )
         return results
 
-    def _extra_args(self, tx: Optimizer, grads: Grads, extra: dict[str, Any]) -> dict[str, Any]:
+    def _extra_args(self, tx: Optimizer, grads: Grads, extra: StepArgs) -> StepArgs:
         """Returns the extra arguments for one of our optimizers, given those that the wrappers have passed on."""
         # The wrappers get the mean loss, but an exchange takes the local one.
-        extra["value"] = extra.pop("own_value")
+        extra["value"] = self.local_loss
         for earlier in self.calls:
-            has_exchanged = earlier.workers and not earlier.tx.in_front
+            has_exchanged = earlier.workers and not earlier.tx.preprocesses
             if has_exchanged and _leaf_names(grads) & _leaf_names(earlier.grads):
                 extra = extra_args_after_exchange(extra, earlier.new_state)
         extra.setdefault("nonfinite", None)
@@ -112,7 +113,7 @@ def _select_by_path(full: PyTree, subset: PyTree) -> Any:
 
 
 def recover_optimizer(
-    tx: Any, axis_name: AxisName, replica: Replica | None, trace: Callable[[Any], Any]
+    tx: Optimizer, axis_name: AxisName, replica: Replica | None, trace: Callable[[Any], Any]
 ) -> Optimizer:
     """Turns any optax transformation into an `Optimizer` with the exchange metadata of our optimizers inside it.
 
@@ -126,16 +127,13 @@ def recover_optimizer(
     Raises:
       ValueError: there is a replica, and a wrapper keeps extra arguments from the optimizer inside it.
     """
-    wrapped_update = optax.with_extra_args_support(tx).update
 
     def update(grads, state, params=None, *, level=None, value=None, parts=None, calls=None, **extra):
         del parts  # each optimizer gets those of its own leaves
         # XLA drops this all-reduce unless a transformation reads the loss.
         mean = jnp.zeros((), jnp.float32) if value is None else lax.pmean(value, axis_tuple(axis_name))
-        in_step = _StepContext(level, replica, [] if calls is None else calls)
-        updates, state = wrapped_update(
-            grads, state, params, value=mean, own_value=value, in_step=in_step, **extra
-        )
+        in_step = _StepContext(value, level, replica, [] if calls is None else calls)
+        updates, state = tx.update(grads, state, params, value=mean, in_step=in_step, **extra)
         # An optimizer that got no loss would report 0.
         return updates, state if _reached_all(in_step.calls, state) else _with_loss(state, mean)
 
@@ -171,7 +169,7 @@ def recover_optimizer(
 
 def _reached_all(calls: list[_RecordedCall], state: OptState) -> bool:
     """Returns whether the wrappers have passed the extra arguments on to every optimizer that communicates."""
-    return sum(not call.tx.in_front for call in calls) == len(communicating_states(state))
+    return sum(not call.tx.preprocesses for call in calls) == len(communicating_states(state))
 
 
 def _with_loss(state: OptState, loss: jax.Array) -> OptState:
@@ -189,13 +187,13 @@ def _copy_metadata(
     The wrapper's update was `given` (gradients, state, parameters), and `returned` (updates, new state).
     """
     optimizer.apply = _find_fused_apply(calls, given, returned)
-    calls = [call for call in calls if not call.tx.in_front]
+    calls = [call for call in calls if not call.tx.preprocesses]
     optimizer.final_level = max(call.tx.final_level for call in calls)
     optimizer.final_count = max(call.tx.final_count for call in calls)
     optimizer.loops = all(call.tx.loops or not call.tx.final_level for call in calls)
     optimizer.learning_rate = calls[0].tx.learning_rate
     shapes = lambda grads: {(name, x.shape) for name, x in named_leaves(grads)}  # noqa: E731
-    if all(hasattr(call.tx, "wire") and shapes(call.grads) <= shapes(given[0]) for call in calls):
+    if all(call.tx.wire and shapes(call.grads) <= shapes(given[0]) for call in calls):
         sending = [call for call in calls if call.workers] or calls
         formulas = [(call.tx, jax.tree.map(lambda _: 0, call.grads)) for call in sending]
         optimizer.wire = functools.partial(_total_wire_bytes, formulas)
@@ -241,7 +239,11 @@ def _find_fused_apply(
 ) -> Callable[..., Any] | None:
     """Returns a fused `apply` if the wrappers only call one of our optimizers and at most one preprocessor."""
     *preprocessors, last = calls
-    if last.tx.apply is None or len(preprocessors) > 1 or not all(call.tx.in_front for call in preprocessors):
+    if (
+        last.tx.apply is None
+        or len(preprocessors) > 1
+        or not all(call.tx.preprocesses for call in preprocessors)
+    ):
         return None
     (grads, state, params), (updates, new_state) = given, returned
     states, new_states = tuple(call.state for call in calls), [call.new_state for call in calls]

@@ -49,6 +49,4 @@ def on_parts(tx: Optimizer, replica: devices.Replica) -> Optimizer:
         return scale_to_worker(per_device, devices.count_messages(replica), params, num_workers)
 
     optimizer = Optimizer(tx.init, map_over_shards(tx.update))
-    optimizer.apply = None if tx.apply is None else map_over_shards(tx.apply)
-    optimizer.wire = wire
-    return optimizer
+    return optimizer.with_fields(apply=tx.apply and map_over_shards(tx.apply), wire=wire)

@@ -26,8 +26,8 @@ class ProgramCache:
     """
 
     def __init__(self, tx: Any, make: Callable[[Level], Any], platform: str):
-        self._final, self._final_count = getattr(tx, "final_level", 0), getattr(tx, "final_count", 0)
-        if platform == "cpu" and getattr(tx, "loops", False):
+        self._final, self._final_count = tx.final_level, tx.final_count
+        if platform == "cpu" and tx.loops:
             self._final = 0
         self._make = make
         self.made: dict[Level, Any] = {}

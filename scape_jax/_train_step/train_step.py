@@ -124,7 +124,7 @@ class TrainStep:
         warn_if_devices_repeat(self.mesh, axis_tuple(self.axis_name), layout.inner_sizes)
         diagnostics.warn_if_unsharding(params, layout.param_specs)
         if layout.sharded is None:
-            diagnostics.warn_if_updates_underflow(params, getattr(layout.tx, "learning_rate", None))
+            diagnostics.warn_if_updates_underflow(params, layout.tx.learning_rate)
         params = layout.place(params)
         check_equal_on_workers(params, self.mesh, self.axis_name, layout.param_specs)
         if self.mesh.is_multi_process and jax.tree.leaves(rest):  # keys may be from another seed in each
@@ -274,7 +274,7 @@ class TrainStep:
         check_batch(batch, self._batch_shards, self.accumulate)
         params, rest = partition_model(params, self._wrt)
         layout, opt_state = self._validate_against_layout(params, opt_state)
-        level = getattr(layout.tx, "final_level", 0) if final else 0
+        level = layout.tx.final_level if final else 0
         traced = self._build_program(level or None).trace(params, opt_state, rest, batch)
         return traced.lower(lowering_platforms=platforms)
 
@@ -292,7 +292,7 @@ class TrainStep:
         """
         layout = self._require_layout("wire_bytes")
         tx = layout.tx
-        if not hasattr(tx, "wire"):
+        if tx.wire is None:
             return bytes_sent.from_jaxpr(layout, self.num_workers)
         if step is not None and step > tx.final_count:
             step = None

@@ -6,7 +6,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from jax import lax
 
 from _scape_common.adapters.gradients import split_model_loss
@@ -16,11 +15,12 @@ from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.replica import Parts
 from _scape_common.split.stages import SplitLoss
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree
-from scape_jax._core.chain import apply_unless_skipped, step_was_taken
+from scape_jax._core.chain import Optimizer, apply_unless_skipped, step_was_taken
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import step_stats
 from scape_jax._core.layout import path_name
 from scape_jax._core.overlap import Overlap
+from scape_jax._core.step_args import StepArgs
 from scape_jax._core.varying import AxisName, axis_tuple
 
 
@@ -89,7 +89,7 @@ def loss_and_grads(
 
 
 def optimizer_step(
-    tx: optax.GradientTransformation,
+    tx: Optimizer,
     params: Params,
     opt_state: OptState,
     grads: Grads,
@@ -107,16 +107,21 @@ def optimizer_step(
       parts: the devices of this worker, if it spans several; all arrays are then shards.
       accumulate: number of micro-batches that the gradients come from.
     """
-    options = {"value": loss, "level": level, "parts": parts, "overlap": overlap}
-    options["after"] = loss if accumulate > 1 else None
-    extra: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
-    if getattr(tx, "apply", None) is not None:
+    extra = StepArgs(value=loss)
+    if level is not None:
+        extra["level"] = level
+    if parts is not None:
+        extra["parts"] = parts
+    if overlap is not None:
+        extra["overlap"] = overlap
+    if accumulate > 1:
+        extra["after"] = loss
+    if tx.apply is not None:
         new_params, new_state = tx.apply(grads, opt_state, params, **extra)
     else:
         # Checked before the chain, whose parts before the exchange may hide that a gradient is not finite.
-        extra |= {"nonfinite": any_nonfinite(jax.tree.leaves(grads))}
-        update = optax.with_extra_args_support(tx).update
-        updates, new_state = update(grads, opt_state, params, **extra)
+        extra["nonfinite"] = any_nonfinite(jax.tree.leaves(grads))
+        updates, new_state = tx.update(grads, opt_state, params, **extra)
         new_params, new_state = apply_unless_skipped(params, updates, opt_state, new_state)
     return new_params, new_state, step_metrics(new_state)
 
@@ -127,7 +132,7 @@ def step_metrics(opt_state: OptState) -> dict[str, jax.Array]:
 
 def worker_step(
     split_loss: Callable[[Params, Any, Batch], SplitLoss],
-    tx: optax.GradientTransformation,
+    tx: Optimizer,
     update: Callable[..., tuple[Any, Any, dict[str, jax.Array]]],
     offloaded: PyTree,
     params: Params,
@@ -143,8 +148,7 @@ def worker_step(
       offloaded: a tree like opt_state, True for arrays that are in host memory.
       params, rest: the results of `partition_model`.
     """
-    sharded = getattr(tx, "sharded", None)
-    weights = params if sharded is None else sharded.weights(params, opt_state)
+    weights = params if tx.sharded is None else tx.sharded.weights(params, opt_state)
     point = look_ahead_on_worker(tx, _fetch_offloaded(opt_state, offloaded, ()), weights)
     loss, grads, (aux, changes) = split_loss(weights, rest, batch)((weights, rest), batch, point=point)
     params, new_state, metrics = update(params, _fetch_offloaded(opt_state, offloaded, grads), grads, loss)

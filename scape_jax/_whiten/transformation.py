@@ -31,6 +31,8 @@ from _scape_common.arrays.trees import named_leaves
 from _scape_common.checks import check_integer, check_number
 from _scape_common.typing import Params, Scalar
 from scape_jax._compat import warn
+from scape_jax._core.chain import Optimizer
+from scape_jax._core.exchange import Role
 from scape_jax._core.layout import goes_by_name, warn_if_dense_by_name
 from scape_jax._core.matrices import Matrices, leaf_matrices
 from scape_jax._core.state_layout import check_local_state, match_leaves
@@ -76,12 +78,12 @@ class WhitenState(NamedTuple):
 
 
 WhitenState.per_worker = WhitenState.per_device = ("factor", "root", "columns")  # type: ignore[attr-defined]
-WhitenState.in_front = True  # type: ignore[attr-defined]
+WhitenState.role = Role.PREPROCESSOR  # type: ignore[attr-defined]
 
 
 def whiten(
     *, decay: float = 0.95, eps: float = 1e-3, every: int | None = None, axis_name: AxisName = None
-) -> optax.GradientTransformationExtraArgs:
+) -> Optimizer:
     r"""Whitens each worker's local gradients before `onebit` or `scape` compresses them. It does not communicate.
 
     Each matrix G, with its shorter side first, becomes

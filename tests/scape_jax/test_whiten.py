@@ -157,7 +157,7 @@ def test_flax_parameters_are_viewed_as_matrices():
     stacked = {"query": {"lora_b": np.ones((32, 8, 64))}, "experts": np.ones((128, 4, 16))}
     assert [kind.count for kind in matrices.leaf_matrices(stacked)] == [128, 32]
     state = jax.eval_shape(scape_jax.whiten().init, params)
-    assert cost.whitening_cost(params).state_bytes == sum(
+    assert cost.whitening_cost(params, True).state_bytes == sum(
         x.size * x.dtype.itemsize for x in jax.tree.leaves(state[1:])
     )
 

@@ -19,7 +19,7 @@ from _scape_common.typing import Params
 from scape_jax._core import collectives
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.quantized_all_reduce import Payload, all_reduce, shard_rows
-from scape_jax._core.wire import CONTROL_BYTES, LOCAL_NORM_BYTES, WireBytes, step_bytes, wire_bytes
+from scape_jax._core.wire import CONTROL_BYTES, LOCAL_NORM_BYTES, WireBytes, dense_bytes, step_bytes
 from scape_jax._scape.compensated import codec, masters
 from scape_jax._scape.compensated.windows import (
     Windows,
@@ -106,9 +106,7 @@ def sent_bytes(opts: ScapeOptions, params: Params, *, num_workers: int, step: in
     layouts, _ = opts.layouts(params, num_workers)
     sparse = [lay for lay in layouts if lay.sparse]
     if not sparse:
-        return wire_bytes(
-            params, num_workers=num_workers, method="all_reduce", payload_dtype=opts.dense_dtype
-        )
+        return dense_bytes(params, num_workers, payload_dtype=opts.dense_dtype)
     windows = [Windows(lay.size, opts.window, num_workers) for lay in sparse]
     times = 1 if step is None else int(count_exchanges(opts.window, opts.density_warmup_steps, step - 1))
     dense_entries = sum(lay.size for lay in layouts if not lay.sparse)

@@ -22,7 +22,6 @@ for the device to learn whether a loop goes on, so a step that is known to come 
 
 import dataclasses
 import functools
-from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -38,6 +37,7 @@ from scape_jax._core.exchange import Control, Gradients, StepStats, all_reduce_m
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.state_layout import check_local_state
+from scape_jax._core.step_args import StepArgs
 from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape.checksum import Checksum, compute_checksum
 from scape_jax._scape.compensated import buffers, masters, waits
@@ -173,7 +173,7 @@ def take_step(
     emit: OutputSpec,
     updates: Grads,
     state: OptState,
-    extra_args: Mapping[str, Any],
+    extra_args: StepArgs,
     scale: Scalar = None,
 ) -> tuple[Any, Any]:
     """Returns the outputs that `emit` requests and the new state. The arguments are those of `paper.step.take_step`."""

@@ -20,7 +20,6 @@ This file fixes the order, and `backend_*.py` supply the passes over the leaves.
 
 import dataclasses
 import functools
-from collections.abc import Mapping
 from typing import Any
 
 import jax
@@ -33,6 +32,7 @@ from _scape_common.typing import Grads, OptState, Scalar
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import Control, StepStats
 from scape_jax._core.layout import LeafLayout
+from scape_jax._core.step_args import StepArgs
 from scape_jax._core.varying import mark_varying
 from scape_jax._scape.checksum import compute_checksum
 from scape_jax._scape.options import ScapeOptions
@@ -52,20 +52,17 @@ def take_step(
     emit: OutputSpec,
     updates: Grads,
     state: OptState,
-    extra_args: Mapping[str, Any],
+    extra_args: StepArgs,
     scale: Scalar = None,
 ) -> tuple[Any, Any]:
     """Takes one step on this worker's gradients, and returns the outputs that `emit` requests and the new state.
 
     Args:
       opts, emit: the settings, and the results wanted.
-      updates, state: as given to update().
-      extra_args: of update(), all optional. `value`: this worker's loss, averaged in the same all-reduce (stats.loss).
-        `nonfinite`: float32 () 1 or 0, in place of a check of the gradients. `level`: asserts the density level of this
-        step, which spares the choice at run time. `parts`, `after`: see `Step`.
+      updates, state, extra_args: as given to update().
       scale: s after the step, if parameters are sharded; see `sharded.py`.
     """
-    nonfinite, value, parts = (extra_args.get(name) for name in ("nonfinite", "value", "parts"))
+    nonfinite, value, parts = extra_args.get("nonfinite"), extra_args.get("value"), extra_args.get("parts")
     state = opts.check(updates, state, functools.partial(init, opts), parts)
     layouts, treedef = opts.layouts(updates)
     grads = jax.tree.leaves(updates)

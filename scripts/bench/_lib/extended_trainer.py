@@ -11,21 +11,18 @@ import numpy as np
 import scape_jax
 from scape_gasloc import models
 from scape_gasloc.commands import pretrain
-from scape_gasloc.config._optimizers import OPTIMIZERS, make_muon
 from scape_gasloc.data.token_file import TokenFile
 from scape_gasloc.report import CONFIG_FILE
 from scape_jax._scape.compensated import waits
+from scape_jax.methods import METHODS
 from scripts.bench._lib.rivals import RIVALS
 
 
 def set_momentum(momentum: float) -> None:
     """Sets the momentum of Muon and of onebit, which the trainer leaves at their defaults."""
-    builders = {
-        "muon": functools.partial(make_muon, momentum, True),
-        "onebit": functools.partial(scape_jax.onebit, momentum=momentum),
-    }
-    for name, build in builders.items():
-        OPTIMIZERS[name] = dataclasses.replace(OPTIMIZERS[name], build=build)
+    for name in ("muon", "onebit"):
+        build = functools.partial(METHODS[name].build, momentum=momentum)
+        METHODS[name] = dataclasses.replace(METHODS[name], build=build)
 
 
 def split_text(parts: int) -> None:

@@ -19,9 +19,9 @@ import optax
 import gasloc_jax
 import scape_jax
 from scape_gasloc.config import Config, OptimizerConfig, RunConfig
-from scape_gasloc.config._optimizers import OPTIMIZERS
 from scape_gasloc.train._run_clock import spread_steps
 from scape_gasloc.train.optimizers import make_optimizer
+from scape_jax.methods import METHODS as OPTIMIZERS
 from scripts.bench._lib.revisions import PLAIN_INT4, TRAJECTORIES
 
 _WORKERS, _SIDE, _RATE = 4, 96, 0.01

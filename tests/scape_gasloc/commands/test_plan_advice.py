@@ -12,9 +12,10 @@ from scape_gasloc.config import preset, update
 from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest, steps_to_loss
 from scape_gasloc.train._gpu_memory import usable_bytes
-from scape_gasloc.train._hardware import compression_secs, device_of
+from scape_gasloc.train._hardware import device_of, stage_secs
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train.optimizers import make_optimizer
+from scape_jax.methods import COMPRESS
 from tests.helpers import long
 
 RUNS = (
@@ -87,7 +88,7 @@ def test_the_workers_of_a_node_share_its_link():
 
 
 def test_a_card_without_bfloat16_compresses_at_its_float32_peak():
-    assert 0.2 < compression_secs(device_of("t4"), preset("llama500m").model.build()) < 0.5
+    assert 0.2 < stage_secs(device_of("t4"), COMPRESS, preset("llama500m").model.build()) < 0.5
 
 
 @pytest.mark.parametrize(("bits", "steps"), [(1, 1050), (2, 1000)])

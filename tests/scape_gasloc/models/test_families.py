@@ -14,11 +14,11 @@ from jax.sharding import AxisType, NamedSharding
 from _scape_common.arrays.trees import named_leaves
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.config import _optimizers
 from scape_gasloc.config._model_section import ModelConfig, section_for
 from scape_gasloc.models._generate import Cache, cache_shape, extend
 from scape_gasloc.train._hardware import flops_per_token
 from scape_gasloc.train._memory import estimate_memory
+from scape_jax._baselines import muon
 from scape_jax._core.matrices import leaf_matrices
 from tests.helpers import assert_close, long
 from tests.reference import decoder as reference
@@ -97,7 +97,7 @@ def test_optimizers_take_the_new_leaves_for_vectors(config, count):
     for words in (defaults.no_decay, defaults.dense):
         assert all(map(settings.path_predicate(words), new))
     assert not new & {name for name, form in zip(names, leaf_matrices(params), strict=True) if form}
-    by_muon = _optimizers._muon_dimension_numbers(params)["layers"]["attention"]
+    by_muon = muon._dimension_numbers(params)["layers"]["attention"]
     assert [name for name, part in by_muon.items() if any(part.values())] == ["key", "out", "query", "value"]
     assert all(part.get("bias") is None for part in by_muon.values())
 

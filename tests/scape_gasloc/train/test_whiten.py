@@ -7,9 +7,10 @@ import pytest
 import scape_jax
 from scape_gasloc import config as settings
 from scape_gasloc import models
-from scape_gasloc.train._hardware import DEVICES, flops_per_token, whitening_secs
+from scape_gasloc.train._hardware import DEVICES, flops_per_token, stage_secs
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train.optimizers import make_optimizer
+from scape_jax.methods import WHITEN as STAGE
 from tests.helpers import long, make_mesh
 from tests.scape_gasloc.runs_for_tests import losses_of, tiny, write_corpus
 
@@ -35,7 +36,7 @@ def test_the_state_of_llama500m_is_smaller_than_adamws_and_the_estimate_knows_it
     compute_secs = (
         config.tokens_per_step / 8 * flops_per_token(model, config.data.length) / DEVICES["h100"].flops
     )
-    assert 0 < whitening_secs(DEVICES["h100"], model) < 0.1 * compute_secs
+    assert 0 < stage_secs(DEVICES["h100"], STAGE, model) < 0.1 * compute_secs
 
 
 def test_whitening_has_the_state_and_bytes_of_the_chain():

@@ -1,0 +1,1 @@
+"""Holds what the trainer knows about whitened methods."""
