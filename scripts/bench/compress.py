@@ -1,73 +1,47 @@
-"""`compress` before AdamW and Muon, at the settings of their dense runs, beside other exchanges with the same bytes.
+"""Puts `compress` before AdamW and Muon at the settings of their dense runs, beside other exchanges with the same bytes.
 
     python scripts/bench/compress.py --text data/ladder --out runs/compress
-    python scripts/bench/compress.py --text data/ladder --out runs/compress --parts sizes --sizes 0.3
 
 A command resumes where it was stopped. Several commands may fill one folder at once, one for each core or GPU.
 """
 
-import contextlib
 import dataclasses
-import functools
 import pathlib
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from typing import Literal
+from collections.abc import Iterator
 
 from scape_gasloc.commands import _cli
-from scripts.bench._lib.common import require_among
-from scripts.bench._lib.english_run import Run
-from scripts.bench._lib.study import Missing, Study
+from scripts.bench._lib.english import shrink_flags
+from scripts.bench._lib.study import Study
 from scripts.bench._lib.tables import Row, byte_share
-from scripts.bench._lib.trainer import open_study
+from scripts.bench._lib.trainer import Command, open_study
 
-SEEDS = {0.3: (0, 1, 2), 1.0: (0, 1, 2), 3.0: (0,)}
-# The dense runs by size, as whitening.py has tuned them.
-_ADAMW, _MUON = Run("adamw", b1=0.95, workers=4), Run("muon", momentum=0.95, workers=4)
+_COMMON = (
+    f"--config demo {shrink_flags(0.3, 32)} --model.tie_embeddings False --mesh.data 4 --run.steps 1000 "
+    "--schedule.warmup_fraction 0.2 --schedule.end_learning_rate 0.001 --optimizer.b2 0.99 "
+    "--optimizer.no_decay norm embed --eval.final_batches 64"
+)
+# The rates and b1 are tuned for the dense runs.
 DENSE = {
-    "AdamW": {
-        x: replace(_ADAMW, size=x, rate=rate) for x, rate in {0.3: 0.0113, 1.0: 0.0113, 3.0: 0.00283}.items()
-    },
-    "Muon": {
-        x: replace(_MUON, size=x, rate=rate) for x, rate in {0.3: 0.016, 1.0: 0.0113, 3.0: 0.008}.items()
-    },
+    "AdamW": Command(f"{_COMMON} --optimizer.name adamw --optimizer.embedding_factor 5.7", 0.0113, b1=0.95),
+    "Muon": Command(f"{_COMMON} --optimizer.name muon --optimizer.embedding_factor 4", 0.016),
 }
 EXCHANGES = {
-    "float32": "",
-    "`compress`": "compress",
-    "plain quantiser, 6 levels": "quantiser",
-    "PowerSGD": "powersgd",
+    "`compress`": "--optimizer.bits 2",
+    "`compress` with overlap": "--optimizer.bits 2 --optimizer.overlap True",
+    "plain quantizer, 6 levels": "--optimizer.bits 2 --bench.rival quantizer",
+    "PowerSGD": "--optimizer.bits 2 --bench.rival powersgd",
 }
-# AdamW's default b1, many workers and few steps. The embedding's rate grows with the cube root of the run's shortening.
-_SENSITIVE = Run("adamw", b1=0.9, workers=16, batch=8192, steps=400, rate=0.0113, embedding_rate=0.0874)
-OVERLAP = {f"{name}, {size:g} M": DENSE[name][size] for size in (0.3, 1.0) for name in DENSE}
-OVERLAP["AdamW, `b1=0.9`, 16 workers"] = _SENSITIVE
 
 
-def sizes_table(study: Study[Run], sizes: Sequence[float] = tuple(SEEDS)) -> Iterator[Row]:
-    for optimizer, dense in DENSE.items():
-        for name, exchange in EXCHANGES.items():
-            cells, shares = {}, []
-            for size in sizes:
-                run = replace(dense[size], exchange=exchange)
-                cells[f"{size:g} M"] = study.cell(run, dense[size] if exchange else None, SEEDS[size])
-                with contextlib.suppress(Missing):
-                    shares.append(
-                        byte_share(study.result(run)["bytes"], study.result(dense[size])["bytes"], 1)
-                    )
-            if shares:
-                sent = ", ".join(shares) if exchange else "1"
-                yield {"optimizer": optimizer, "exchange": name, "bytes, by size": sent} | cells
-
-
-def overlap_table(study: Study[Run], sizes: Sequence[float] = tuple(SEEDS)) -> Iterator[Row]:
-    for name, dense in OVERLAP.items():
-        run, seeds = replace(dense, exchange="compress"), SEEDS[0.3] if dense.size == 0.3 else (0,)
-        if dense.size in sizes and (gap := study.cell(replace(run, overlap=True), dense, seeds)):
-            yield {"setting": name, "`compress`": study.cell(run, dense, seeds), "with overlap": gap}
-
-
-TABLES = {"sizes": sizes_table, "overlap": overlap_table}
+def table(study: Study[Command]) -> Iterator[Row]:
+    """Yields the dense losses, and how far each exchange ends above them."""
+    yield {"exchange": "float32", "bytes": "1"} | {name: study.cell(run) for name, run in DENSE.items()}
+    for exchange, flags in EXCHANGES.items():
+        runs = {name: dataclasses.replace(run, flags=f"{run.flags} {flags}") for name, run in DENSE.items()}
+        sent = byte_share(study.result(runs["AdamW"])["bytes"], study.result(DENSE["AdamW"])["bytes"], 1)
+        yield {"exchange": exchange, "bytes": sent} | {
+            name: study.cell(runs[name], DENSE[name]) for name in DENSE
+        }
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,20 +49,15 @@ class Settings:
     """The study of compress."""
 
     out: pathlib.Path
-    """Folder for the runs on one text, and for their tables."""
+    """Folder for the runs on one text, and for their table."""
     text: pathlib.Path | None = None
-    """A folder that scape-gasloc prepare made. Without it only the tables are written."""
-    parts: tuple[Literal["sizes", "overlap"], ...] = ("sizes", "overlap")
-    """The tables whose runs to train."""
-    sizes: tuple[float, ...] = tuple(SEEDS)
-    """Millions of parameters."""
+    """A folder that scape-gasloc prepare made. Without it only the table is written."""
 
 
 def main(settings: Settings) -> None:
-    require_among("sizes", settings.sizes, SEEDS)
     study = open_study(settings.out / "runs.jsonl", settings.text)
-    study.fill([functools.partial(TABLES[name], sizes=settings.sizes) for name in settings.parts])
-    study.write(TABLES)
+    study.fill([table])
+    study.write({"exchanges": table})
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ The first command needs iproute2, and skips the runs that its folder has. With a
 share the training. The second only writes the table and the picture.
 """
 
-import contextlib
 import dataclasses
 import functools
 import pathlib
@@ -21,14 +20,13 @@ from collections.abc import Iterator
 from scape_gasloc.commands import _cli
 from scripts.bench._lib.common import require_among
 from scripts.bench._lib.english import SHAPES, bind_to_text
-from scripts.bench._lib.study import Missing, Study
+from scripts.bench._lib.study import Study
 from scripts.bench._lib.tables import Row, write_table
 from scripts.bench._lib.workers import stop_on_signals
 from scripts.bench._race import report
-from scripts.bench._race.contestants import CONTESTANTS, DENSE, Run
+from scripts.bench._race.contestants import CONTESTANTS, DENSE, RATES, Run
 from scripts.bench._race.track import Track
 
-_RATES = [0.00025 * 2**i for i in range(9)]
 _FIRST_RATE = 0.002
 _LONGEST_ROUND = 50
 
@@ -66,14 +64,17 @@ def _check(settings: Settings) -> None:
         )
 
 
-def tuned(settings: Settings, name: str, study: Study[Run]) -> Run:
-    """Returns a contestant's run at the best learning rate of its method."""
-    first = Run(CONTESTANTS[name].rate_of or name, settings.size, settings.steps, _FIRST_RATE)
-    return dataclasses.replace(study.tune(first, {"rate": _RATES}), contestant=name)
+def train_all(settings: Settings, study: Study[Run]) -> None:
+    """Tunes each method's rate, and trains its variants at that rate."""
 
+    def train(name: str, study: Study[Run]) -> Iterator[Row]:
+        first = Run(CONTESTANTS[name].rate_of or name, settings.size, settings.steps, _FIRST_RATE)
+        run = dataclasses.replace(study.tune(first, {"rate": RATES}), contestant=name)
+        yield study.result(run)
+        if name == DENSE:
+            yield study.result(report.half_of(run))
 
-def _result(settings: Settings, name: str, study: Study[Run]) -> Iterator[Row]:
-    yield study.result(tuned(settings, name, study))
+    study.fill([functools.partial(train, name) for name in CONTESTANTS])
 
 
 def main(settings: Settings) -> None:
@@ -83,17 +84,13 @@ def main(settings: Settings) -> None:
     if settings.text:
         bind_to_text(settings.out, settings.text)
         track = Track(settings.text.absolute(), settings.peer_python)
-        study, timings = Study(study.journal, track.train), Study(timings.journal, track.time)
-        study.fill([functools.partial(_result, settings, name) for name in CONTESTANTS])
-    runs = {}
-    for name in CONTESTANTS:
-        with contextlib.suppress(Missing):
-            study.result(run := tuned(settings, name, study))
-            runs[name] = run
-    if DENSE not in runs:
+        train_all(settings, Study(study.journal, track.train))
+        timings = Study(timings.journal, track.time)
+    field = report.stored_runs(study, settings.size, settings.steps)
+    if DENSE not in field:
         raise ValueError(f"{settings.out} lacks the runs of {DENSE}. Give --text to train them.")
-    write_table(settings.out, "race", list(report.table(runs, study, timings, settings.speeds)))
-    report.picture(runs, study).savefig(settings.out / "race.png", dpi=110)
+    write_table(settings.out, "race", list(report.table(field, study, timings, settings.speeds)))
+    report.picture(field, study).savefig(settings.out / "race.png", dpi=110)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
 """Tests the SCAPE paper's claim in small, that its rule ends where dense AdamS ends.
 
     python scripts/bench/scape_paper.py --text data/ladder --out runs/scape_paper
-    python scripts/bench/scape_paper.py --text data/ladder --out runs/scape_paper --tables methods
+    python scripts/bench/scape_paper.py --text data/ladder --out runs/scape_paper --tables rules changes
 
 The first command trains `llama500m` for the paper's 100,000 steps, shrunk to 0.3 M parameters and 1,536 tokens per step.
-`--variants compensated` trains our rule instead, and `--tables` compares it with rivals in runs of 8,000 steps. A command
+`--variants compensated` trains our rule instead, and `--tables` compares both rules in runs of up to 8,000 steps. A command
 resumes where it was stopped, and several may fill one folder at once.
 """
 
@@ -98,7 +98,7 @@ class Settings:
     """Densities of the long runs to train, beside dense AdamS."""
     variants: tuple[Literal["published", "unclipped", "compensated"], ...] = ("published",)
     """SCAPE in the long runs: as published, the same without clipping, or with our rule."""
-    tables: tuple[Literal["methods", "rules", "changes"], ...] = ()
+    tables: tuple[Literal["rules", "changes"], ...] = ()
     """Tables of our rule in shorter runs, which replace the long ones."""
 
 

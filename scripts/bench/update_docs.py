@@ -23,7 +23,7 @@ from scape_gasloc._broken_pipe import until_closed
 from scripts.bench._lib import journal, revisions
 from scripts.bench._lib.tables import Row, markdown
 from scripts.bench._papers import claims
-from scripts.bench._race.plan import LINKS
+from scripts.bench._race.contestants import CONTESTANTS
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs" / "results"
@@ -33,13 +33,6 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 @functools.cache
 def read(file: str) -> Any:
     return _json.loads((RESULTS / file).read_text())
-
-
-def _race_with_adamw() -> Iterator[Row]:
-    units = {"loss": "loss gap (nats)"} | {link: f"{link} (s)" for link in LINKS}
-    for row in read("race/tables.json")["race"]:
-        if row["optimizer"] == "AdamW":
-            yield {units.get(column, column): cell for column, cell in row.items() if column != "optimizer"}
 
 
 def _memory() -> Iterator[Row]:
@@ -87,37 +80,18 @@ def _scape_gaps() -> Iterator[Row]:
 
 
 def _overview() -> Iterator[Row]:
-    """Yields the README's table, from the rows of the tables that it links to."""
-    scape, sparse = read("scape_paper/tables.json"), "SCAPE, compensated, d = 1/128"
-    short = next(row for row in scape["rule_methods"] if row["method"] == sparse)
-    *_, few, many = read("demo/tables.json")["gasloc_lengths"]
-    gossip = [f"""{row["GASLoC's gap"]} after {row["steps"]}""" for row in (few, many)]
-    two_bits = next(row for row in read("compress/tables.json")["sizes"] if "compress" in row["exchange"])
-    methods = {
-        "[SCAPE](docs/scape.md)": (
-            "AdamS that all-reduces at most a tenth of its entries, in `int8`",
-            "the run has thousands of steps",
-            f"{short['bytes']} at density 1/128",
-            f"{short['validation loss']} after 8,000 steps",
-            "5, in place of AdamW's 8",
-        ),
-        "[GASLoC](docs/gossip.md)": (
-            "local steps, then gossip with one peer",
-            "latency is high, or workers are uneven or come and go",
-            many["GASLoC's bytes"],
-            " steps, ".join(gossip),
-            "8 more",
-        ),
-        "[`compress`](docs/benchmarks/loss.md)": (
-            "our 2-bit all-reduce",
-            "you want to keep your optimizer",
-            two_bits["bytes, by size"].split(",")[0],
-            f"{two_bits['0.3 M'].split()[0]} after 1,020 steps",
-            "4 more",
-        ),
-    }
-    for i, name in enumerate(("what it is", "take it if", "bytes", "loss gap", "state, bytes per parameter")):
-        yield {"": name} | {method: cells[i] for method, cells in methods.items()}
+    """Yields the README's table, which is the race without its learning rates."""
+    for row in read("race/tables.json")["race"]:
+        yield {column: cell for column, cell in row.items() if column != "learning rate"}
+
+
+def _race_rates() -> Iterator[Row]:
+    for row in read("race/tables.json")["race"]:
+        if not CONTESTANTS[row["method"]].rate_of:
+            yield {
+                "method": row["method"],
+                "peak learning rates, with the best in bold": row["learning rate"],
+            }
 
 
 def _stored_table(folder: str, name: str, file: str = "tables.json") -> Callable[[], Iterable[Row]]:
@@ -129,23 +103,14 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "overview": _overview,
     "scape_gaps": _scape_gaps,
     "scape_claims": lambda: claims.scape(read),
-    **{f"rule_{x}": _stored_table("scape_paper", f"rule_{x}") for x in ("methods", "changes")},
+    "rule_changes": _stored_table("scape_paper", "rule_changes"),
     "gasloc_claims": lambda: claims.gasloc(read),
     "gasloc_uneven": _stored_table("gasloc_paper", "uneven"),
     "demo": _stored_table("demo", "demo"),
     "gasloc_lengths": _stored_table("demo", "gasloc_lengths"),
-    "compress": _stored_table("compress", "sizes"),
-    "compress_overlap": _stored_table("compress", "overlap"),
-    "whitening": _stored_table("whitening", "methods"),
-    "rounds": _stored_table("whitening", "rounds"),
-    "outer_step": _stored_table("whitening", "outer_step"),
-    "groups": _stored_table("gossip", "groups"),
-    "stalls": _stored_table("gossip", "stalls"),
-    "finetune": _stored_table("finetune", "methods"),
+    "compress": _stored_table("compress", "exchanges"),
     "nodes_bytes": _stored_table("nodes", "bytes"),
-    "curves": _stored_table("curves", "curves"),
-    "race_adamw": _race_with_adamw,
-    "race_long": _stored_table("race_long", "long"),
+    "race_rates": _race_rates,
     "survival": _stored_table("survival", "survival"),
     "speed": _speed,
     "torch_hook": _torch_hook,

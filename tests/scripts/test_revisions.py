@@ -7,11 +7,9 @@ import pytest
 
 from scripts.bench import update_docs
 from scripts.bench._lib import journal, revisions, trajectories
-from scripts.bench._lib.english_run import Run
 from scripts.bench._lib.study import Missing, Study, key_of
 from scripts.bench._lib.tables import write_table
-from scripts.bench._race.task import Run as RaceRun
-from scripts.bench._race.timings import Timings
+from scripts.bench._lib.trainer import Command
 from tests.helpers import long
 
 STORED = json.loads(revisions.TRAJECTORIES.read_text())
@@ -19,7 +17,7 @@ STORED = json.loads(revisions.TRAJECTORIES.read_text())
 LONG = re.compile(
     "topk|demo|sparseloco|lion|noloco|diloco|gasloc|dadam|gossip|spice|all-reduce in int[821]|plain"
 )
-DENSE, COMPRESSED = Run(), Run(exchange="compress")
+DENSE, COMPRESSED = Command("", 0.01), Command("--optimizer.bits 2", 0.01)
 
 
 @pytest.mark.parametrize(
@@ -51,14 +49,10 @@ def test_a_study_trains_an_outdated_run_again_and_keeps_the_others(tmp_path, cap
     assert capsys.readouterr().out.count("Ignoring the runs of compress") == 1
 
 
-def test_timings_and_unfinished_runs_end_with_their_revision(tmp_path, monkeypatch):
-    timings, runs = Timings(tmp_path / "timings.jsonl", 100), [RaceRun("DDP"), RaceRun("DDP, compress")]
-    for run in runs:
-        timings.add(run, "link", {"clock": [[30, 1.0]]})
-    keys = [key_of(run) for run in runs]
+def test_unfinished_runs_end_with_their_revision(monkeypatch):
+    keys = [key_of(run) for run in (DENSE, COMPRESSED)]
     monkeypatch.setitem(revisions.CURRENT, "compress", 99)
-    assert [len(timings.clocks(run, "link")) for run in runs] == [1, 0]
-    assert [key_of(run) in keys for run in runs] == [True, False]
+    assert [key_of(run) in keys for run in (DENSE, COMPRESSED)] == [True, False]
 
 
 @pytest.mark.parametrize(

@@ -7,37 +7,21 @@ import shutil
 
 import pytest
 
-from scripts.bench import (
-    chaos,
-    compress,
-    demo,
-    finetune,
-    gasloc_paper,
-    gossip,
-    nodes,
-    public_scripts,
-    scape_paper,
-    straggler,
-    whitening,
-)
+from scripts.bench import chaos, compress, demo, gasloc_paper, nodes, scape_paper, straggler
 from scripts.bench._lib.english import bind_to_text
 from scripts.bench._lib.study import Study, key_of, lock
 from scripts.bench._papers import rule_runs
-from scripts.bench._whitening import tables as whitening_tables
 from scripts.bench.update_docs import RESULTS
 
 TABLES = {
-    "compress/runs": compress.TABLES,
+    "compress/runs": {"exchanges": compress.table},
     "demo/runs": demo.TABLES,
-    "finetune/runs": {"methods": finetune.table},
     "gasloc_paper/runs": gasloc_paper.TABLES,
     "gasloc_paper/uneven": {"uneven": gasloc_paper.uneven},
-    "gossip/runs": {"groups": gossip.groups},
     "nodes/runs": {"bytes": nodes.table},
     "scape_paper/long": {"long_runs": scape_paper.long_runs},
     "scape_paper/rule": {f"rule_{name}": table for name, table in rule_runs.TABLES.items()},
     "straggler/runs": {"straggler": lambda study: straggler.table(study, [0.1])},
-    "whitening/runs": whitening_tables.TABLES,
 }
 
 
@@ -88,25 +72,13 @@ def test_the_stored_tables_follow_from_the_stored_runs(name, tmp_path):
     assert json.loads((tmp_path / "tables.json").read_text()) == {x: stored[x] for x in TABLES[name]}
 
 
-def test_so_does_the_table_of_public_scripts(tmp_path, monkeypatch):
-    monkeypatch.setattr("scape_jax.keep_heap", lambda: None)
-    stored = RESULTS / "public_scripts"
-    shutil.copy(stored / "runs.jsonl", tmp_path)
-    public_scripts.main(public_scripts.Settings(tmp_path))
-    assert (tmp_path / "tables.json").read_text() == (stored / "tables.json").read_text()
-
-
 @pytest.mark.parametrize(
     ("bench", "given", "said"),
     [
-        (whitening, {"methods": ("adam",)}, "methods must be among 'AdamW', "),
-        (whitening, {"text": RESULTS}, r"has no manifest\.json"),
-        (compress, {"sizes": (2.0,)}, "sizes must be among"),
+        (compress, {"text": RESULTS}, r"has no manifest\.json"),
         (chaos, {"kinds": ("earthquake",)}, "kinds must be among 'kill one'"),
-        (finetune, {"methods": ("x",)}, "methods must be among"),
-        (public_scripts, {"scripts": ("rnn",)}, "'Haiku rnn'.*got 'rnn'"),
         (straggler, {"shares": (0.0,)}, "shares must be in"),
-        *((bench, {}, "has no runs yet") for bench in (whitening, compress, finetune, scape_paper)),
+        *((bench, {}, "has no runs yet") for bench in (compress, scape_paper)),
     ],
 )
 def test_wrong_settings_are_refused_before_anything_runs(tmp_path, bench, given, said):
@@ -120,8 +92,8 @@ def test_a_folder_keeps_to_its_text(tmp_path):
     for _ in range(2):
         bind_to_text(tmp_path / "out", tmp_path)
     with pytest.raises(ValueError, match="has runs on another text"):
-        bind_to_text(RESULTS / "whitening", tmp_path)
-    renumbered = json.loads((RESULTS / "whitening/text.json").read_text())
+        bind_to_text(RESULTS / "compress", tmp_path)
+    renumbered = json.loads((RESULTS / "compress/text.json").read_text())
     renumbered["train"]["blake2b"]["tokens"] = "0" * 32
     (tmp_path / "manifest.json").write_text(json.dumps({"parts": renumbered}))
-    bind_to_text(RESULTS / "whitening", tmp_path)
+    bind_to_text(RESULTS / "compress", tmp_path)

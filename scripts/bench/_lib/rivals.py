@@ -20,9 +20,8 @@ _LEVELS, _DISTANCE = 6, 0.919  # the best distance of so many levels on a bell c
 
 def low_rank(params: Any, workers: int) -> scape_jax.Optimizer:
     """Returns PowerSGD on each layer's matrices. Its factors are exact, but count as bfloat16."""
-    powersgd = runpy.run_path(str(ROOT / "examples" / "powersgd.py"))[
-        "powersgd"
-    ]  # the examples are no package
+    # The examples are no package.
+    powersgd = runpy.run_path(str(ROOT / "examples" / "powersgd.py"))["powersgd"]
 
     def unstack(tree: Any) -> Any:
         return jax.tree.map(lambda x: list(x) if x.ndim == 3 else x, tree)
@@ -34,12 +33,11 @@ def low_rank(params: Any, workers: int) -> scape_jax.Optimizer:
         means, state = tx.update(unstack(grads), state, **extra)
         return jax.tree.map(lambda g, x: jnp.stack(x) if g.ndim == 3 else x, grads, means), state
 
-    ours = scape_jax.compress().wire(params, num_workers=workers).total_bytes
+    ours = scape_jax.wire_bytes(params, num_workers=workers, method="compress").total_bytes
     rank = next(rank for rank in range(1, 1000) if sent_bytes(rank) >= ours)
     tx = powersgd(rank, "data")
-    rival = scape_jax.Optimizer(lambda params: tx.init(unstack(params)), update)
-    rival.wire = scape_jax.make_method(_State, update, lambda *_: sent_bytes(rank), axis_name="data").wire
-    return rival
+    wire = scape_jax.make_method(_State, update, lambda *_: sent_bytes(rank), axis_name="data").wire
+    return scape_jax.Optimizer(lambda params: tx.init(unstack(params)), update).with_fields(wire=wire)
 
 
 class _State(NamedTuple):
@@ -50,7 +48,7 @@ class _State(NamedTuple):
     per_worker = ("residual",)  # type: ignore[misc]
 
 
-def plain_quantiser(params: Any, workers: int) -> scape_jax.Optimizer:
+def plain_quantizer(params: Any, workers: int) -> scape_jax.Optimizer:
     """Returns a quantizer with more levels in place of a low-rank projection, counted as if it wasted no bit of a code.
 
     It has a Hadamard rotation, a scale for each row, error feedback on both ways, and the owner's exact rows.
@@ -95,4 +93,4 @@ def _rotate(x: jax.Array) -> jax.Array:
     return jnp.matmul(x.reshape(-1, block), rotation, precision="highest").reshape(x.shape)
 
 
-RIVALS = {"powersgd": low_rank, "quantiser": plain_quantiser}
+RIVALS = {"powersgd": low_rank, "quantizer": plain_quantizer}

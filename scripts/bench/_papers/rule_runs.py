@@ -1,6 +1,6 @@
-"""Compares SCAPE's rule "compensated" with dense AdamS and with rivals, in runs of `llama500m` that take minutes.
+"""Compares SCAPE's rule "compensated" with dense AdamS and with the published rule, in runs of `llama500m` that take minutes.
 
-The learning rate is tuned for dense AdamS, and SCAPE takes it unchanged. Each rival's is tuned for that rival.
+The learning rate is tuned for dense AdamS, and SCAPE takes it unchanged.
 """
 
 import dataclasses
@@ -19,27 +19,9 @@ _RATES = {"rate": tuple(on_grid(0.001 * 2 ** (i / 2)) for i in range(-4, 11))}
 _DENSE = "--optimizer.name adams"
 DENSITIES = {"0.1": 0.1, "1/128": 1 / 128}  # of our rule, by their labels
 _SPARSE = DENSITIES["1/128"]
-# Name -> configuration, flags, b1, and the rate at which tuning starts. The configuration of `onebit` also gives the
-# embedding a higher rate. DiLoCo has the outer step that the trainer picks, and the b2 and decay of docs/gossip.md.
-_RIVALS = {
-    "AdamW": ("llama500m", "--optimizer.name adamw", 0.9, 0.00283),
-    "whitened `onebit`, d = 0.25": (
-        "llama500m-onebit",
-        "--optimizer.name onebit --optimizer.density 0.25 --optimizer.whiten True",
-        0.975,
-        0.00283,
-    ),
-    "DiLoCo, `int4`, 8 local steps": (
-        "llama500m",
-        "--optimizer.name adamw --outer.name diloco --outer.payload_dtype int4 --outer.local_steps 8 --mesh.worker 8 "
-        "--mesh.data 1 --outer.evaluate_workers False --optimizer.b2 0.999 --optimizer.weight_decay 0.01",
-        0.9,
-        0.00141,
-    ),
-}
 _TWICE_THE_BATCH = f"--config llama500m {shrink_flags(0.3, 32)}"
 _CHANGES = {
-    "defaults": "",
+    "a shorter run": "",
     "no look-ahead": "--bench.without look-ahead",
     "no agreement": "--bench.without agreement",
     "a density warm-up of 80 steps": "--optimizer.density_warmup_fraction 0.0267",
@@ -83,24 +65,6 @@ def _gap(study: Study[RuleRun], run: RuleRun, dense: RuleRun) -> str:
     return f"{study.loss(run) - study.loss(dense):+.3f}"
 
 
-def methods(study: Study[RuleRun]) -> Iterator[Row]:
-    """Yields dense AdamS's loss and SCAPE's gaps over all seeds, and each rival's gap with the seed that tuned it."""
-    dense = _dense(study)
-
-    def row(name: str, run: RuleRun, loss: str) -> Row:
-        cells = name, f"{run.rate:g}", _bytes(study, run, dense), loss
-        return dict(zip(("method", "learning rate", "bytes", "validation loss"), cells, strict=True))
-
-    yield row("dense AdamS", dense, study.cell(dense))
-    for label, density in DENSITIES.items():
-        run = dense.but(_scape(density))
-        yield row(f"SCAPE, compensated, d = {label}", run, study.cell(run, dense))
-    for name, (config, flags, b1, rate) in _RIVALS.items():
-        start = RuleRun(dense.but(flags).flags.replace("llama500m", config), rate, b1)
-        run = study.tune(start, _RATES)
-        yield row(name, run, _gap(study, run, dense))
-
-
 def _dense_for(study: Study[RuleRun], steps: int) -> RuleRun:
     if steps == _STEPS:
         return _dense(study)
@@ -122,6 +86,14 @@ def rules(study: Study[RuleRun]) -> Iterator[Row]:
 
 def changes(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gap at density 1/128 over all seeds, with a part of the rule changed or with more workers."""
+    dense = _dense(study)
+    run = dense.but(_scape(_SPARSE))
+    yield {
+        "change": "none",
+        "steps": f"{_STEPS:,}",
+        "bytes": _bytes(study, run, dense),
+        "gap": study.cell(run, dense),
+    }
     dense = _dense_for(study, 3000)
     for name, flags in _CHANGES.items():
         run = dense.but(_scape(_SPARSE, flags))
@@ -148,4 +120,4 @@ def _at_twice_the_batch(study: Study[RuleRun]) -> Iterator[Row]:
     yield row("the same at 0.7 times the rate", 32, on_grid(0.7 * dense.rate), first_seed)
 
 
-TABLES: dict[str, Table] = {table.__name__: table for table in (methods, rules, changes)}
+TABLES: dict[str, Table] = {table.__name__: table for table in (rules, changes)}

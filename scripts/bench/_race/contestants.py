@@ -7,6 +7,7 @@ from scripts.bench._lib import revisions
 from scripts.bench._lib.english import SHAPES, shrink_flags
 
 WORKERS, ROWS = 4, 8  # and sequences in a worker's step
+RATES = [0.00025 * 2**i for i in range(9)]
 
 
 class Contestant(NamedTuple):

@@ -1,1 +1,0 @@
-"""The scripts and models of public_scripts.py."""
