@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
+from _scape_common.adapters.flatten import find_nodes
 from _scape_common.adapters.partition import partition_model
 from _scape_common.arrays.trees import describe_mismatch, tree_signature
 from _scape_common.mesh.shared_mesh import result_sharding
@@ -14,7 +15,7 @@ from _scape_common.typing import OptState, Params
 from scape_jax._baselines.all_reduce import AllReduceState
 from scape_jax._compress.transformation import CompressState
 from scape_jax._core.density import Level
-from scape_jax._core.exchange import communicating_states, is_preprocessor_state
+from scape_jax._core.exchange import Role, communicating_states, role_of
 from scape_jax._core.overlap import Overlap, OverlapState
 from scape_jax._train_step import bytes_sent
 from scape_jax._train_step.layout import StepLayout, state_specs
@@ -111,7 +112,7 @@ def _check_optimizer(layout: StepLayout) -> None:
     """Raises ValueError unless a worker can run the optimizer on its local gradient without communicating."""
     state = layout.state.like
     others = [x for x in communicating_states(state) if not isinstance(x, CompressState | AllReduceState)]
-    others += filter(is_preprocessor_state, jax.tree.leaves(state, is_leaf=is_preprocessor_state))
+    others += find_nodes(state, lambda node: role_of(node) is Role.PREPROCESSOR)
     if others:
         raise ValueError(
             "overlap=True needs an optimizer that follows scape_jax.compress or a dense all-reduce, got one with a "

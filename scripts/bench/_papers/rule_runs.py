@@ -1,4 +1,4 @@
-"""Compares SCAPE's rule "compensated" with dense AdamS and with the published rule, in runs of `llama500m` that take minutes.
+"""Compares both rules of SCAPE with dense AdamS, in runs of `llama500m` that take minutes.
 
 The learning rate is tuned for dense AdamS, and SCAPE takes it unchanged.
 """
