@@ -27,7 +27,7 @@ from scripts.bench._race import report
 from scripts.bench._race.contestants import CONTESTANTS, DENSE, RATES, Run
 from scripts.bench._race.track import Track
 
-_FIRST_RATE = 0.002
+_FIRST_RATE = 0.004
 _LONGEST_ROUND = 50
 
 
@@ -43,7 +43,7 @@ class Settings:
     """Python of an environment that has the packages of scripts/bench/_race/torchft.txt."""
     speeds: tuple[float, ...] = (10, 100, 1000)
     """Rates in Mbit/s at which a worker can send and receive. The timings need an idle machine."""
-    size: float = 3.0
+    size: float = 1.0
     """Millions of parameters."""
     steps: int = 3000
     """Steps of each run."""

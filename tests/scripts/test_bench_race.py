@@ -23,7 +23,7 @@ from scripts.bench._race.track import ROUND_TRIP_SECS, Track, steady_lines
 from scripts.bench.update_docs import RESULTS
 from tests.scape_gasloc.launch.test_links import namespaces_or_skip
 
-BASE = Run(DENSE, 3.0, 3000, 0.002)
+BASE = Run(DENSE, 1.0, 3000, 0.002)
 
 
 def by_a_law(run):
@@ -44,7 +44,7 @@ def test_each_method_gets_its_best_rate_and_its_variants_take_that(tmp_path):
     race.main(settings)
     rows = {row["method"]: row for row in json.loads((tmp_path / "tables.json").read_text())["race"]}
     assert list(rows) == list(CONTESTANTS)
-    assert rows[SCAPE]["learning rate"] == "0.00025, **0.0005**, 0.001, 0.002, 0.004"
+    assert rows[SCAPE]["learning rate"] == "0.00025, **0.0005**, 0.001, 0.002, 0.004, 0.008"
     assert [rows["SCAPE, density 1/128"][x] for x in ("learning rate", "bytes", "loss")] == [
         "0.0005",
         "1/10",
