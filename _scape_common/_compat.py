@@ -126,9 +126,9 @@ def tpu_pod() -> tuple[str, int, int] | None:
         return None
     # Hosted notebooks have one host, and no metadata in which JAX could look for further slices.
     is_one_slice = "TPU_SKIP_MDS_QUERY" in os.environ and "MEGASCALE_NUM_SLICES" not in os.environ
-    if (is_one_slice and len(pod._get_worker_list_in_slice()) == 1) or (
-        count := pod.get_process_count()
-    ) == 1:
+    if is_one_slice and len(pod._get_worker_list_in_slice()) == 1:
+        return None
+    if (count := pod.get_process_count()) == 1:
         return None
     address = pod.get_coordinator_address(_POD_NAME_SECS, os.environ.get("JAX_COORDINATOR_PORT"))
     return address, count, pod.get_process_id()

@@ -17,7 +17,7 @@ from jax import lax
 from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
-from _scape_common.mesh.devices import on_gpu
+from _scape_common.mesh.axis import on_gpu
 from _scape_common.typing import PyTree
 from pallas_kernels import _admission, _compat, _mosaic, _samples, _triton
 

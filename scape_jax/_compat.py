@@ -87,10 +87,8 @@ def user_line(eqn: JaxprEqn) -> str | None:
 
 def is_ours(eqn: JaxprEqn) -> bool:
     """Returns whether this project's code has traced an equation itself, and not by way of optax or a user's function."""
-    files, skipped = (
-        (x.file_name for x in getattr(eqn.source_info.traceback, "frames", ())),
-        _path_prefixes(("jax",)),
-    )
+    files = (x.file_name for x in getattr(eqn.source_info.traceback, "frames", ()))
+    skipped = _path_prefixes(("jax",))
     return next((x for x in files if not x.startswith(skipped)), "").startswith(_path_prefixes(OUR_LIBRARIES))
 
 

@@ -307,10 +307,8 @@ def compress_step(
         r = _quantize_remainder(mean_r, len(g), bits)
         m = a @ v.T + u @ b.T + r
 
-        error_r, error_b = (
-            is_owner(len(u)) * (mean_r - r)[None],
-            is_owner(len(v)) * (local_b.mean(0) - b)[None],
-        )
+        error_r = is_owner(len(u)) * (mean_r - r)[None]
+        error_b = is_owner(len(v)) * (local_b.mean(0) - b)[None]
         e = local_r - sent + len(g) * (error_r + u @ error_b.mT)
         squares = jnp.sum(m**2)
         return m, e, 0.8 * z + m.T @ a / squares, 0.8 * y + (m - a @ v.T) @ b / squares

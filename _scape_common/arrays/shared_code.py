@@ -10,7 +10,7 @@ import numpy as np
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize
-from _scape_common.mesh.devices import on_gpu
+from _scape_common.mesh.axis import on_gpu
 
 _MIN_REPEATS = 2  # of pieces whose size an earlier one has
 # Arrays are stacked up to this many entries, or a sixteenth of a larger model. That bounds both the temporary arrays and

@@ -41,9 +41,8 @@ def map_bucketed(function: Callable[[jax.Array], jax.Array], tree: PyTree) -> An
     leaves, treedef = jax.tree.flatten(tree)
     groups: dict[Any, list[int]] = {}
     for i, x in enumerate(leaves):
-        groups.setdefault(x.dtype.name if x.size * x.dtype.itemsize < _MAX_BUCKETED_BYTES else i, []).append(
-            i
-        )
+        is_small = x.size * x.dtype.itemsize < _MAX_BUCKETED_BYTES
+        groups.setdefault(x.dtype.name if is_small else i, []).append(i)
     results = {}
     for group in groups.values():
         arrays = [leaves[i] for i in group]
@@ -105,5 +104,4 @@ def _fits_one_round_trip(size: int, workers: int) -> bool:
 
 def _all_gather_by_all_to_all(x: jax.Array, axis_name: AxisName) -> jax.Array:
     copies = jnp.broadcast_to(x, (lax.axis_size(axis_name), *x.shape))
-    axes = (axis_name,) if isinstance(axis_name, str) else axis_name
-    return assume_replicated(lax.all_to_all(copies, axis_name, 0, 0), axes)
+    return assume_replicated(lax.all_to_all(copies, axis_name, 0, 0), axis_name)

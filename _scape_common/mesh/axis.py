@@ -1,4 +1,8 @@
-"""Queries the worker axis from inside a mapped function, and marks values as replicated along it."""
+"""Queries the worker axis from inside a mapped function, and types values as varying or replicated along it.
+
+`shard_map`'s check_vma follows where values come from, not what they are. A moment that shares its buffer with a residual
+counts as varying, although it is equal on all workers. Saying so costs nothing, and does nothing under check_vma=False.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -8,8 +12,15 @@ from jax import lax
 from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
+AxisName = str | tuple[str, ...] | None
 
-def axis_size(axis_name: str | tuple[str, ...] | None, make: str) -> int:
+
+def axis_tuple(axis_name: AxisName) -> tuple[str, ...]:
+    """Normalizes an `axis_name` argument to a tuple of names."""
+    return () if axis_name is None else (axis_name,) if isinstance(axis_name, str) else tuple(axis_name)
+
+
+def axis_size(axis_name: AxisName, make: str) -> int:
     """Returns the number of workers on the axis, or 1 if `axis_name` is None.
 
     make: the function that users should call instead, for the error.
@@ -28,12 +39,30 @@ def axis_size(axis_name: str | tuple[str, ...] | None, make: str) -> int:
         ) from error
 
 
-def is_simulated(axis_name: str | tuple[str, ...] | None) -> bool:
+def is_simulated(axis_name: AxisName) -> bool:
     """Returns whether the axis belongs to a `vmap`, so that its collectives send nothing."""
-    axes = (axis_name,) if isinstance(axis_name, str) else axis_name or ()
     mesh = jax.sharding.get_abstract_mesh()
     # On a shared device, an island's axis has the name of a mesh axis but a larger size.
-    return any(a not in mesh.manual_axes or mesh.shape[a] != lax.axis_size(a) for a in axes)
+    return any(a not in mesh.manual_axes or mesh.shape[a] != lax.axis_size(a) for a in axis_tuple(axis_name))
+
+
+def varying_axes(x: jax.Array) -> frozenset[str]:
+    """Returns the axes along which `shard_map` types `x` as varying. There are none without `check_vma` or in a vmap."""
+    return jax.typeof(x).manual_axis_type.varying & set(jax.sharding.get_abstract_mesh().manual_axes)
+
+
+def mark_varying(x: jax.Array, axis_name: AxisName) -> jax.Array:
+    """Types `x` as varying between workers, if `shard_map` checks types at all."""
+    axes = axis_tuple(axis_name)
+    if not axes:
+        return x
+    typed = varying_axes(lax.axis_index(axes)) - varying_axes(x)
+    return lax.pcast(x, tuple(a for a in axes if a in typed), to="varying")
+
+
+def varying_like(x: jax.Array, other: jax.Array) -> jax.Array:
+    """Types `x` as varying along the same axes as `other`, as loop carries and branches require."""
+    return mark_varying(x, tuple(sorted(varying_axes(other))))
 
 
 def as_varying_as(x: jax.Array, *others: Any) -> jax.Array:
@@ -62,12 +91,14 @@ def varying_marker(axes: tuple[str, ...]) -> Callable[[Any], Any]:
     return mark
 
 
-def assume_replicated(x: jax.Array, axes: tuple[str, ...]) -> jax.Array:
+def assume_replicated(x: jax.Array, axis_name: AxisName) -> jax.Array:
     """Marks `x` as replicated along the given axes, without checking or communicating.
 
     `shard_map` then types it as invariant. `vmap` keeps the first worker's value, and computes its dependents once.
     """
-    axes = tuple(a for a in axes if is_simulated(a) or a in jax.typeof(x).manual_axis_type.varying)
+    axes = tuple(
+        a for a in axis_tuple(axis_name) if is_simulated(a) or a in jax.typeof(x).manual_axis_type.varying
+    )
     return _assume_replicated_p.bind(x, axes=axes) if axes else x
 
 
@@ -93,3 +124,9 @@ _assume_replicated_p.def_impl(lambda x, *, axes: x)
 _assume_replicated_p.def_abstract_eval(_assume_replicated_abstract_eval)
 mlir.register_lowering(_assume_replicated_p, lambda ctx, x, *, axes: [x])
 batching.fancy_primitive_batchers[_assume_replicated_p] = _assume_replicated_batcher
+
+
+def on_gpu() -> bool:
+    """Returns whether the current trace is for GPUs, judging by the mesh or else by JAX's default backend."""
+    device = jax.sharding.get_abstract_mesh().abstract_device
+    return (jax.default_backend() if device is None else device.platform) in ("gpu", "cuda")

@@ -59,11 +59,9 @@ def fill_graph(graph: Graph, base: Any, twin: Any, part_traces: Callable[[], Any
 def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
     """Add a scan. One whose length grows with the batch runs over rows, and each worker runs its part."""
     graph, (num_consts, num_carry) = builder.graph, scan_counts(eqn)
-    consts, starts, xs = (
-        inputs[:num_consts],
-        inputs[num_consts:][:num_carry],
-        inputs[num_consts + num_carry :],
-    )
+    consts = inputs[:num_consts]
+    starts = inputs[num_consts:][:num_carry]
+    xs = inputs[num_consts + num_carry :]
     lengths = eqn.params["length"], twin.params["length"]
     over_rows = lengths[0] != lengths[1]
     if over_rows and lengths[0] * graph.sizes.part % graph.sizes.base:

@@ -214,10 +214,8 @@ class _MeanOfParts(SplitLoss):
                 [*inputs, *jax.tree.leaves(batch)], part, self.program.graph.draws
             )
             linear = jax.tree.structure(self.program.trace.like[:2])
-            (loss, grads), others = (
-                linear.unflatten(outputs[: linear.num_leaves]),
-                outputs[linear.num_leaves :],
-            )
+            (loss, grads) = linear.unflatten(outputs[: linear.num_leaves])
+            others = outputs[linear.num_leaves :]
         share = (
             None if counts is None or self._weight is None else relative_weight(self._weight(batch), counts)
         )

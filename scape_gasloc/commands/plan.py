@@ -139,10 +139,8 @@ def _show_plan(
     methods = planning.alternatives(options.densities, config.model.build().n_layers)
     predictions = [plan.predict_configured(), *map(plan.by_node().predict, methods)]
     name, assumed = config.checkpoint.parameters_from or config.model.preset, f"Assumed: {assumed}."
-    title, advised = (
-        _describe_run(name, config, plan),
-        describe_advice(search, candidates, options.device, options.hosts),
-    )
+    title = _describe_run(name, config, plan)
+    advised = describe_advice(search, candidates, options.device, options.hosts)
     for line in advised:
         console.print(line, soft_wrap=True, markup=False)
     _show_candidates(config, candidates, search.left_out, console)

@@ -77,10 +77,8 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
     else:
         measured = _GOSSIP_ROUNDS
     lengths, factors = np.log(list(measured)), list(measured.values())
-    length, slope = (
-        math.log(outer.steps_per_round * outer.fragments),
-        np.diff(factors)[-1] / np.diff(lengths)[-1],
-    )
+    length = math.log(outer.steps_per_round * outer.fragments)
+    slope = np.diff(factors)[-1] / np.diff(lengths)[-1]
     # Interpolates over the logarithm of the round's length, and extrapolates beyond the longest measured one.
     factor *= np.interp(length, lengths, factors) + slope * max(0.0, length - lengths[-1])
     return outer.steps_per_round * math.ceil(round(factor * dense_steps) / outer.steps_per_round)

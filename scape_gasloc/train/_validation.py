@@ -51,10 +51,8 @@ def validate_sources(
     text, losses = setup.data.validation, {}
     if len(text.files) == 1:
         return {}
-    params, names = (
-        state.method.model(state.params, state.opt_state),
-        [Path(x).name for x in setup.config.data.sources],
-    )
+    params = state.method.model(state.params, state.opt_state)
+    names = [Path(x).name for x in setup.config.data.sources]
     for i, (name, file, share) in enumerate(zip(names, text.files, text.shares, strict=True)):
         alone = dataclasses.replace(setup, data=dataclasses.replace(setup.data, validation=mixture([file])))
         rows = _validation_batches(

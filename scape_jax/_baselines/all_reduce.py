@@ -12,6 +12,7 @@ import optax
 from jax.typing import DTypeLike
 
 from _scape_common.adams import usable_eps
+from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import LeafMask
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
 from scape_jax._core.chain import Optimizer, make_optimizer, upcast_float16
@@ -19,7 +20,6 @@ from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, c
 from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._core.layout import check_real, path_name
 from scape_jax._core.method import Method
-from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import dense_bytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 

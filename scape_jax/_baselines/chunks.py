@@ -21,6 +21,7 @@ from jax import lax
 
 from _scape_common.checks import check_integer
 from _scape_common.codecs.bits import num_words, pack, unpack
+from _scape_common.mesh.axis import AxisName
 from _scape_common.mesh.shared_mesh import largest_divisor
 from _scape_common.typing import Params, PyTree
 from scape_jax._core import collectives
@@ -28,7 +29,6 @@ from scape_jax._core.checks import check_density
 from scape_jax._core.exchange import Exchange
 from scape_jax._core.layout import leaf_layouts, num_kept_entries
 from scape_jax._core.local_rule import make_local_rule
-from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import LOCAL_NORM_BYTES, WireBytes, all_gather_method_bytes
 
 BitField = tuple[jax.Array, int]  # uint32 (n,), and how many bits each of them takes

@@ -21,6 +21,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from _scape_common.checks import check_number
+from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import LeafMask, Params
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
@@ -28,7 +29,6 @@ from scape_jax._core.checks import check_payload_dtype, check_rates, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats
 from scape_jax._core.layout import BLOCK_SIZE
 from scape_jax._core.method import Method
-from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import WireBytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 

@@ -17,13 +17,13 @@ import jax.numpy as jnp
 import optax
 
 from _scape_common.checks import check_number
+from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import LeafMask, Params
 from scape_jax._baselines.vote import majority_vote, vote_bytes
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.checks import clamp_decay
 from scape_jax._core.exchange import StepStats
 from scape_jax._core.method import Method
-from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import WireBytes, num_entries, scatter_gather_method_bytes
 from scape_jax._optax.make_method import make_method
 

@@ -21,6 +21,7 @@ from _scape_common.adams import usable_eps
 from _scape_common.arrays.fusion import materialize
 from _scape_common.arrays.resize import resize_worker_axis
 from _scape_common.checks import check_number
+from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import LeafMask, Params
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
@@ -28,7 +29,6 @@ from scape_jax._core.checks import check_hyperparameters, check_rates, clamp_dec
 from scape_jax._core.exchange import Exchange, StepStats
 from scape_jax._core.layout import BLOCK_SIZE
 from scape_jax._core.method import Method
-from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import WireBytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 

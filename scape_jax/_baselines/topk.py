@@ -13,6 +13,7 @@ from jax import lax
 from _scape_common.adams import usable_eps
 from _scape_common.checks import check_integer, check_one_of
 from _scape_common.codecs.bits import pack
+from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import LeafMask, Params
 from pallas_kernels.compact import row_indices
 from pallas_kernels.select import select
@@ -24,7 +25,6 @@ from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._core.layout import BLOCK_SIZE, DENSITY, leaf_layouts, num_kept_entries
 from scape_jax._core.method import Method
 from scape_jax._core.state_layout import convert_state, match_leaves
-from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import WireBytes, all_gather_method_bytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
@@ -100,10 +100,8 @@ def topk_gradients(
             sent.append(totals[-1][kept[-1]])
         dense = [g for g, lay in zip(grads, layouts, strict=True) if not lay.sparse]
         dense_means, control = all_reduce_mean(dense, gradients.control, axis_name)
-        sums, dense_means = (
-            iter(_all_gather_and_densify(totals, kept, sent, axis_name)),
-            iter(dense_means),
-        )
+        sums = iter(_all_gather_and_densify(totals, kept, sent, axis_name))
+        dense_means = iter(dense_means)
         num_workers = collectives.axis_size(axis_name)
         means = [next(sums) / num_workers if lay.sparse else next(dense_means) for lay in layouts]
         means, stats, ok = exchange.clip_average(means, control, state.stats, gradients.parts)

@@ -21,9 +21,9 @@ import numpy as np
 from _scape_common.arrays.digest import mix_bits
 from _scape_common.codecs import touched
 from _scape_common.codecs.bits import WORD_BITS, num_words, pack, unpack
+from _scape_common.mesh.axis import AxisName
 from scape_jax._core import collectives
-from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
-from scape_jax._core.varying import AxisName
+from scape_jax._core.collectives import gather_from_owners, scatter_to_owners
 
 
 def majority_vote(leaves: Sequence[jax.Array], count: jax.Array, axis_name: AxisName) -> list[jax.Array]:

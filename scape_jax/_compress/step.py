@@ -10,6 +10,7 @@ import numpy as np
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize_on_cpu
+from _scape_common.mesh.axis import AxisName
 from pallas_kernels._compress.blocks import Lines, Quantized
 from scape_jax._compress import subspace
 from scape_jax._compress.codec import Codec, Local, Message, reduce_factors
@@ -19,7 +20,6 @@ from scape_jax._core import collectives
 from scape_jax._core.exchange import Gradients, Implementation, reduce_within_worker
 from scape_jax._core.norms import sum_of_squares
 from scape_jax._core.quantized_all_reduce import Payload, all_reduce
-from scape_jax._core.varying import AxisName
 
 SPIKE = 8.0  # a gradient norm above this multiple of its recent peak is a spike
 PEAK_DECAY = 0.95

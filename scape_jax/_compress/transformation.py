@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from _scape_common.mesh.devices import on_gpu
+from _scape_common.mesh.axis import AxisName, on_gpu
 from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import Grads, Params
 from scape_jax._compress.layout import BITS, cost, leaf_stacks, sent_bytes
@@ -21,7 +21,6 @@ from scape_jax._core.layout import BLOCK_SIZE, leaf_layouts
 from scape_jax._core.method import Stage
 from scape_jax._core.state_layout import convert_state, match_leaves
 from scape_jax._core.step_args import StepArgs
-from scape_jax._core.varying import AxisName
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
 

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from _scape_common.arrays.finite import any_nonfinite
+from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import Grads, LeafMask, OptState, Params, PyTree
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_rates, has_weight_decay
@@ -16,7 +17,6 @@ from scape_jax._core.exchange import communicating_states, extra_args_after_exch
 from scape_jax._core.leaf_mask import depend_on
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.step_args import StepArgs
-from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import WireBytes
 
 

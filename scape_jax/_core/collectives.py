@@ -13,8 +13,8 @@ from jax import lax
 from _scape_common.collectives import gloo, low_latency
 from _scape_common.collectives.hierarchical import send_shards
 from _scape_common.mesh import axis, shared_map
+from _scape_common.mesh.axis import AxisName, assume_replicated, axis_tuple
 from _scape_common.typing import Grads, PyTree
-from scape_jax._core.varying import AxisName, axis_tuple, mark_replicated
 
 
 def axis_size(axis_name: AxisName) -> int:
@@ -54,7 +54,7 @@ def check_local(updates: Grads, axis_name: AxisName) -> None:
 def all_reduce_sum(tree: PyTree, axis_name: AxisName, until: jax.Array | None = None) -> Any:
     """Sums every array of a pytree over the workers in a single `psum`."""
     if axis_name is None or axis_size(axis_name) == 1:
-        return jax.tree.map(lambda x: mark_replicated(x, axis_name), tree)
+        return jax.tree.map(lambda x: assume_replicated(x, axis_name), tree)
     return send_shards(functools.partial(_psum, axis_name=axis_name), tree, until=until)
 
 
@@ -99,7 +99,7 @@ def _psum_keeping_bfloat16(tree: PyTree, *, axis_name: str | tuple[str, ...]) ->
 def all_gather(x: jax.Array, axis_name: AxisName, until: jax.Array | None = None) -> jax.Array:
     """Gathers each worker's array (n,) into a replicated array (W, n)."""
     if axis_name is None or axis_size(axis_name) == 1:
-        return mark_replicated(x, axis_name)[None]
+        return assume_replicated(x, axis_name)[None]
     if x.dtype == jnp.bfloat16:  # as integers, which no backend widens
         bits = lax.bitcast_convert_type(x, jnp.uint16)
         return lax.bitcast_convert_type(all_gather(bits, axis_name, until), jnp.bfloat16)
@@ -166,3 +166,25 @@ def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:
     return send_shards(
         lambda x: lax.platform_dependent(x, cpu=reduce_by_all_to_all, default=psum_scatter), x, 1
     )
+
+
+def scatter_to_owners(
+    words: jax.Array, flags: jax.Array, axis_name: AxisName, until: jax.Array | None = None
+) -> tuple[jax.Array, jax.Array]:
+    """Sends row w of the packed words (W, n) and flags (W, f) to worker w, in a single all-to-all.
+
+    Returns:
+      (every worker's words for this shard, (W, n); the bitwise or of their flags, (f,)).
+    """
+    received = all_to_all(jnp.concatenate([words, flags], axis=1), axis_name, until)
+    words, flags = jnp.split(received, [words.shape[1]], axis=1)
+    return words, functools.reduce(jnp.bitwise_or, list(flags))
+
+
+def gather_from_owners(
+    words: jax.Array, flags: jax.Array, axis_name: AxisName, until: jax.Array | None = None
+) -> tuple[jax.Array, jax.Array]:
+    """Gathers each owner's packed words (n,) and flags (f,) into (W, n) and (W, f), in a single all-gather."""
+    gathered = all_gather(jnp.concatenate([words, flags]), axis_name, until)
+    words, flags = jnp.split(gathered, [words.size], axis=1)
+    return words, flags

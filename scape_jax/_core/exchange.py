@@ -17,6 +17,7 @@ from jax.typing import DTypeLike
 
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.arrays.shared_code import split
+from _scape_common.mesh.axis import AxisName, assume_replicated
 from _scape_common.mesh.replica import Parts
 from _scape_common.typing import Grads, OptState, Params
 from scape_jax._core import collectives
@@ -26,7 +27,6 @@ from scape_jax._core.norms import clip_factor, sum_of_squares
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.state_layout import check_local_state, match_leaves
 from scape_jax._core.step_args import StepArgs
-from scape_jax._core.varying import AxisName, mark_replicated
 
 Implementation = Literal["xla", "pallas", "triton", None]
 
@@ -276,7 +276,7 @@ def reduce_within_worker(
     if parts is None:
         return squares, control
     squares, nonfinite = lax.psum((squares, control.nonfinite), parts.axes)
-    return squares, Control(nonfinite, mark_replicated(control.loss, parts.axes))
+    return squares, Control(nonfinite, assume_replicated(control.loss, parts.axes))
 
 
 def all_reduce_mean[AnyControl: tuple[Any, ...]](

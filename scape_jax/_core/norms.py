@@ -21,6 +21,5 @@ def clip_factor(grad_norm: jax.Array, clip_norm: Scalar) -> jax.Array:
     """Returns min(1, clip_norm / grad_norm), which is 1 for a zero gradient or without clipping."""
     if clip_norm is None:
         return jnp.ones((), jnp.float32)
-    return jnp.where(grad_norm > clip_norm, clip_norm / jnp.where(grad_norm > 0, grad_norm, 1.0), 1.0).astype(
-        jnp.float32
-    )
+    nonzero_norm = jnp.where(grad_norm > 0, grad_norm, 1.0)
+    return jnp.where(grad_norm > clip_norm, clip_norm / nonzero_norm, 1.0).astype(jnp.float32)

@@ -9,12 +9,11 @@ from jax import lax
 
 from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.arrays.shared_code import split
+from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import PyTree
-from pallas_kernels._compress.codes import pad_axis
 from scape_jax._core import collectives
+from scape_jax._core.collectives import gather_from_owners, scatter_to_owners
 from scape_jax._core.overlap import Overlap
-from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
-from scape_jax._core.varying import AxisName
 
 
 class Payload(NamedTuple):
@@ -59,16 +58,15 @@ def all_reduce(
         (_bytes_to_float32(floats), jnp.unpackbits(flags.reshape(-1)).astype(bool))
     )
     floats, controls = jnp.split(floats, [floats.shape[1] - local.control.size], axis=1)
-    flags = _split_like(flags, local.flags)
-    return Payload(
-        quantized, materialize_on_cpu(_split_like(floats.reshape(-1), local.exact)), flags, controls[0]
-    ), aux
+    exact = materialize_on_cpu(_split_like(floats.reshape(-1), local.exact))
+    return Payload(quantized, exact, _split_like(flags, local.flags), controls[0]), aux
 
 
 def shard_rows(x: jax.Array, workers: int) -> jax.Array:
     """Pads the rows with zeros and splits them into one shard per worker, from (R, ...) to (W, R / W, ...)."""
     rows = -(-len(x) // workers)
-    return pad_axis(x, 0, workers * rows).reshape(workers, rows, *x.shape[1:])
+    padding = [(0, workers * rows - len(x))] + [(0, 0)] * (x.ndim - 1)
+    return jnp.pad(x, padding).reshape(workers, rows, *x.shape[1:])
 
 
 def _concatenate_flat(tree: PyTree, dtype: jax.typing.DTypeLike) -> jax.Array:

@@ -12,10 +12,10 @@ import numpy as np
 from jax.sharding import PartitionSpec
 
 from _scape_common.arrays.trees import describe_mismatch, tree_signature
+from _scape_common.mesh.axis import AxisName, axis_tuple
 from _scape_common.mesh.replica import Replica, axes_in, is_spec, state_specs
 from _scape_common.typing import Grads, OptState, Params, PyTree, Specs
 from scape_jax._core.overlap import OverlapState
-from scape_jax._core.varying import AxisName, axis_tuple
 
 _ADVICE = "Use what init(params) or the step before returned."
 

@@ -10,6 +10,7 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.sharding import AbstractMesh, PartitionSpec
 
 from _scape_common.adapters.look_ahead import with_points
+from _scape_common.mesh.axis import mark_varying
 from _scape_common.mesh.user_mesh import (
     constant_specs,
     find_mesh,
@@ -21,7 +22,6 @@ from _scape_common.mesh.user_mesh import (
 )
 from _scape_common.split.loss import split_loss
 from _scape_common.split.stages import Split, SplitLoss
-from scape_jax._core.varying import mark_varying
 from scape_jax._grad.loss_call import Arrays, LossCall
 from scape_jax._optax import diagnostics
 from scape_jax._optax.per_worker_gradient import SOURCE

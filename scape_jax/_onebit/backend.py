@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.codecs import touched
-from _scape_common.mesh.devices import on_gpu
+from _scape_common.mesh.axis import on_gpu
 from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import IMPLEMENTATIONS, partitioning_obstacle
 from pallas_kernels.one_bit import gpu, reference

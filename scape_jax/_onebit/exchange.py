@@ -8,9 +8,9 @@ import jax
 import jax.numpy as jnp
 
 from _scape_common.arrays.shared_code import split
+from _scape_common.mesh.axis import AxisName
 from scape_jax._core import collectives
-from scape_jax._core.packed_collectives import gather_from_owners, scatter_to_owners
-from scape_jax._core.varying import AxisName
+from scape_jax._core.collectives import gather_from_owners, scatter_to_owners
 from scape_jax._onebit.backend import Passes
 
 

@@ -42,6 +42,7 @@ from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.arrays.trees import add_leading_axis
 from _scape_common.checks import check_integer, check_number
 from _scape_common.codecs import touched
+from _scape_common.mesh.axis import AxisName, assume_replicated, mark_varying
 from _scape_common.mesh.shared_map import is_shared
 from _scape_common.typing import LeafMask
 from scape_jax._core import collectives
@@ -50,7 +51,6 @@ from scape_jax._core.checks import check_hyperparameters, clamp_decay
 from scape_jax._core.exchange import Exchange, Implementation
 from scape_jax._core.layout import BLOCK_SIZE, warn_if_dense_by_name
 from scape_jax._core.method import Method
-from scape_jax._core.varying import AxisName, mark_replicated, mark_varying
 from scape_jax._onebit.backend import check_implementation, select_passes
 from scape_jax._onebit.exchange import BitExchange
 from scape_jax._onebit.layout import period_levels, quantized_layouts, rows_per_worker, sent_bytes
@@ -146,7 +146,7 @@ def scale_by_onebit(
         masks = touched.masks(flag_words, shapes)
         steps = []
         for lay, x, mask in zip(layouts, leaf_signs, masks, strict=True):
-            signs = mark_replicated(x, axis_name).astype(jnp.float32).reshape(-1)
+            signs = assume_replicated(x, axis_name).astype(jnp.float32).reshape(-1)
             steps.append(jnp.where(mask, signs[: lay.size].reshape(lay.shape), 0.0))
         return ([x.reshape(-1) for x in new_residual_rows], m.reshape(-1, row)), steps
 

@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec
 
 from _scape_common.adapters.flatten import find_nodes, is_equinox
 from _scape_common.adapters.look_ahead import Probe
+from _scape_common.mesh.axis import AxisName, axis_tuple
 from _scape_common.mesh.replica import axes_in
 from _scape_common.mesh.user_mesh import find_mesh, is_bound, typed_spec
 from _scape_common.typing import Grads, OptState, Params, PyTree
@@ -22,7 +23,6 @@ from scape_jax._core.exchange import Role, communicating_states, role_of
 from scape_jax._core.flax_boxes import OVERWRITTEN, annotate_state
 from scape_jax._core.state_layout import StateLayout, convert_state, infer_state_layout
 from scape_jax._core.step_args import StepArgs
-from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax import chain_checks, diagnostics
 from scape_jax._optax.gradient_audit import audit_exchange
 from scape_jax._optax.node_traffic import warn_if_link_wasted

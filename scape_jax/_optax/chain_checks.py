@@ -10,11 +10,11 @@ from jax.extend.core import JaxprEqn, Var
 
 from _scape_common._compat import trace_readers, tracer_variable, warn
 from _scape_common.adapters.flatten import find_nodes
+from _scape_common.mesh.axis import AxisName
 from _scape_common.trace_hook import attach_check, check_of
 from _scape_common.typing import Grads, OptState, Params, PyTree
 from _scape_common.update_signs import refuse_if_reversed
 from scape_jax import _compat
-from scape_jax._core.varying import AxisName
 from scape_jax._optax.diagnostics import CHAIN_ORDER_ADVICE, EXCHANGE_FIRST_ADVICE
 from scape_jax._optax.gradient_flow import GradientFlow, computes_gradients, contains, shape_of
 from scape_jax._optax.per_worker_gradient import is_per_worker_gradient, was_changed_outside_jit

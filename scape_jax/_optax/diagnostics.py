@@ -12,13 +12,12 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from _scape_common.arrays.trees import named_leaves
-from _scape_common.mesh.axis import is_simulated
+from _scape_common.mesh.axis import AxisName, is_simulated
 from _scape_common.mesh.replica import axes_in
 from _scape_common.typing import Grads, OptState, Params, Specs
 from scape_jax import _compat
 from scape_jax._compat import warn
 from scape_jax._core.exchange import communicating_states
-from scape_jax._core.varying import AxisName
 from scape_jax._optax.per_worker_gradient import is_averaged
 
 EXCHANGE_FIRST_ADVICE = (

@@ -5,12 +5,12 @@ from typing import Any
 
 import optax
 
+from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import LeafMask, Params
 from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import has_weight_decay
 from scape_jax._core.exchange import Exchange
 from scape_jax._core.local_rule import make_local_rule
-from scape_jax._core.varying import AxisName
 from scape_jax._core.wire import (
     CONTROL_BYTES,
     LOCAL_NORM_BYTES,

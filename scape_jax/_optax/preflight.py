@@ -12,11 +12,11 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from _scape_common.adapters.initial_params import check_initial_params, place_param
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.jaxpr_interpreter import all_equations, named_axes
+from _scape_common.mesh.axis import AxisName, axis_tuple, mark_varying, varying_axes
 from _scape_common.mesh.replica import axes_in, is_spec
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.typing import OptState, Params, PyTree, Specs
 from scape_jax._core.exchange import communicating_states, is_communicating_state
-from scape_jax._core.varying import AxisName, axis_tuple, mark_varying, varying_axes
 from scape_jax._optax.diagnostics import CHAIN_ORDER_ADVICE
 
 

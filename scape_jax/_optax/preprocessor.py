@@ -6,11 +6,11 @@ from typing import Any
 import jax
 import optax
 
+from _scape_common.mesh.axis import AxisName, axis_tuple
 from _scape_common.mesh.user_mesh import is_bound
 from _scape_common.typing import Grads, OptState, Params
 from scape_jax._compat import initializing_chains
 from scape_jax._core.chain import Optimizer
-from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax import diagnostics
 from scape_jax._optax.auto_shard_map import AxisFound, ShardMapDispatcher, probing_axis
 from scape_jax._optax.per_worker_gradient import is_per_worker_gradient

@@ -13,9 +13,9 @@ import numpy as np
 from jax import lax
 
 from _scape_common.codecs.bits import WORD_BITS
+from _scape_common.mesh.axis import AxisName, assume_replicated
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control
-from scape_jax._core.varying import AxisName, mark_replicated
 
 # Entries of each leaf's moment that enter the checksum. All would cost another pass over the state.
 _SAMPLES = 256
@@ -43,12 +43,10 @@ class Checksum(NamedTuple):
         """Takes the checksums out of the sum of the workers' flags, and returns (control, whether all were equal)."""
         if self.value is None:
             return control, None
-        num_workers, total = (
-            collectives.axis_size(self.axis_name),
-            jnp.round(control.nonfinite).astype(jnp.int32),
-        )
+        num_workers = collectives.axis_size(self.axis_name)
+        total = jnp.round(control.nonfinite).astype(jnp.int32)
         flags = total % (num_workers + 1)
-        agree = mark_replicated(total - flags == num_workers * self.value, self.axis_name)
+        agree = assume_replicated(total - flags == num_workers * self.value, self.axis_name)
         return control._replace(nonfinite=flags.astype(jnp.float32)), agree
 
 

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
+from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import LeafMask
 from scape_jax._core.adams import BiasCorrection, output_dtypes
 from scape_jax._core.chain import Optimizer, decaying_leaves, per_leaf_weight_decay
@@ -20,7 +21,6 @@ from scape_jax._core.checks import check_rates
 from scape_jax._core.exchange import Implementation
 from scape_jax._core.layout import DENSITY
 from scape_jax._core.method import Method
-from scape_jax._core.varying import AxisName
 from scape_jax._optax.auto_shard_map import auto_shard_map
 from scape_jax._scape import sharded as sharded_parameters
 from scape_jax._scape.compensated import step as compensated

@@ -10,13 +10,13 @@ from jax.sharding import PartitionSpec
 
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.codecs.bits import popcount, unpack
+from _scape_common.mesh.axis import AxisName, assume_replicated, axis_tuple
 from _scape_common.mesh.replica import Parts, state_specs
 from _scape_common.mesh.user_mesh import find_mesh, is_bound
 from _scape_common.typing import OptState
 from scape_jax._core import collectives
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.flax_boxes import unbox
-from scape_jax._core.varying import AxisName, axis_tuple, mark_replicated
 from scape_jax._optax.diagnostics import missing_mesh_error
 from scape_jax._optax.placement import Placement
 from scape_jax._scape.resize import last_sent
@@ -98,7 +98,7 @@ def _sums_by_leaf(axis_name: AxisName, parts: Parts | None, state: Any) -> dict[
     by_leaf = {name: dict(zip(sums, row, strict=True)) for name, row in zip(names, table, strict=True)}
     if state.age is not None:
         oldest = jnp.array([0 if age is None else age.max() for age in field("age")], jnp.float32)
-        oldest = mark_replicated(oldest if parts is None else lax.pmax(oldest, parts.axes), axis_name)
+        oldest = assume_replicated(oldest if parts is None else lax.pmax(oldest, parts.axes), axis_name)
         by_leaf = {name: x | {"max_age": age} for (name, x), age in zip(by_leaf.items(), oldest, strict=True)}
     return by_leaf
 

@@ -12,6 +12,7 @@ from _scape_common.adapters.initial_params import place_param
 from _scape_common.arrays.trees import tree_signature
 from _scape_common.memory.host_memory import HOST
 from _scape_common.mesh import replica as replicas
+from _scape_common.mesh.axis import AxisName, axis_tuple
 from _scape_common.mesh.replica import Parts, Replica, axes_in, is_spec, make_replica, restrict_specs
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.mesh.shared_mesh import Workers, device_mesh, result_sharding, tracing_mesh
@@ -19,7 +20,6 @@ from _scape_common.typing import OptState, Params, Specs
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.exchange import communicating_states
 from scape_jax._core.state_layout import StateLayout, infer_state_layout
-from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._optax.preflight import check_exchange, check_wrappers
 from scape_jax._scape.telemetry import telemetry
 from scape_jax._train_step.frozen import frozen_leaves

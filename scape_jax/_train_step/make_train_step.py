@@ -6,9 +6,9 @@ from typing import Any, Literal
 import optax
 from jax.sharding import Mesh
 
+from _scape_common.mesh.axis import AxisName
 from _scape_common.mesh.shared_mesh import SharedMesh
 from _scape_common.typing import Filter, Specs
-from scape_jax._core.varying import AxisName
 from scape_jax._train_step.overlap_step import OverlappedStep
 from scape_jax._train_step.train_step import TrainStep
 

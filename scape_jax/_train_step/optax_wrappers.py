@@ -16,6 +16,7 @@ from jax import lax
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.collectives.hierarchical import shard_messages
+from _scape_common.mesh.axis import AxisName, axis_tuple
 from _scape_common.mesh.replica import Replica, unused_axes
 from _scape_common.typing import Grads, OptState, Params, PyTree, PyTreeDef
 from scape_jax._compat import warn
@@ -23,7 +24,6 @@ from scape_jax._core.chain import Optimizer, chain_with_metadata, select_state, 
 from scape_jax._core.density import WARM_UP, Level
 from scape_jax._core.exchange import StepStats, communicating_states, extra_args_after_exchange
 from scape_jax._core.step_args import StepArgs
-from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
 from scape_jax._train_step.per_shard import on_parts
 

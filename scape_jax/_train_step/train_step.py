@@ -18,12 +18,12 @@ from _scape_common.adapters.partition import Rest, apply_changes, partition_mode
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.checks import check_integer
 from _scape_common.memory.host_memory import has_host_memory
+from _scape_common.mesh.axis import AxisName, axis_tuple
 from _scape_common.mesh.shared_mesh import Workers, check_unshared, device_mesh, resolve_mesh
 from _scape_common.split.stages import SplitLoss
 from _scape_common.typing import Batch, Filter, OptState, Params, PyTree, Shaped, Specs
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import communicating_states
-from scape_jax._core.varying import AxisName, axis_tuple
 from scape_jax._core.wire import WireBytes
 from scape_jax._optax import diagnostics
 from scape_jax._optax.node_traffic import warn_if_devices_repeat

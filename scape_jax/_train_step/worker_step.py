@@ -12,6 +12,7 @@ from _scape_common.adapters.gradients import split_model_loss
 from _scape_common.adapters.look_ahead import look_ahead_on_worker
 from _scape_common.adapters.partition import EMPTY_REST, Changes
 from _scape_common.arrays.finite import any_nonfinite
+from _scape_common.mesh.axis import AxisName, axis_tuple
 from _scape_common.mesh.replica import Parts
 from _scape_common.split.stages import SplitLoss
 from _scape_common.typing import Batch, Grads, OptState, Params, PyTree
@@ -21,7 +22,6 @@ from scape_jax._core.exchange import step_stats
 from scape_jax._core.layout import path_name
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.step_args import StepArgs
-from scape_jax._core.varying import AxisName, axis_tuple
 
 
 def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:

@@ -14,8 +14,8 @@ import jax.numpy as jnp
 from jax import lax
 from jax.custom_batching import sequential_vmap
 
+from _scape_common.mesh.axis import varying_like
 from _scape_common.typing import Scalar
-from scape_jax._core.varying import varying_like
 
 # This fraction of a factor's Frobenius norm is added to its eigenvalues. It bounds the condition number, and with it the
 # number of steps and the rounding errors, for any size and rank.

@@ -29,6 +29,7 @@ from jax import lax
 from _scape_common.arrays.resize import tile_worker_axis
 from _scape_common.arrays.trees import named_leaves
 from _scape_common.checks import check_integer, check_number
+from _scape_common.mesh.axis import AxisName, varying_like
 from _scape_common.typing import Params, Scalar
 from scape_jax._compat import warn
 from scape_jax._core.chain import Optimizer
@@ -36,7 +37,6 @@ from scape_jax._core.exchange import Role
 from scape_jax._core.layout import goes_by_name, warn_if_dense_by_name
 from scape_jax._core.matrices import Matrices, leaf_matrices
 from scape_jax._core.state_layout import check_local_state, match_leaves
-from scape_jax._core.varying import AxisName, varying_like
 from scape_jax._optax.preprocessor import make_preprocessor
 from scape_jax._whiten.gram import gram
 from scape_jax._whiten.inverse_root import inverse_root

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize_on_cpu
-from scape_jax._core.varying import mark_replicated, mark_varying
+from _scape_common.mesh.axis import assume_replicated, mark_varying
 from scape_jax._scape.compensated.exchange import resize
 from scape_jax._scape.compensated.waits import default_score
 from scape_jax._scape.compensated.windows import Windows, pack_offsets, unpack_offsets
@@ -105,7 +105,7 @@ def finish(
     mask = jnp.where(ok, resize(pack_offsets(leaf.offsets, opts.window), mask.size), mask)
 
     h, age = materialize_on_cpu((h, age))  # while flat, so that all leaves of one size share their kernels
-    return mark_replicated(u, opts.axis_name), h.reshape(shape)[None], age.reshape(shape), mask
+    return assume_replicated(u, opts.axis_name), h.reshape(shape)[None], age.reshape(shape), mask
 
 
 def _local_moment(opts: ScapeOptions, h: jax.Array, g: jax.Array, tau: jax.Array) -> jax.Array:

@@ -31,6 +31,7 @@ from jax import lax
 
 from _scape_common.arrays.fusion import materialize_on_cpu
 from _scape_common.arrays.shared_code import share_trace, split
+from _scape_common.mesh.axis import assume_replicated, mark_varying
 from _scape_common.typing import Grads, OptState, Scalar
 from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, Gradients, StepStats, all_reduce_mean
@@ -38,7 +39,6 @@ from scape_jax._core.layout import LeafLayout
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.state_layout import check_local_state
 from scape_jax._core.step_args import StepArgs
-from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape.checksum import Checksum, compute_checksum
 from scape_jax._scape.compensated import buffers, masters, waits
 from scape_jax._scape.compensated.buffers import Buffers
@@ -133,7 +133,7 @@ class _Step:
     def _read(self, leaves: list[Buffers]) -> _Entries:
         by_leaf = map(share_trace(buffers.gather), self.windows, leaves, strict=True)
         at, h, g, tau = map(jnp.concatenate, zip(*by_leaf, strict=True))
-        m_prev = mark_replicated(jnp.where(tau == 1, h, 0.0), self.opts.axis_name)
+        m_prev = assume_replicated(jnp.where(tau == 1, h, 0.0), self.opts.axis_name)
         e = jnp.where(tau == 1, 0.0, h)
         return _Entries(at, tau != buffers.SENT, m_prev, e, g, jnp.maximum(tau, 1))
 
@@ -198,7 +198,7 @@ def take_step(
 
     h = treedef.flatten_up_to(state.h)
     for i, ghat in dense_means.items():
-        m_prev = mark_replicated(h[i][0], opts.axis_name)
+        m_prev = assume_replicated(h[i][0], opts.axis_name)
         m_prev = m_prev if moments_agree is None else jnp.where(moments_agree, m_prev, 0.0)
         m, directions[i] = _adams(opts, state.count, ghat, m_prev, 1.0)
         h[i] = jnp.where(ok, m[None], h[i])

@@ -19,7 +19,7 @@ from jax import lax
 from _scape_common.adams import coefficients
 from _scape_common.arrays.finite import nonfinite_flag
 from _scape_common.arrays.shared_code import share_trace
-from _scape_common.mesh.devices import on_gpu
+from _scape_common.mesh.axis import assume_replicated, mark_varying, on_gpu
 from _scape_common.mesh.shared_map import is_shared
 from pallas_kernels import partitioning_obstacle
 from pallas_kernels.apply_pass import Scalars, apply_pass
@@ -29,7 +29,6 @@ from scape_jax._core import collectives
 from scape_jax._core.exchange import Control, pack_control, unpack_control
 from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.norms import sum_of_squares
-from scape_jax._core.varying import mark_replicated, mark_varying
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.paper import backend_xla
 from scape_jax._scape.paper.masks import gather_packed
@@ -228,10 +227,8 @@ def _all_reduce_payload(
     kept_means = sums[: starts[-1]].astype(jnp.float32) / num_workers
     all_means = [kept_means, *means]
     if step.parts is not None:  # leaf by leaf, since they are replicated on different numbers of devices
-        sparse_means, dense_means = (
-            iter([kept_means[a:b] for a, b in itertools.pairwise(starts)]),
-            iter(means),
-        )
+        sparse_means = (kept_means[a:b] for a, b in itertools.pairwise(starts))
+        dense_means = iter(means)
         all_means = [next(sparse_means if leaf.layout.sparse else dense_means) for leaf in step.leaves]
     return (sums, means), sum_of_squares(all_means, step.copies), control
 
@@ -275,7 +272,7 @@ def _update_sparse_leaf(
         next_k=_as_varying(step, selected)[0] if fuse_select else None,
         **_kernel_row_options(step, leaf, index),
     )
-    replicated = functools.partial(mark_replicated, axis_name=opts.axis_name)
+    replicated = functools.partial(assume_replicated, axis_name=opts.axis_name)
     buffers = {"h": new.h, "mask": replicated(new.last)}
     if fuse_select:
         # Here `selected` held each row's k, and the kernel's `last` is the newly selected mask instead of the current one.

@@ -22,6 +22,7 @@ import jax.numpy as jnp
 from _scape_common.arrays.fusion import materialize
 from _scape_common.arrays.shared_code import split
 from _scape_common.codecs.bits import unpack
+from _scape_common.mesh.axis import assume_replicated
 from _scape_common.typing import Scalar
 from pallas_kernels.compact import in_turn, is_computed
 from pallas_kernels.moment_pass import semi_updated
@@ -30,7 +31,6 @@ from scape_jax._core.exchange import Control, pack_control, unpack_control
 from scape_jax._core.layout import owned_shard
 from scape_jax._core.leaf_mask import LeafMask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
-from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.decay_factor import follow_copy
 from scape_jax._scape.paper.backend_xla import semi_updated_moment, sequence_after
 from scape_jax._scape.paper.masks import gather_masks, selected_columns
@@ -225,7 +225,7 @@ def _write_sparse_leaf(
 
 def _update_dense(step: Step, i: int, ghat: jax.Array, verdict: Decision) -> LeafResult:
     """Updates the dense leaf `i`, identically on all workers."""
-    m_prev = verdict.if_agreed(mark_replicated(step.leaves[i].h[0], step.opts.axis_name))
+    m_prev = verdict.if_agreed(assume_replicated(step.leaves[i].h[0], step.opts.axis_name))
     m, u = step.update_kept(ghat, m_prev, verdict.clip_factor)
     return step.emit.leaf(i, LeafMask(), u, verdict.write), {"h": jnp.where(verdict.write, m, m_prev)[None]}
 

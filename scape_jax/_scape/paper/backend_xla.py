@@ -14,13 +14,13 @@ import jax.numpy as jnp
 
 from _scape_common.arrays.fusion import materialize
 from _scape_common.codecs.bits import bit_at, unpack
+from _scape_common.mesh.axis import assume_replicated
 from pallas_kernels.compact import in_turn, is_computed
 from pallas_kernels.moment_pass import semi_updated
 from scape_jax._core.exchange import Control, all_reduce_mean
 from scape_jax._core.layout import owned_shard
 from scape_jax._core.leaf_mask import LeafMask, delay_mask, materialize_indices
 from scape_jax._core.norms import sum_of_squares
-from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.paper.masks import gather_masks
 from scape_jax._scape.paper.selection import make_selector
 from scape_jax._scape.paper.types import Backend, Decision, Leaf, LeafResult, Passes, Step
@@ -43,7 +43,7 @@ def make_passes(step: Step, index: int, masks: list[LeafMask], selected: list[An
         else:
             m_prev, g = gather_kept(step, leaf, kept)
         leaf_masks.append(kept)
-        m_prevs.append(mark_replicated(m_prev, opts.axis_name))
+        m_prevs.append(assume_replicated(m_prev, opts.axis_name))
         payload.append(g)
 
     exchange = functools.partial(all_reduce_payload, step, payload, step.control, bundle=index > 0)
@@ -91,7 +91,7 @@ def _update_leaves(
 def update_dense_leaf(step: Step, i: int, ghat: jax.Array, verdict: Decision, ok: jax.Array) -> LeafResult:
     """Applies AdamS to the dense leaf `i`, for which there is no kernel."""
     leaf, ghat = step.leaves[i], ghat.reshape(-1)
-    m_prev = mark_replicated(leaf.h.reshape(-1), step.opts.axis_name)
+    m_prev = assume_replicated(leaf.h.reshape(-1), step.opts.axis_name)
     m, u = step.update_kept(ghat, verdict.if_agreed(m_prev), verdict.clip_factor)
     return step.emit.leaf(i, LeafMask(), u, ok), {"h": LeafMask().put(leaf.h, m, ok), "mask": None}
 
@@ -107,7 +107,7 @@ def sequence_after(step: Step, turn: jax.Array, *values: jax.Array) -> jax.Array
     """
     after = turn & jnp.stack([is_computed(x) for x in values]).all()
     # Otherwise each leaf's kernels would compute the whole chain again, which takes quadratic time to compile.
-    return mark_replicated(materialize(after), step.opts.axis_name)
+    return assume_replicated(materialize(after), step.opts.axis_name)
 
 
 def gather_kept(step: Step, leaf: Leaf, kept: LeafMask) -> tuple[jax.Array, jax.Array]:

@@ -13,11 +13,11 @@ from jax import lax
 from _scape_common.arrays.fusion import materialize
 from _scape_common.arrays.shared_code import share_trace, split
 from _scape_common.codecs.bits import ones_mask
+from _scape_common.mesh.axis import assume_replicated
 from pallas_kernels.compact import row_indices
 from scape_jax._core import collectives
 from scape_jax._core.layout import INDEX16_MAX_ROW, LeafLayout, group_leaves
 from scape_jax._core.leaf_mask import LeafMask, flat_positions
-from scape_jax._core.varying import mark_replicated
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.paper.types import Step
 
@@ -122,5 +122,5 @@ def gather_packed(
             masks.append(LeafMask(rows[: lay.mask_words]))
             continue
         words = decode(rows.reshape(-1, k)[: lay.rows], lay.size, block=lay.row)
-        masks.append(LeafMask(mark_replicated(words, step.opts.axis_name)))
+        masks.append(LeafMask(assume_replicated(words, step.opts.axis_name)))
     return masks

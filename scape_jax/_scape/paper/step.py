@@ -28,12 +28,12 @@ import optax
 from jax import lax
 
 from _scape_common.arrays.fusion import materialize
+from _scape_common.mesh.axis import mark_varying
 from _scape_common.typing import Grads, OptState, Scalar
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import Control, StepStats
 from scape_jax._core.layout import LeafLayout
 from scape_jax._core.step_args import StepArgs
-from scape_jax._core.varying import mark_varying
 from scape_jax._scape.checksum import compute_checksum
 from scape_jax._scape.options import ScapeOptions
 from scape_jax._scape.output import OutputSpec
