@@ -31,7 +31,7 @@ from scape_gasloc.train._overlap import EXTRA_STEPS
 ALONE = "alone"
 _FEWEST_ROUNDS = 10
 _DENSITIES = (0.1, 0.01)
-_GROUP = 4  # workers, as in scripts/bench/gossip.py
+_GROUP = 4  # workers
 _TOO_LARGE = "does not fit"
 _DEFAULTS = dotted(Config())
 # What `finetune` would pick differently for another mesh or machine.

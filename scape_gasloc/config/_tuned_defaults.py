@@ -10,7 +10,7 @@ OUTER_STEP = _RATE, _MOMENTUM = "outer.learning_rate", "outer.momentum"
 _MANY = 256  # workers or groups. More change the limit of stability little, and take long to analyse.
 PICKED_FOR = ("gasloc", "diloco")
 _PEAK, _END = "schedule.learning_rate", "schedule.end_learning_rate"
-# docs/benchmarks/gossip.md has the measurements behind the outer learning rate and momentum.
+# The outer step is fitted to runs of eight workers and 0.1 M parameters (docs/benchmarks/gossip.md of commit 07ad5462).
 MOMENTA = (0.0, 0.3, 0.5, 0.7, 0.8, 0.9)
 # Fewest local steps -> the highest momentum. In short rounds it only stacks on that of the inner optimizer.
 _MAX_MOMENTUM = {1: 0.3, 2: 0.5, 4: 0.7, 10: 0.8, 30: 0.9}

@@ -47,7 +47,7 @@ LITTLE_STATE = {
 def demo() -> Config:
     """Eight virtual workers train a byte-level Llama on the standard library's sources: minutes on two CPU cores.
 
-    The optimizer is whitened onebit, which sends the least for its loss (docs/benchmarks/loss.md).
+    The optimizer is whitened onebit.
     """
     return tune_with_whitening(_untuned_demo())
 

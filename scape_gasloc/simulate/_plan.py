@@ -175,7 +175,7 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     """Returns the methods to compare, from the most to the least similar to dense training.
 
     They send narrower numbers, fewer entries, or less often. Signs come before masks, because masks end at a higher loss in
-    short runs (docs/benchmarks/loss.md). Methods with more fragments than the model has layers are left out.
+    short runs. Methods with more fragments than the model has layers are left out.
     """
     sparse = [scape_method(f"scape_d{density:g}", density) for density in sorted(densities, reverse=True)]
     one_peer = [f"gasloc_1peer{suffix}" for suffix in ("", "_int8", "_int4", "_fragments4")]

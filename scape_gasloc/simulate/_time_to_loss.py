@@ -12,11 +12,11 @@ from scape_gasloc.simulate._simulate import Prediction
 from scape_gasloc.train._overlap import EXTRA_STEPS
 from scape_jax.methods import warmup_ends
 
-# Steps to the dense loss over the dense run's, with AdamW in scripts/bench/race.py, by the steps of a round. All runs sent
-# int4, except for gossip's rounds of 5 and 30 in int8.
+# Steps to the dense loss over the dense run's, with AdamW in the races of commit 07ad5462, by the steps of a round. All
+# runs sent int4, except for gossip's rounds of 5 and 30 in int8.
 _ALL_REDUCE_ROUNDS = {1: 1.0, 5: 1.29, 10: 1.32, 30: 1.74}
 _GOSSIP_ROUNDS = {1: 1.0, 5: 1.26, 10: 1.38, 15: 1.5, 30: 1.82}
-# Two workers, for which gossip is an all-reduce, lost far less with GASLoC in the race with --curves.
+# Two workers, for which gossip is an all-reduce, lost far less with GASLoC.
 _TWO_WORKER_ROUNDS = {1: 1.0, 10: 1.09, 30: 1.18}
 # The means of AdamW and Muon for onebit and SCAPE's published rule, which stand for all methods of their kind.
 _ONE_BIT, _SPARSE = 1.05, 1.37
@@ -87,9 +87,8 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
 def basis_of_steps(candidates: Sequence[Candidate]) -> str:
     """Says on which runs the candidates' steps rest."""
     text = (
-        "The steps are estimated from small runs, and may differ for your model: scripts/bench/race.py trains 0.3 M "
-        "parameters on four workers for about 1,000 steps, and 1 M for rounds between two workers. "
-        "The steps of overlap come from scripts/bench/compress.py."
+        "The steps are estimated from small runs, and may differ for your model: 0.3 M parameters on four workers for "
+        "about 1,000 steps, and 1 M for rounds between two workers."
     )
     if any(x.config._bits == 1 for x in candidates):
         text += " One bit takes the factor of onebit."

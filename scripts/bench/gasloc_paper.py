@@ -1,12 +1,10 @@
-"""The tables of the GASLoC and SPICE papers in small, beside the published ones.
+"""The tables of the GASLoC paper in small, beside the published ones.
 
     python scripts/bench/gasloc_paper.py --out runs/gasloc_paper
-    python scripts/bench/gasloc_paper.py --text data/ladder --out runs/gasloc_paper
 
-In the first command, a byte-level Llama takes the paper's 43 rounds of 30 steps, with its inner AdamW and a global batch
-that all workers share. Each method is tuned with the first seed: inner rate, outer momentum and outer rate move in turn
-until neither neighbour on their ladder is better. The second command measures the loss that the paper's straggler costs.
-Both resume where they were stopped.
+A byte-level Llama takes the paper's 43 rounds of 30 steps, with its inner AdamW and a global batch that all workers share.
+Each method is tuned with the first seed: inner rate, outer momentum and outer rate move in turn until neither neighbour on
+their ladder is better. The command resumes where it was stopped.
 """
 
 import dataclasses
@@ -19,10 +17,9 @@ import numpy as np
 
 from scape_gasloc.commands import _cli
 from scripts.bench._lib.common import require_among
-from scripts.bench._lib.english import shrink_flags
 from scripts.bench._lib.study import Study, Table
 from scripts.bench._lib.tables import Row
-from scripts.bench._lib.trainer import Command, TrainerRun, open_study, train
+from scripts.bench._lib.trainer import TrainerRun, train
 
 _TINY = (
     "--config gasloc134m --model.vocab_size 257 --model.n_layers 2 --model.width 32 --model.n_heads 1 "
@@ -32,7 +29,7 @@ _TINY = (
 )
 _ROUNDS = (
     "--outer.name {outer} --outer.topology {graph} --outer.local_steps {local_steps} "
-    "--outer.learning_rate {outer_rate} --outer.momentum {momentum} --outer.payload_density {density} "
+    "--outer.learning_rate {outer_rate} --outer.momentum {momentum} "
     "--outer.evaluate_workers False"
 )
 
@@ -41,8 +38,6 @@ _ROUNDS = (
 class Run(TrainerRun):
     outer: str = "diloco"
     graph: str = "complete"
-    peers: int = 2
-    density: float = 1.0
     workers: int = 8
     local_steps: int = 30
     rate: float = 0.016
@@ -52,7 +47,6 @@ class Run(TrainerRun):
 
     def arguments(self) -> str:
         rounds = "--outer.name none" if self.outer == "none" else _ROUNDS.format(**dataclasses.asdict(self))
-        rounds += f" --outer.peers {self.peers}" * (self.outer != "none" and self.graph == "random_ring")
         schedule = f"--schedule.learning_rate {self.rate} --schedule.end_learning_rate {self.rate / 10:g}"
         return (
             f"{_TINY} {schedule} {rounds} --mesh.worker {self.workers} --mesh.data 1 --run.seed {self.seed}"
@@ -79,8 +73,6 @@ EVERY_STEP: dict[str, tuple[Run, Row, float]] = {
     "GASLoC, 2 peers": (Run(local_steps=1, momentum=0.2, **_TWO_PEERS), ALL, 3.19),
     "DAdam, 2 peers": (Run(local_steps=1, **_TWO_PEERS | _DADAM), RATE, 3.25),
 }
-# The topology, and the local steps that the paper gives the worker with a tenth of the bandwidth.
-_STRAGGLERS = {"1 peer": ("random_pairs", 15), "2 peers": ("random_ring", 1)}
 
 
 def _best_in_rounds(study: Study[Run], name: str, workers: int = WORKERS[0]) -> Run:
@@ -114,42 +106,7 @@ def every_step(study: Study[Run]) -> Iterator[Row]:
         yield _row(study, name, study.tune(start, ladders), published)
 
 
-def pull(study: Study[Run]) -> Iterator[Row]:
-    """Local-DAdam with the first seed: at GASLoC's inner rate and an outer one of 1, and at its best settings."""
-    best, gasloc, diloco = (
-        _best_in_rounds(study, x) for x in ("Local-DAdam, 1 peer", "GASLoC, 1 peer", DILOCO)
-    )
-    for run in (replace(best, rate=gasloc.rate, **_PLAIN), best):
-        yield {
-            "inner rate": run.rate,
-            "outer rate": run.outer_rate,
-            "to DiLoCo": study.cell(run, diloco, [0]),
-        }
-
-
-def spice(study: Study[Run]) -> Iterator[Row]:
-    """SPICE with a quarter of the bytes of two dense peers, for 32 workers and one local step."""
-    start = Run(workers=32, local_steps=1, outer_rate=0.9, momentum=0.2, **_TWO_PEERS)
-    dense, sparse = (study.tune(x, RATE) for x in (start, replace(start, peers=8, density=0.04, rate=0.008)))
-    yield {"dense, 2 peers": study.cell(dense), "SPICE, 8 peers": study.cell(sparse, dense)}
-
-
-def uneven(study: Study[Command]) -> Iterator[Row]:
-    """The loss with even steps, and how far it rises if one of the eight workers takes fewer."""
-    common = f"--config gasloc134m {shrink_flags(0.1, 32)} --outer.name gasloc --outer.evaluate_workers False"
-    pairs = study.tune(Command(f"{common} --outer.topology random_pairs", rate=0.008), RATE)
-    for name, (topology, fewer) in _STRAGGLERS.items():
-        even = Command(f"{common} --outer.topology {topology}", pairs.rate)
-        straggling = replace(even, flags=f"{even.flags} --outer.local_steps [{'30,' * 7}{fewer}]")
-        yield {
-            "GASLoC": name,
-            "straggler's steps": fewer,
-            "loss with even steps": f"{np.mean([study.loss(replace(even, seed=x)) for x in study.seeds]):.3f}",
-            "with the straggler": study.cell(straggling, even),
-        }
-
-
-TABLES: dict[str, Table] = {table.__name__: table for table in (rounds, every_step, pull, spice)}
+TABLES: dict[str, Table] = {table.__name__: table for table in (rounds, every_step)}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -160,20 +117,13 @@ class Settings:
     """Folder for the runs and their tables."""
     tables: tuple[str, ...] = tuple(TABLES)
     """The tables whose runs to train."""
-    text: pathlib.Path | None = None
-    """A prepared text with 1,024 token ids. With it, the runs with a straggler replace the other tables."""
 
 
 def main(settings: Settings) -> None:
     require_among("tables", settings.tables, TABLES)
-    if settings.text:
-        study = open_study(settings.out / "uneven.jsonl", settings.text)
-        study.fill([uneven])
-        study.write({"uneven": uneven})
-    else:
-        study = Study(settings.out / "runs.jsonl", functools.partial(train, settings.out, "stdlib"))
-        study.fill([TABLES[name] for name in settings.tables])
-        study.write(TABLES)
+    study = Study(settings.out / "runs.jsonl", functools.partial(train, settings.out, "stdlib"))
+    study.fill([TABLES[name] for name in settings.tables])
+    study.write(TABLES)
 
 
 if __name__ == "__main__":

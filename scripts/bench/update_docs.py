@@ -105,7 +105,7 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "scape_claims": lambda: claims.scape(read),
     "rule_changes": _stored_table("scape_paper", "rule_changes"),
     "gasloc_claims": lambda: claims.gasloc(read),
-    "gasloc_uneven": _stored_table("gasloc_paper", "uneven"),
+    "straggler": _stored_table("straggler", "straggler"),
     "demo": _stored_table("demo", "demo"),
     "gasloc_lengths": _stored_table("demo", "gasloc_lengths"),
     "compress": _stored_table("compress", "exchanges"),

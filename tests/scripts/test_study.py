@@ -17,7 +17,6 @@ TABLES = {
     "compress/runs": {"exchanges": compress.table},
     "demo/runs": demo.TABLES,
     "gasloc_paper/runs": gasloc_paper.TABLES,
-    "gasloc_paper/uneven": {"uneven": gasloc_paper.uneven},
     "nodes/runs": {"bytes": nodes.table},
     "scape_paper/long": {"long_runs": scape_paper.long_runs},
     "scape_paper/rule": {f"rule_{name}": table for name, table in rule_runs.TABLES.items()},
