@@ -95,7 +95,7 @@ def test_a_card_without_bfloat16_compresses_at_its_float32_peak():
 def test_one_bit_says_whose_steps_it_borrows(bits, steps):
     config = update(preset("llama500m-compressed"), {"optimizer.bits": bits})
     assert steps_to_loss(config, 1000) == steps
-    assert ("whitened onebit" in basis_of_steps([Candidate("run", [], config, None)])) == (bits == 1)
+    assert ("factor of onebit" in basis_of_steps([Candidate("run", [], config, None)])) == (bits == 1)
 
 
 @long
