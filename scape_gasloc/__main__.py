@@ -6,7 +6,7 @@ import sys
 import scape_gasloc
 from scape_gasloc import commands
 from scape_gasloc._broken_pipe import until_closed
-from scape_gasloc._shell_commands import SUMMARIES
+from scape_gasloc._shell_commands import COMMANDS
 
 
 @until_closed()
@@ -15,19 +15,19 @@ def main() -> None:
     name = sys.argv[1] if len(sys.argv) > 1 else "--help"
     if name in ("-h", "--help"):
         print("Usage: scape-gasloc COMMAND [options]\n")
-        for command, summary in SUMMARIES.items():
-            print(f"  {command:<10}{summary}")
+        for name, command in COMMANDS.items():
+            print(f"  {name:<10}{command.summary}")
         print(
             "\nscape-gasloc COMMAND --help lists the options. To try it, run scape-gasloc train --config demo"
         )
     elif name == "--version":
         print(scape_gasloc.__version__)
-    elif name in SUMMARIES:
+    elif name in COMMANDS:
         sys.argv = [f"scape-gasloc {name}", *sys.argv[2:]]
         commands.run(name)
     else:
-        near = difflib.get_close_matches(name, SUMMARIES, 1) or ["train"]
-        hint = f"Did you mean {near[0]}? The commands are {', '.join(SUMMARIES)}."
+        near = difflib.get_close_matches(name, COMMANDS, 1) or ["train"]
+        hint = f"Did you mean {near[0]}? The commands are {', '.join(COMMANDS)}."
         print(f"error: there is no command {name!r}. {hint}", file=sys.stderr)
         sys.exit(2)
 

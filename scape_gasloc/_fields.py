@@ -13,7 +13,7 @@ import math
 import os
 import types
 import typing
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Literal, Union
 
 from scape_gasloc import _json
@@ -176,6 +176,14 @@ class Settings:
 
     def check(self) -> None:
         """Notes values out of range. Sections override it."""
+
+    def unused(self, config: Any) -> Iterable[tuple[str, str]]:
+        """Returns each dotted setting or section of the run that this section leaves without effect, and why."""
+        return ()
+
+    def outward_keys(self) -> tuple[str, ...]:
+        """Returns the dotted settings by which this section imports code, opens connections or reads secrets."""
+        return ()
 
     def _full_name(self, key: str) -> str:
         return f"{self.section}.{key}" if self.section else key

@@ -7,33 +7,36 @@ import shlex
 import shutil
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-# File in scripts/ -> the command's name after `scape-gasloc`.
-NAMES = {
-    "pretrain": "train",
-    "prepare_data": "prepare",
-    "generate": "generate",
-    "evaluate": "evaluate",
-    "export_hf": "export",
-    "import_hf": "import",
-    "plan": "plan",
-    "compare": "compare",
-    "launch_local": "launch",
-    "swarm": "swarm",
+
+class Command(NamedTuple):
+    """Holds a command's file in scripts/, its module in this package, and its line in --help."""
+
+    script: str
+    module: str
+    summary: str
+
+
+COMMANDS = {
+    "train": Command("pretrain", "commands.pretrain", "trains a language model, or resumes a run"),
+    "prepare": Command("prepare_data", "commands.prepare_data", "makes token files from your text"),
+    "generate": Command("generate", "commands.generate", "writes text with a trained model"),
+    "evaluate": Command("evaluate", "commands.evaluate", "scores trained models"),
+    "export": Command("export_hf", "commands.export_hf", "saves a trained model for transformers"),
+    "import": Command(
+        "import_hf", "commands.import_hf", "checks a model of transformers and prints the command to train it"
+    ),
+    "plan": Command("plan", "commands.plan", "predicts time and memory of a run before it starts"),
+    "compare": Command("compare", "commands.compare", "shows several runs in one table and plot"),
+    "launch": Command(
+        "launch_local", "commands.launch_local", "runs a command in several workers on this machine"
+    ),
+    "swarm": Command(
+        "swarm", "swarm.command", "shows the members of a running swarm, or exports their mean model"
+    ),
 }
-SUMMARIES = {
-    "train": "trains a language model, or resumes a run",
-    "prepare": "makes token files from your text",
-    "generate": "writes text with a trained model",
-    "evaluate": "scores trained models",
-    "export": "saves a trained model for transformers",
-    "import": "checks a model of transformers and prints the command to train it",
-    "plan": "predicts time and memory of a run before it starts",
-    "compare": "shows several runs in one table and plot",
-    "launch": "runs a command in several workers on this machine",
-    "swarm": "shows the members of a running swarm, or exports their mean model",
-}
+NAMES = {command.script: name for name, command in COMMANDS.items()}
 _CHECKOUT = Path(__file__).resolve().parents[1]
 
 
@@ -41,7 +44,7 @@ def here(text: str) -> str:
     """Turns commands, written as for an activated environment in a checkout, into those that the user can type."""
     installed = shutil.which("scape-gasloc")
     if installed is None or Path(installed).parent != Path(sys.executable).parent:
-        program = rf"\bscape-gasloc(?= ({'|'.join(NAMES.values())})\b)"
+        program = rf"\bscape-gasloc(?= ({'|'.join(COMMANDS)})\b)"
         text = re.sub(program, lambda _: f"{_python_command()} -m scape_gasloc", text)
     if (_CHECKOUT / "scripts").is_dir() and Path.cwd() == _CHECKOUT:
         return text

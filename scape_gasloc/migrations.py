@@ -29,7 +29,6 @@ SETTINGS_STAMP = {"settings_version": RUN_FORMAT}  # in the section ABOUT
 
 _FIRST_SECTIONS = {"run", "model", "data", "optimizer", "schedule", "mesh", "eval", "checkpoint", "log"}
 _CLIPPED_LOCALLY = ("onebit", "demo", "sparseloco", "distributed_lion")
-_SECTIONS = {*_FIRST_SECTIONS, "outer", "link", "swarm"}
 # Format 1 had no number. Neither has a handwritten file, which is unlikely to have all of these, nor a copy of today's
 # without its section ABOUT, which lacks the last.
 _ALWAYS_IN_FORMAT_1 = {
@@ -62,9 +61,11 @@ def migrate_settings(document: Mapping[str, Any], name: object) -> StoredSetting
     about, values = document.get(ABOUT), dict[str, Any]()
     version = about.get("settings_version", 1) if isinstance(about, Mapping) else 1
     for key, x in document.items():
-        if key in _SECTIONS and isinstance(x, Mapping | None):
+        if key == ABOUT:
+            continue
+        if "." not in str(key) and isinstance(x, Mapping | None):  # a section, which may be empty
             values |= {f"{key}.{inner}": y for inner, y in (x or {}).items()}
-        elif key != ABOUT:
+        else:
             values[str(key)] = x
     _require_known(version, RUN_FORMAT, name)
     return _migrate_values(values, version)._replace(is_whole=document.keys() >= _FIRST_SECTIONS)

@@ -33,12 +33,12 @@ ROOMS = (
     "launch", "distributed", "network", "models",
 )  # fmt: skip
 
-# A side product's folder in `scape_gasloc` -> the only files outside it that name the product, which is where it enters.
+# A side product's folder in `scape_gasloc` -> the words that name it, and the only files outside that have one of them.
 SIDE_PRODUCTS = {
-    "swarm": """
-        _shell_commands.py migrations.py commands/swarm.py commands/plan.py commands/pretrain.py config/__init__.py
-        config/_config.py config/_swarm_section.py report/members.py train/_state.py train/outer.py train/rounds.py
-    """.split(),
+    "swarm": (
+        "swarm",
+        "_shell_commands.py config/_config.py train/_build.py report/_panels.py commands/plan.py commands/pretrain.py",
+    ),
 }
 
 # The folders of the libraries from the top down; those of one entry do not import each other.
@@ -135,8 +135,9 @@ def test_trainer_folder_imports_only_those_below_it():
 @pytest.mark.parametrize("name", SIDE_PRODUCTS)
 def test_the_core_names_a_side_product_only_where_it_enters(name):
     outside = [path for path in modules() if path.parts[0] == "scape_gasloc" and path.parts[1] != name]
-    naming = [path for path in outside if name in (ROOT / path).read_text(encoding="utf-8").lower()]
-    assert {path.relative_to("scape_gasloc").as_posix() for path in naming} == set(SIDE_PRODUCTS[name])
+    words, entries = SIDE_PRODUCTS[name]
+    naming = [path for path in outside if re.search(words, (ROOT / path).read_text(encoding="utf-8").lower())]
+    assert {path.relative_to("scape_gasloc").as_posix() for path in naming} == set(entries.split())
 
 
 def test_the_trainer_imports_little_from_the_libraries_private_modules():

@@ -15,7 +15,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from scape_gasloc import __version__
-from scape_gasloc._shell_commands import NAMES
+from scape_gasloc._shell_commands import COMMANDS, NAMES
 from scape_gasloc.config import Config, dotted
 from tests.test_readme import PAGES
 
@@ -67,8 +67,9 @@ def commands_of(page: Path) -> list[str]:
 def program_of(words: list[str]) -> Path:
     """The file that does what `python WORDS` asks for."""
     file = ROOT / (words[1].replace(".", "/") + ".py" if words[0] == "-m" else words[0])
-    is_command = file.stem in NAMES and file.parent.name != "bench"
-    return ROOT / "scape_gasloc" / "commands" / file.name if is_command else file
+    if file.stem in NAMES and file.parent.name != "bench":
+        return ROOT / "scape_gasloc" / f"{COMMANDS[NAMES[file.stem]].module.replace('.', '/')}.py"
+    return file
 
 
 def defines_option(program: Path, option: str) -> bool:

@@ -14,7 +14,7 @@ from unittest import mock
 import gasloc_jax
 import scape_jax
 from scape_gasloc import models
-from scape_gasloc._shell_commands import NAMES
+from scape_gasloc._shell_commands import COMMANDS
 from scape_gasloc.config import Config, dotted
 from scape_gasloc.config.presets import PRESETS
 
@@ -29,8 +29,8 @@ def signature(thing):
     return f"({', '.join(p.name + '=' * (p.default is not p.empty) for p in parameters)})"
 
 
-def flags(command, file):
-    module = importlib.import_module(f"scape_gasloc.commands.{file}")
+def flags(command):
+    module = importlib.import_module(f"scape_gasloc.{COMMANDS[command].module}")
     with (
         mock.patch("sys.argv", [command, "--help"]),
         contextlib.redirect_stdout(io.StringIO()) as printed,
@@ -49,7 +49,7 @@ def snapshot():
             methods = vars(thing).items() if inspect.isclass(thing) else ()
             lines += [f"    .{k}{signature(x)}" for k, x in methods if k[0] != "_" and inspect.isfunction(x)]
     lines += [f"--{name}" for name in dotted(Config())] + [f"--config {name}" for name in PRESETS]
-    return lines + [f"scape-gasloc {name} {' '.join(flags(name, file))}" for file, name in NAMES.items()]
+    return lines + [f"scape-gasloc {name} {' '.join(flags(name))}" for name in COMMANDS]
 
 
 def test_the_names_are_those_of_the_snapshot():

@@ -12,9 +12,7 @@ import sys
 from typing import NoReturn
 
 from scape_gasloc._broken_pipe import until_closed
-from scape_gasloc._shell_commands import NAMES
-
-_MODULES = {name: f"{__name__}.{file}" for file, name in NAMES.items()}
+from scape_gasloc._shell_commands import COMMANDS
 
 
 def run(name: str, function: str = "command") -> NoReturn:
@@ -25,7 +23,7 @@ def run(name: str, function: str = "command") -> NoReturn:
         signal.signal(signal.SIGTERM, _exit_immediately)
     # What imports make lives to the end; searching it for garbage again and again takes a fifth of their time.
     gc.disable()
-    command = getattr(importlib.import_module(_MODULES[name]), function)
+    command = getattr(importlib.import_module(f"scape_gasloc.{COMMANDS[name].module}"), function)
     gc.freeze()
     gc.enable()
     if name != "train":  # which sets its own signals for the training loop

@@ -15,6 +15,7 @@ from _scape_common.credentials import config_folder
 from scape_gasloc._files import Place, place
 from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.config import Config, dotted
+from scape_gasloc.config._config import FLAGS_TO_STAY_LOCAL
 
 _START = "checkpoint.parameters_from"
 
@@ -33,7 +34,7 @@ def require_consent(config: Config, folder: Place, given: Collection[str]) -> No
         raise ValueError(
             f"the run in {folder} would import code or open connections that you have not asked for in this folder. If you "
             f"trust these settings, repeat them once: {flags}\n"
-            f"To go on without trackers or other members: --log.trackers {config._membership.flags_to_leave}"
+            f"To go on without trackers or other members: {FLAGS_TO_STAY_LOCAL}"
         )
 
 
@@ -49,7 +50,7 @@ def note_consent(config: Config, folder: Place) -> None:
 def _outward_settings(config: Config, folder: Place) -> dict[str, list[str]]:
     """Returns the settings that reach beyond this machine's data and the run's own bucket, each as words of its flag."""
     values = dotted(config)
-    keys = ["log.trackers", *config._membership._outward_keys]
+    keys = [key for section in config._sections for key in section.outward_keys()]
     if any(_is_other_bucket(place(source), folder) for source in config.data.sources):
         keys.append("data.source")
     start = place(values[_START])

@@ -15,6 +15,7 @@ from scape_gasloc.commands import _finetuning, pretrain
 from scape_gasloc.commands._flag_values import flag_name
 from scape_gasloc.commands._plan_memory import Changes
 from scape_gasloc.config import Config, dotted, update
+from scape_gasloc.config._config import OF_THE_EXCHANGE
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.config._resolver import resolve
@@ -130,8 +131,7 @@ class Search:
             layout |= {"mesh.fsdp": mesh.fsdp * layout["mesh.replicas"], "mesh.replicas": 1}
         if nodes == 1:  # the micro-batches stay as large
             layout["data.accumulate"] = config.data.accumulate * self.plan.num_links
-        of_exchange = "outer.", "link.", f"{config._membership.section}."
-        replaced = [key for key in current if key.startswith(of_exchange) or not allows_bits([key])]
+        replaced = [key for key in current if key.startswith(OF_THE_EXCHANGE) or not allows_bits([key])]
         arguments = _without(self.arguments, replaced)
         islands = {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes}
         changes = {"optimizer.bits": 0, "optimizer.overlap": False, "outer.name": "none"} | method | layout

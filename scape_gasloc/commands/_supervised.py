@@ -79,7 +79,7 @@ def _is_local(address: str) -> bool:
 
 
 def _new_folder(config: Config) -> Place:
-    if config._is_member:
+    if config._has_other_runs:
         raise ValueError("the other members go on without a lost one by themselves. Leave out --hosts.")
     if not config.run.folder:
         raise ValueError("--hosts needs a --run.folder, in which a host that returns finds its run.")

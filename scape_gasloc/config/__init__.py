@@ -16,5 +16,4 @@ from scape_gasloc.config._sections import (
     ScheduleConfig,
 )
 from scape_gasloc.config._settings_file import read_settings
-from scape_gasloc.config._swarm_section import SwarmConfig
 from scape_gasloc.config.presets import preset

@@ -29,14 +29,18 @@ from scape_gasloc.config._sections import (
     ScheduleConfig,
 )
 from scape_gasloc.config._settings_file import read_settings
-from scape_gasloc.config._swarm_section import SwarmConfig
 from scape_gasloc.migrations import SETTINGS_STAMP
+from scape_gasloc.swarm.settings import SwarmConfig
 from scape_jax._scape.options import COMPENSATED_WARMUP_STEPS
 from scape_jax.methods import METHODS
 
 AXIS_NAME = "data"  # inside an island
 WORKER_AXIS = "worker"  # between islands
 REPLICA_AXIS, FSDP_AXIS, TENSOR_AXIS = "replicas", "fsdp", "tensor"  # inside a worker of AXIS_NAME
+OF_THE_EXCHANGE = ("outer.", "link.", "swarm.")  # the sections that say how islands exchange
+FLAGS_TO_STAY_LOCAL = (
+    "--log.trackers --swarm.join '' --swarm.listen ''"  # turn off the sections' `outward_keys`
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -78,8 +82,8 @@ class Config(Settings):
                 f"optimizer.name {self.optimizer.name} works on whole matrices, but mesh.fsdp or mesh.tensor divides them. "
                 "Set both to 1, or choose another optimizer.",
             )
-        if self.swarm.sound and outer.sound and run.sound and self.link.sound and self.swarm.is_on:
-            self.swarm.check_run(run, outer, self.link)
+        if self.swarm.sound:
+            self.swarm.check_run(self)
         if self.mesh.sound and outer.sound and self.link.sound:
             require(
                 len(self.link.rates) in (0, 1, self.linked_workers),
@@ -195,14 +199,18 @@ class Config(Settings):
         return min(self.eval.batch_size or self.data.global_batch, self.data.global_batch)
 
     @property
-    def _is_member(self) -> bool:
-        """Returns whether the run trains with other runs, whose number is unknown and which come and go."""
+    def _sections(self) -> list[Settings]:
+        return [getattr(self, field.name) for field in dataclasses.fields(self)]
+
+    @property
+    def _has_other_runs(self) -> bool:
+        """Returns whether it trains with other runs. Their number is unknown, and all must pick the same defaults."""
         return self.swarm.is_on
 
     @property
-    def _membership(self) -> SwarmConfig:
-        """Returns the settings that say what being such a member adds to a run."""
-        return self.swarm
+    def _models_of_other_runs(self) -> int:
+        """Returns how many float32 models the first device holds for exchanges with other runs."""
+        return self.swarm._models_held(self.outer.payload_dtype)
 
     @property
     def tokens_per_step(self) -> int:

@@ -311,3 +311,6 @@ class LogConfig(Settings):
 
     def check(self) -> None:
         self._require_min(1, every="1 writes a record for each step.")
+
+    def outward_keys(self) -> tuple[str, ...]:
+        return ("log.trackers",)

@@ -93,7 +93,7 @@ def _of_rounds(config: Config) -> Iterator[Rule]:
             yield key, f"with outer.name {outer.name}, which has no outer step"
     if outer.payload_dtype not in FEW_BITS:
         yield "outer.random_signs", f"with outer.payload_dtype {outer.payload_dtype}, which is not rotated"
-    if outer._is_modulo or (outer.payload_dtype == "int4" and config._is_member and config.mesh.worker == 1):
+    if outer._is_modulo:
         yield "outer.random_signs", "in gossip, where no rotation takes that setting"
     if not outer.adapt:
         yield "outer.fewest_steps", "without outer.adapt"
@@ -107,8 +107,8 @@ def _of_run(config: Config) -> Iterator[Rule]:
         yield key, "since the trainer sets it"
     if not config.checkpoint.every:
         yield "checkpoint.keep_every", "with checkpoint.every 0, which saves only at the end"
-    if not config._is_member:
-        yield config._membership.section, config._membership.why_unused
+    for section in config._sections:
+        yield from section.unused(config)
     if schedule.name != "wsd":
         yield "schedule.decay_fraction", "without schedule.name wsd"
     if schedule.name == "constant" and not schedule.start_step:

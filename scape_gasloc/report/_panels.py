@@ -1,8 +1,10 @@
-"""Defines the plots of a report and their captions."""
+"""Defines the plots of a report with their captions, and the metrics that are shown as tables."""
 
 import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
-from scape_gasloc.report import members
+from scape_gasloc.swarm import status
 
 
 @dataclasses.dataclass(frozen=True)
@@ -125,7 +127,7 @@ PANELS = (
     ),
     Panel(
         "members",
-        ((members.COUNT, "members"),),
+        (("swarm_size", "members"),),
         "The runs that trained together, this one included.",
         unit="members",
     ),
@@ -180,3 +182,17 @@ PANELS = (
         unit="factor of the update",
     ),
 )
+
+
+class Listing(NamedTuple):
+    """Says how to show a metric whose value is a list of records, each with a "name"."""
+
+    key: str
+    title: str
+    headings: Sequence[str]
+    cells: Callable[[Any], Sequence[str]]  # of one record, in the report
+    table: Callable[[Any], Any]  # of all, in a terminal
+    in_a_line: Callable[[Any], str]  # of all, in a log
+
+
+LISTINGS = (Listing("swarm", "Swarm", status.HEADINGS, status.cells, status.table, status.in_a_line),)

@@ -19,8 +19,8 @@ from scape_gasloc import _json
 from scape_gasloc._files import ABOUT, Place, place
 from scape_gasloc._units import SHARE, communication_share
 from scape_gasloc.migrations import migrate_summary
-from scape_gasloc.report import members, metrics
-from scape_gasloc.report._panels import PANELS, Panel
+from scape_gasloc.report import metrics
+from scape_gasloc.report._panels import LISTINGS, PANELS, Listing, Panel
 from scape_gasloc.report.progress import amount, describe_skips, duration, quantity, spread
 from scape_jax.methods import METHODS
 
@@ -113,9 +113,10 @@ def write_report(folder: str | Path) -> Path:
     made_by = run.config.get(ABOUT, {})
     # The tests start hundreds of small runs, of which drawing would take a third.
     figure = "" if os.environ.get("_SCAPE_NO_FIGURE") else _plots(run)
+    listings = "".join(_listing_table(run, listing) for listing in LISTINGS)
     body = (
         f"<p>{_headline(run)}</p>{figure}"
-        f"<h2>Summary</h2>{_html_table(summary_rows(run.summary))}{_members_table(run)}{_changes_table(run)}"
+        f"<h2>Summary</h2>{_html_table(summary_rows(run.summary))}{listings}{_changes_table(run)}"
         f"<h2>Made by</h2>{_html_table([(key, _format_value(value)) for key, value in made_by.items()])}"
         f"<h2>Settings</h2><pre>{html.escape(_json.dumps(settings, indent=1, ensure_ascii=False))}</pre>"
     )
@@ -146,11 +147,11 @@ def _plots(run: RunResults) -> str:
         return f"<p>The plots could not be drawn: {html.escape(repr(error))}</p>"
 
 
-def _members_table(run: RunResults) -> str:
-    """Renders the last known status of every member as HTML, or returns "" for a run that trains alone."""
-    seen = {x["name"]: (record["step"], x) for record in run.records for x in members.of_record(record)}
-    rows = [(*members.cells(member), str(step)) for step, member in seen.values()]
-    return f"<h2>{members.TITLE}</h2>{html_grid((*members.HEADINGS, 'seen at step'), rows)}" if seen else ""
+def _listing_table(run: RunResults, listing: Listing) -> str:
+    """Renders the last record of every name as HTML, or returns "" if the run has none."""
+    seen = {x["name"]: (record["step"], x) for record in run.records for x in record.get(listing.key, ())}
+    rows = [(*listing.cells(entry), str(step)) for step, entry in seen.values()]
+    return f"<h2>{listing.title}</h2>{html_grid((*listing.headings, 'seen at step'), rows)}" if seen else ""
 
 
 def html_grid(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -15,7 +15,7 @@ from rich.table import Table
 
 from scape_gasloc._terminal import console_on
 from scape_gasloc._units import SHARE, amount, communication_share, duration, quantity
-from scape_gasloc.report import members
+from scape_gasloc.report._panels import LISTINGS
 
 _PATIENCE_SECS = 3.0
 
@@ -62,13 +62,13 @@ class Progress:
 
     def update(self, record: Mapping[str, Any]) -> None:
         """Shows one record of metrics.jsonl."""
-        line, statuses = self.line(record), members.of_record(record)
+        line, listings = self.line(record), [x for x in LISTINGS if record.get(x.key)]
         if self._live is None:
-            self.note(f"{line}  {members.in_a_line(statuses)}" if statuses else line)
+            self.note("  ".join([line, *(x.in_a_line(record[x.key]) for x in listings)]))
             return
         row = Table.grid(padding=(0, 1))
         row.add_row(ProgressBar(self.total_steps, record["step"], width=20), line)
-        self._live.update(Group(row, members.table(statuses)) if statuses else row)
+        self._live.update(Group(row, *(x.table(record[x.key]) for x in listings)))
 
     def line(self, record: Mapping[str, Any]) -> str:
         """Formats a metrics record as the progress line."""

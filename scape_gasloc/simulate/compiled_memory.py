@@ -17,8 +17,9 @@ from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME
 from scape_gasloc.simulate import gpu_compiler
+from scape_gasloc.train._build import make_step, mesh_of
 from scape_gasloc.train._memory import _has_attention_kernel
-from scape_gasloc.train._setup import batch_axes, make_step, mesh_of
+from scape_gasloc.train._setup import batch_axes
 from scape_gasloc.train._sharing import devices_for
 from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.rounds import sharding_of_batches

@@ -78,7 +78,7 @@ def swarm_advice(plan: Plan, step: Prediction) -> list[str]:
     """Describes the upload load on a swarm's only reachable member. Returns [] if the run is unlikely to be a swarm."""
     config, bits = plan.config, float(np.min(plan.network.upload_bits))
     is_likely = config.outer.name == "gasloc" and bits <= _HOME_BITS
-    if plan.workers < 3 or not (config._is_member or is_likely):
+    if plan.workers < 3 or not (config.swarm.is_on or is_likely):
         return []
     load = (plan.workers - 1) * step.sent_bytes * step.local_steps
     secs, step_secs = 8 * load / bits, step.compute_secs + step.update_secs

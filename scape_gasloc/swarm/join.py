@@ -1,12 +1,21 @@
-"""Builds a swarm membership from a run's settings."""
+"""Builds a swarm membership and its round from a run's settings."""
 
 import dataclasses
+from typing import Any
 
 import gasloc_jax
 from _scape_common.mesh.shared_mesh import Workers
 from scape_gasloc.config import Config, dotted
+from scape_gasloc.train.outer import make_round
+from scape_gasloc.train.schedules import Schedule
 
 _PER_MEMBER = ("init_std", "dtype", "attention", "remat", "scan_unroll", "loss_chunk")  # of a model
+_SETTLING_STEPS = 20  # of a joining member's new moments, during which its learning rate rises
+
+
+def make_member_round(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, gasloc_jax.Round]:
+    """Builds a member's inner optimizer and round."""
+    return make_round(config, schedule, mesh, make_swarm(config, mesh), _SETTLING_STEPS)
 
 
 def make_swarm(config: Config, mesh: Workers) -> gasloc_jax.Swarm:

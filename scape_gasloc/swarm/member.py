@@ -9,17 +9,18 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-import jax
 import numpy as np
 
 import gasloc_jax
 import scape_jax
+from _scape_common.adapters.initial_params import place_host_array
 from _scape_common.memory.heap import trim_heap
 from _scape_common.typing import Batch, OptState, Params
+from scape_gasloc._units import ESTIMATED, SHARE, amount
 from scape_gasloc.checkpoint import Restored
 from scape_gasloc.config import to_dict
 from scape_gasloc.data._loader import BatchLoader
-from scape_gasloc.report.members import as_record
+from scape_gasloc.swarm.status import as_record
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.method import Sent
 from scape_gasloc.train.rounds import Rounds, split
@@ -37,7 +38,7 @@ class MemberRounds(Rounds):
     """Implements `Method` for a member of a swarm."""
 
     _round: gasloc_jax.SwarmRound
-    logs_first = True
+    may_jump = True
 
     def __init__(self, setup: Setup):
         super().__init__(setup)
@@ -50,11 +51,20 @@ class MemberRounds(Rounds):
         self._is_clocked, self._reported_bytes, self.in_flight = True, 0, 0
         self._outcomes: collections.Counter[str] = collections.Counter()
         self._read_slot = self._read_until = 0  # the slot and the step at which the loader stands
-        self._replaced: dict[
-            str, int
-        ] = {}  # a model's origin -> the last step at which a peer's model replaced it
-        self._secs: dict[str, float] = {}
+        # A model's origin -> the last step at which a peer's model replaced it.
+        self._replaced: dict[str, int] = {}
+        self._times: dict[str, Any] = {}  # of the latest round
         self.on_wait: Callable[[], Any] = lambda: None
+
+    def describe(self, step: int) -> list[tuple[str, str]]:
+        return super().describe(0)  # Its rounds are the swarm's, wherever it resumes.
+
+    def _describe_message(self) -> list[tuple[str, str]]:
+        size = amount(self._round_bytes)
+        rows = [("swarm", f"these workers are one member, which sends {size} a round to the others")]
+        if self._config.swarm.listen:
+            rows.append(("", "and as much again for each member that joins here without listening itself"))
+        return rows
 
     def begin(self, params: Params) -> tuple[Any, Any]:
         self._metrics.start()
@@ -102,7 +112,9 @@ class MemberRounds(Rounds):
         trim_heap()
         state = self._round.exchange(state)
         trim_heap()
-        self._secs = {"local_secs": stepped - began, "exchange_secs": time.perf_counter() - stepped}
+        local_secs, exchange_secs = stepped - began, time.perf_counter() - stepped
+        self._times = {"local_secs": [local_secs], "exchange_secs": [exchange_secs]}
+        self._times |= {SHARE: exchange_secs / (local_secs + exchange_secs), ESTIMATED: False}
         self._outcomes.update({kind: len(getattr(self._swarm.last, kind)) for kind in _OUTCOMES})
         return state, measured, [min(count, self._round.steps_allowed) for count in counts]
 
@@ -139,7 +151,7 @@ class MemberRounds(Rounds):
     def times(self) -> dict[str, Any]:
         members = self._swarm.members()
         return {
-            **{name: [secs] for name, secs in self._secs.items()},
+            **self._times,
             **{f"proposals_{kind}": self._outcomes[kind] for kind in _OUTCOMES},
             "swarm_size": len(members),
             "swarm": list(map(as_record, members)),
@@ -157,11 +169,10 @@ class MemberRounds(Rounds):
         self._read_slot = state.get("read_slot", self._swarm.slot)
         self._outcomes = collections.Counter(state.get("proposals", {}))
 
-    def _resume(self, saved: Restored) -> gasloc_jax.RoundState:
+    def resume(self, saved: Restored) -> tuple[Any, Any]:
         """Also renumbers the round, from which all members derive their step."""
-        state, round = super()._resume(saved), saved.step // self._outer.steps_per_round
+        params, state = super().resume(saved)
         self._read_until = saved.step
         self._swarm.pretrained |= saved.step > 0  # in round 0 it would count as new
-        rounds = np.full(self._workers, round, np.int32)
-        placed = jax.make_array_from_callback(rounds.shape, state.round.sharding, lambda index: rounds[index])
-        return state._replace(round=placed)
+        rounds = np.full(self._workers, saved.step // self._outer.steps_per_round, np.int32)
+        return params, state._replace(round=place_host_array(rounds, state.round.sharding))

@@ -82,7 +82,7 @@ def describe(config: Config, chosen: Collection[str], gpu: Device | None) -> str
         text = f"Without a --data.source, this assumes {_MANY_TOKENS / 1e6:.0f} M tokens of plain text."
     if cut := int(np.sum(_chat_lengths(data) > config.data.length + 1)):
         text += f" {cut:,} chats are longer than --data.length, so their later answers are learned without the beginning."
-    if config._is_member:
+    if config._has_other_runs:
         text += " All members need the same --run.steps."
     elif "run.steps" not in chosen and config.run.steps == _cpu_step_limit(config, gpu):
         text += " That is about half an hour's work for this CPU; a larger --run.steps reads more."
@@ -183,7 +183,7 @@ def _pick_steps(config: Config, given: _Inputs) -> dict[str, Any]:
     steps = min(math.ceil(_token_budget(config, data) / config.tokens_per_step), _cpu_step_limit(config, gpu))
     if config.run.tokens:
         steps = math.ceil(config.run.tokens / config.tokens_per_step)
-    steps = config.run.steps if "run.steps" in chosen else _STEPS if config._is_member else int(steps)
+    steps = config.run.steps if "run.steps" in chosen else _STEPS if config._has_other_runs else int(steps)
     if config.outer.name == "none":
         return {"run.steps": steps}
     # A short run still gets ten rounds, all of full length.

@@ -22,7 +22,7 @@ _LINES_BEFORE_ADVICE = 2  # in a row, since a compilation or a late peer may dis
 
 
 class CommunicationShare:
-    """Adds the share to the records of a run with several processes, or with other members.
+    """Adds the share to the records of a run with several processes.
 
     Timed rounds measure it, with the wait for slower workers. Other exchanges are part of one program with the
     computation, so their time is estimated from the measured `link`. With overlap, that includes the hidden time,
@@ -37,11 +37,11 @@ class CommunicationShare:
         self, record: Mapping[str, Any], steps: int, secs: float, sent: list[float]
     ) -> dict[str, Any]:
         """Returns the share for a record of `steps` steps in `secs`, whose exchanges sent these bytes."""
-        if "exchange_secs" in record and (self._link or self._config._is_member):
-            exchange, local = np.sum(record["exchange_secs"]), np.sum(record["local_secs"])
-            return {SHARE: float(exchange / (exchange + local)), ESTIMATED: False}
         if self._link is None:
             return {}
+        if "exchange_secs" in record:
+            exchange, local = np.sum(record["exchange_secs"]), np.sum(record["local_secs"])
+            return {SHARE: float(exchange / (exchange + local)), ESTIMATED: False}
         exchange_secs = sum(map(self._link.exchange_secs, sent))
         exposed_secs = self._after_delay(exchange_secs, len(sent), steps, secs)
         share = float(np.clip(exposed_secs / secs, 0, 1))

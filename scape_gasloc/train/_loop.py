@@ -139,7 +139,7 @@ class Loop:
         state, method = self._state, self._method
         state.totals["bytes_sent"] += sent.total_bytes
         state.totals["dense_bytes"] += sent.dense_bytes
-        is_edge = state.step == self._config.run.steps or (method.logs_first and before == self._first_step)
+        is_edge = state.step == self._config.run.steps or (method.may_jump and before == self._first_step)
         if _is_due(self._config.log.every, before, state.step) or is_edge:
             telemetry = method.telemetry(state.opt_state) if self._config.log.telemetry else {}
             known = {**state.so_far, **sent.line, **method.times(), **telemetry}

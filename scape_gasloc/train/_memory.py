@@ -79,7 +79,7 @@ def estimate_memory(
     gaps = _GAPS * (memory.gradients_bytes + memory.update_bytes + memory.activations_bytes)
     if on_gpu and config.optimizer.sharded:  # XLA plans about this much more for the new working copy
         gaps += memory.parameters_bytes / 2
-    of_peers = config._membership._models_held(config.outer)
+    of_peers = config._models_of_other_runs
     return dataclasses.replace(
         memory,
         peers_bytes=of_peers * _F32 * models.num_params(config.model.build()),

@@ -37,7 +37,7 @@ def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolut
     """
     config = now.config
     is_per_worker = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
-    is_fixed = is_per_worker or config.optimizer.sharded or config._is_member
+    is_fixed = is_per_worker or config.optimizer.sharded or config._has_other_runs
     # The hosts of a TPU slice have fast links. Asking JAX for the platform would fix the number of CPU devices.
     finds_tpu = jax.config.jax_platforms != "cpu" and not gpu_models() and package_version("libtpu")
     on_tpu = config.mesh.platform == "tpu" or (config.mesh.platform == "auto" and bool(finds_tpu))

@@ -19,7 +19,6 @@ from scape_gasloc.train.optimizers import make_optimizer
 from scape_gasloc.train.schedules import Schedule
 
 CLOCK = "run_step"  # optional entry of a batch, int32 (rows,): the run's steps before this one
-_SETTLING_STEPS = 20  # of a joining member's new moments, during which its learning rate rises
 
 
 def spread_steps(start: int, length: int, counts: Sequence[int]) -> np.ndarray:
@@ -27,10 +26,12 @@ def spread_steps(start: int, length: int, counts: Sequence[int]) -> np.ndarray:
     return start + np.arange(1, max(counts) + 1)[:, None] * length // np.array(counts) - 1
 
 
-def clocked_optimizer(config: Config, schedule: Schedule) -> scape_jax.Optimizer:
-    """Builds an inner optimizer whose `update` and `apply` take the run's step as `now`, or else count their updates."""
+def clocked_optimizer(config: Config, schedule: Schedule, settling_steps: int) -> scape_jax.Optimizer:
+    """Builds an inner optimizer whose `update` and `apply` take the run's step as `now`, or else count their updates.
+
+    The learning rate of a worker that starts late rises for `settling_steps`, while its moments are new.
+    """
     plain = make_optimizer(config, schedule, AXIS_NAME)
-    settling_steps = _SETTLING_STEPS if config._is_member else 1
 
     def optimizer_at(now: Any) -> Any:
         def rate(updates: jax.Array) -> jax.Array:

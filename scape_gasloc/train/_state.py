@@ -16,12 +16,11 @@ from scape_gasloc.config import dotted, update
 from scape_gasloc.config._unused_settings import OF_A_RESUME
 from scape_gasloc.data._loader import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
-from scape_gasloc.swarm.member import MemberRounds
 from scape_gasloc.train import _last_good
+from scape_gasloc.train._build import make_method, make_step
 from scape_gasloc.train._link_clock import SIMULATED
-from scape_gasloc.train._setup import Setup, make_step
+from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.method import DataParallel, Method
-from scape_gasloc.train.rounds import Rounds, split
 
 _OF_THE_RESULT = ("run.steps", "model.", "data.", "optimizer.", "schedule.", "mesh.", "outer.")
 
@@ -54,10 +53,10 @@ class State:
     @property
     def so_far(self) -> dict[str, float]:
         """Returns the cumulative counts for metrics.jsonl and the summary."""
-        has_epochs = not isinstance(self.method, MemberRounds)  # which jumps about in the data
+        epochs = {} if self.method.may_jump else {"epochs": round(self.loader.epochs_after(0), 6)}
         return {
             "tokens": int(self.totals["tokens"]),
-            **({"epochs": round(self.loader.epochs_after(0), 6)} if has_epochs else {}),
+            **epochs,
             "bytes_sent_total": self.totals["bytes_sent"],
             "dense_bytes_total": self.totals["dense_bytes"],
         }
@@ -82,12 +81,6 @@ def start(setup: Setup, note: Callable[[str], Any] = print) -> State:
         params, source = models.init_params(setup.model, config.run.seed, setup.param_shardings), ""
     totals = {"tokens": 0.0, "bytes_sent": 0.0, "dense_bytes": 0.0, "secs": 0.0, "rollbacks": 0.0}
     return State(0, *method.begin(params), loader, totals, source, method=method)
-
-
-def make_method(setup: Setup) -> Method:
-    """Creates the training method: data-parallel steps, rounds, or rounds in a swarm."""
-    in_rounds = MemberRounds if setup.config._is_member else Rounds
-    return in_rounds(setup) if setup.in_rounds else DataParallel(setup)
 
 
 def _make_loader(setup: Setup) -> BatchLoader:
@@ -161,10 +154,8 @@ def restore(
         checkpoints._rewind(saved.step, note)
     checkpoints.go_on_from(saved.step, note)
     method.set_state(saved.data_state["method"])
+    params, opt_state = method.resume(saved)
     totals = dict(saved.totals)
-    params, opt_state = saved.params, saved.opt_state
-    if isinstance(method, Rounds):
-        params, opt_state = split(method._resume(saved))
     changes = []
     if back is None:
         changes = _changed_settings(setup, saved)
@@ -237,9 +228,6 @@ def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, ste
 
 def save(setup: Setup, state: State, checkpoints: Checkpoints) -> None:
     """Starts to write the whole state; returns as soon as the next step may change it."""
-    own_models = (
-        state.method.steps_to_keep(checkpoints.steps) if isinstance(state.method, MemberRounds) else []
-    )
     ends_rounds = setup.in_rounds and state.step == setup.config.run.steps
     checkpoints.save(
         state.step,
@@ -248,6 +236,7 @@ def save(setup: Setup, state: State, checkpoints: Checkpoints) -> None:
         config=setup.config,
         data_state=state.loader.get_state() | {"method": state.method.get_state()},
         totals=state.totals,
-        also_keep=_last_good.steps_to_keep(state.totals, state.step) + own_models,
+        also_keep=_last_good.steps_to_keep(state.totals, state.step)
+        + state.method.steps_to_keep(checkpoints.steps),
         mean=(lambda: state.method.model(state.params, state.opt_state)) if ends_rounds else None,
     )

@@ -5,7 +5,7 @@ The loop asks how many steps come next, has their batches read and the steps tak
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import jax
@@ -13,6 +13,7 @@ import jax
 import scape_jax
 from _scape_common.typing import Batch, OptState, Params
 from scape_gasloc import models
+from scape_gasloc.checkpoint import Restored
 from scape_gasloc.config import OptimizerConfig
 from scape_gasloc.data._loader import BatchLoader
 from scape_gasloc.evaluate import place
@@ -54,8 +55,8 @@ class Method(Protocol):
     """How many advances the host may be ahead of the devices; 0 if each returns when it is done."""
     max_lead: int = 0
     """How many advances a process may be ahead of the log's slowest one; 0 if all meet in every advance anyway."""
-    logs_first: bool = False
-    """Whether the first advance gets a line of metrics, since it may be the only one."""
+    may_jump: bool = False
+    """Whether `between_advances` may skip steps and their data. The first advance may then be the only one to log."""
 
     def start_at(self, step: int, note: Callable[[str], Any]) -> None:
         """Prepares to train from `step`, or raises ValueError. From now on `note` gets messages for the user."""
@@ -125,6 +126,10 @@ class Method(Protocol):
     def set_state(self, state: Mapping[str, Any]) -> None:
         """Restores what `get_state` returned."""
 
+    def resume(self, saved: Restored) -> tuple[Any, Any]:
+        """Returns a checkpoint's (params, opt_state) as this run goes on from them. It follows `set_state`."""
+        return saved.params, saved.opt_state
+
     # The rest is for workers who train with others that come and go.
 
     def enter(
@@ -140,6 +145,10 @@ class Method(Protocol):
     def finish(self, params: Params, opt_state: OptState) -> tuple[Any, Any]:
         """Returns the state to save and evaluate once all steps are taken."""
         return params, opt_state
+
+    def steps_to_keep(self, saved: Sequence[int]) -> list[int]:
+        """Returns those of the `saved` steps whose checkpoints must not be removed."""
+        return []
 
     def leave(self) -> None:
         """Leaves the other members when no more advances follow. It may be called twice."""

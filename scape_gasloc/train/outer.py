@@ -13,42 +13,40 @@ from gasloc_jax.stability import stability_of
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS, Config, division_of
 from scape_gasloc.config._outer_optimizer import make_outer
-from scape_gasloc.swarm.join import make_swarm
-from scape_gasloc.train._run_clock import by_the_clock
+from scape_gasloc.train._run_clock import by_the_clock, clocked_optimizer
+from scape_gasloc.train.schedules import Schedule
 from scape_jax import step_stats
 
 
-def make_round(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> gasloc_jax.Round:
-    """Builds the round for the model in `config`, given the optimizer `tx` from `inner_optimizer`."""
+def make_round(
+    config: Config, schedule: Schedule, mesh: Workers, workers: Any = None, settling_steps: int = 1
+) -> tuple[scape_jax.Optimizer, gasloc_jax.Round]:
+    """Builds the inner optimizer and the round that applies it. `workers` exchange, by default those of the mesh."""
+    replica, tx = replica_of(config, mesh), clocked_optimizer(config, schedule, settling_steps)
+    if replica is not None:
+        tx = scape_jax.on_parts(tx, replica)
     loss_fn = models.loss_fn(config.model.build(), division_of(config))
     step_of = functools.partial(local_step, loss_fn, accumulate=config.data.accumulate)
-    workers: Any = make_swarm(config, mesh) if config._is_member else mesh
     outer = make_outer(config)
     if stability := stability_of(outer):
         stability.checked.add(config.mesh.worker)  # by `check_stable`, which knows the rounds and the flags
     run_round = gasloc_jax.make_round(
         by_the_clock(tx, step_of),
         outer,
-        workers,
+        mesh if workers is None else workers,
         WORKER_AXIS,
         fragments=config.outer.fragments,
         delay=config.outer.delay,
         drift_weight=config.outer.drift_weight,
         reference_steps=config.outer.steps_per_round,
-        replica=replica_of(config, mesh),
+        replica=replica,
         offload=config.optimizer.offload_wanted,
     )
     rounds = config.run.steps // config.outer.steps_per_round
     warmup = math.ceil(config.schedule.warmup_fraction * rounds)
     # The payload is checked only while the learning rate is neither warming up nor nearly decayed.
     run_round._payload_check.rounds = range(warmup, (warmup + rounds) // 2)
-    return run_round
-
-
-def inner_optimizer(config: Config, tx: scape_jax.Optimizer, mesh: Workers) -> scape_jax.Optimizer:
-    """Adapts `tx` to local steps, for workers of several devices."""
-    replica = replica_of(config, mesh)
-    return tx if replica is None else scape_jax.on_parts(tx, replica)
+    return tx, run_round
 
 
 def replica_of(config: Config, mesh: Workers) -> Any:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
@@ -20,8 +21,8 @@ import scape_jax
 from _scape_common.arrays.trees import add_leading_axis, drop_leading_axis
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.typing import Batch, OptState, Params
-from gasloc_jax.swarm._leader import Leader
 from scape_gasloc import models
+from scape_gasloc._units import amount
 from scape_gasloc.checkpoint import Restored
 from scape_gasloc.config import AXIS_NAME, FSDP_AXIS, WORKER_AXIS, division_of
 from scape_gasloc.config._outer_optimizer import check_stable, make_outer
@@ -85,6 +86,21 @@ class Rounds(Method):
     def local_steps(self) -> list[int]:
         """Returns each worker's number of local steps in a full round."""
         return self._pace.local_steps
+
+    def describe(self, step: int) -> list[tuple[str, str]]:
+        """Returns rows for the table that a run starts with, on what differs from whole and equal rounds."""
+        rows = self._describe_message()
+        if left := (self._config.run.steps - step) % self._outer.steps_per_round:
+            rows.append(("last round", f"{left} steps, which are left after the whole rounds"))
+        return rows
+
+    def _describe_message(self) -> list[tuple[str, str]]:
+        count, size = self._outer.fragments, amount(self._round_bytes)
+        return (
+            [("fragments", f"{count}, of which a round sends one: {size} in place of the above")]
+            if count > 1
+            else []
+        )
 
     def start_at(self, step: int, note: Callable[[str], Any]) -> None:
         self._check_workers_and_last_round(step)
@@ -272,8 +288,8 @@ class Rounds(Method):
         self._island_bytes, self._left_out = state["island_bytes"], state["sequences_left_out"]
         self._last_steps = state["last_steps"]
 
-    def _resume(self, saved: Restored) -> gasloc_jax.RoundState:
-        """Adapts to a checkpoint that may have had other local steps or another payload, after `set_state`."""
+    def resume(self, saved: Restored) -> tuple[Any, Any]:
+        """Adapts to a checkpoint that may have had other local steps or another payload."""
         state, outer = saved.opt_state._replace(params=saved.params), self._round.worker.outer
         pool = outer.pool(self._workers)
         before, now = ((x.local_steps, x.adapt, x.fewest_steps) for x in (saved.config.outer, self._outer))
@@ -283,10 +299,21 @@ class Rounds(Method):
         self._is_clocked |= bool(np.any(all_gather(own_bits(state.steps)) != saved.step))
         if pool.all_reduce and outer.mixer.averages and not make_outer(saved.config).mixer.averages:
             # Averaging pseudo-gradients would never remove the disagreement that SPICE has left.
-            leader, trees = Leader(self._round.mesh), (state.params, state.anchor, state.outer.outer)
-            params, anchor, chain = leader.set_on_workers(trees, leader.mean(trees))
+            params, anchor, chain = _average_workers((state.params, state.anchor, state.outer.outer))
             state = state._replace(params=params, anchor=anchor, outer=state.outer._replace(outer=chain))
-        return state
+        return split(state)
+
+
+def _average_workers(tree: Any) -> Any:
+    """Gives every worker the mean of the floating-point arrays (W, ...), and worker 0's other ones."""
+
+    def average(x: jax.Array) -> jax.Array:
+        x = jax.device_put(x, jax.memory.Space.Device)
+        mean = x.astype(jnp.float32).mean(axis=0) if jnp.issubdtype(x.dtype, jnp.floating) else x[0]
+        return jnp.broadcast_to(mean.astype(x.dtype), x.shape)
+
+    shardings = jax.tree.map(lambda x: x.sharding, tree)
+    return jax.block_until_ready(jax.jit(lambda x: jax.tree.map(average, x), out_shardings=shardings)(tree))
 
 
 def split(state: gasloc_jax.RoundState) -> tuple[Any, Any]:

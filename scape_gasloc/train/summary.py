@@ -51,7 +51,7 @@ def startup_text(setup: Setup, folder: Place, state: State, disk_share: float = 
         ("data", f"{len(setup.data.train):,} tokens of {setup.data.train}"),
     ]
     if setup.in_rounds:
-        rows += _describe_rounds(setup, devices, optimizer, step)
+        rows += _describe_rounds(setup, devices, optimizer) + state.method.describe(step)
     else:
         wire = setup.step.wire_bytes(config.run.steps - config.optimizer.switched_at)
         sent = f"{amount(wire.total_bytes)} per worker and step, dense {amount(wire.dense_total_bytes)}"
@@ -83,7 +83,7 @@ def _describe_length(setup: Setup, state: State) -> str:
     return f"{tokens:,.0f} in all, which is {state.loader.epochs_after(steps_left):,.4g} epochs of {text}"
 
 
-def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> list[tuple[str, str]]:
+def _describe_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[str, str]]:
     """Returns the startup rows on islands, rounds and the outer optimizer, with warnings about conflicting settings."""
     config, outer = setup.config, setup.config.outer
     workers, data = config.mesh.worker, config.mesh.data
@@ -92,7 +92,7 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> l
     sent = f"{amount(wire.total_bytes)} per device and step" if data > 1 else "no exchange"
     length = f"{steps if isinstance(outer.local_steps, int) else outer.local_steps} steps a round"
     adapted = f", adapted from {outer.fewest_steps} to {steps}" if outer.adapt else ""
-    graph = "" if workers == 1 and config._is_member else f"; {make_outer(config).describe(params, workers)}"
+    graph = "" if workers == 1 else f"; {make_outer(config).describe(params, workers)}"
     rows = [
         ("workers", f"{workers} islands of {data}{devices}"),
         ("inner", f"{optimizer}, {sent} inside an island"),
@@ -115,15 +115,6 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str, step: int) -> l
                 "no bytes. Use --optimizer.name adamw, or islands of more devices (--mesh.data).",
             )
         )
-    if config._is_member:
-        rows += config._membership._describe(amount(setup.step.wire_bytes(params)))
-    elif outer.fragments > 1:
-        per_round = amount(setup.step.wire_bytes(params))
-        rows.append(
-            ("fragments", f"{outer.fragments}, of which a round sends one: {per_round} in place of the above")
-        )
-    if left := (config.run.steps - (0 if config._is_member else step)) % steps:
-        rows.append(("last round", f"{left} steps, which are left after the whole rounds"))
     return rows
 
 
@@ -164,7 +155,7 @@ def summarise(
     """Returns the results of a finished run. The training loss is the mean over the last 5 % of the steps."""
     config = setup.config
     last, logged = _training_columns(records)
-    if last and last["step"] < state.step - config.log.every and not config._is_member:
+    if last and last["step"] < state.step - config.log.every and not state.method.may_jump:
         last = {}  # another host was rank 0 since, and has the log of the last steps
     tail = [
         x for step, x in zip(logged["step"], logged["loss_mean"], strict=True) if step > 0.95 * state.step

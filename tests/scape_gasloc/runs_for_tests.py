@@ -17,7 +17,8 @@ from scape_gasloc.config._unused_settings import unused_settings
 from scape_gasloc.data.token_file import write_tokens
 from scape_gasloc.report import metrics
 from scape_gasloc.train import build, restore, save, train
-from scape_gasloc.train._state import State, _make_loader, make_method
+from scape_gasloc.train._build import make_method
+from scape_gasloc.train._state import State, _make_loader
 from scape_gasloc.train.summary import startup_text
 from tests import quick_compile
 
@@ -68,7 +69,9 @@ def train_in(setup, folder, *, resume=False):
 def header_of(setup):
     """What a new run prints at its start."""
     with _make_loader(setup) as loader:
-        return startup_text(setup, Path("run"), State(0, None, None, loader, {"tokens": 0}))
+        return startup_text(
+            setup, Path("run"), State(0, None, None, loader, {"tokens": 0}, method=make_method(setup))
+        )
 
 
 def logged(records, key="loss"):

@@ -16,10 +16,10 @@ from collections.abc import Callable
 from typing import Any
 
 from scape_gasloc.checkpoint import finished_steps
-from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
 from scape_gasloc.data.corpus import prepare_stdlib
 from scape_gasloc.launch._network_namespaces import address
 from scape_gasloc.report import SUMMARY_FILE, metrics
+from scape_gasloc.swarm.settings import PASSWORD_VARIABLE
 from scripts.bench._chaos.settings import Settings
 from scripts.bench._lib.common import make_links
 from scripts.bench._lib.processes import POLL_SECS, ROOT, Group, cache_variables

@@ -26,8 +26,8 @@ from scape_gasloc.checkpoint._resize import make_resize
 from scape_gasloc.checkpoint._saved import Saved
 from scape_gasloc.commands import export_hf
 from scape_gasloc.config import Config, dotted, preset, update
-from scape_gasloc.train._setup import Setup, make_step, mesh_of
-from scape_gasloc.train._state import make_method
+from scape_gasloc.train._build import make_method, make_step, mesh_of
+from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.method import Method
 from scape_gasloc.train.schedules import make_schedule
 

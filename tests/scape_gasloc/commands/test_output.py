@@ -15,8 +15,8 @@ from scape_gasloc import _json, report
 from scape_gasloc import config as settings
 from scape_gasloc._terminal import console_on
 from scape_gasloc.checkpoint._disks import Disks
-from scape_gasloc.commands import swarm
 from scape_gasloc.report import compare, metrics
+from scape_gasloc.swarm import command as swarm
 from scape_gasloc.train import _train
 from scripts.bench._lib import common, journal
 from tests.scape_gasloc.report.test_report import SUMMARY, make_run

@@ -9,7 +9,7 @@ import secrets
 import sys
 import time
 
-from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE
+from scape_gasloc.swarm.settings import PASSWORD_VARIABLE
 from scripts.bench._chaos.swarm import LOCAL_STEPS, member_flags
 from scripts.bench._lib.hosts import start_logged
 from scripts.bench._lib.processes import last_step

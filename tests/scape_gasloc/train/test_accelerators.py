@@ -15,7 +15,8 @@ from _scape_common.mesh.shared_map import loop_over_workers, shared_map
 from _scape_common.mesh.shared_mesh import shared_mesh
 from scape_gasloc import models
 from scape_gasloc.models import _attention
-from scape_gasloc.train._setup import batch_axes, make_step, mesh_of
+from scape_gasloc.train._build import make_step, mesh_of
+from scape_gasloc.train._setup import batch_axes
 from scape_gasloc.train.rounds import sharding_of_batches
 from scape_gasloc.train.schedules import make_schedule
 from tests.helpers import long

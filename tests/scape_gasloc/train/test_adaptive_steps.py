@@ -7,7 +7,7 @@ import gasloc_jax
 from scape_gasloc.config import OuterConfig
 from scape_gasloc.train import build
 from scape_gasloc.train._adaptive_steps import ADAPT_EVERY, Pace
-from scape_gasloc.train._state import make_method
+from scape_gasloc.train._build import make_method
 from tests.scape_gasloc.runs_for_tests import tiny, write_corpus
 
 ROUNDS = list(range(ADAPT_EVERY))

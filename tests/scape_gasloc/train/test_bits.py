@@ -13,8 +13,9 @@ from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints
 from scape_gasloc.checkpoint._leaves import by_path
 from scape_gasloc.train import build
+from scape_gasloc.train._build import make_method
 from scape_gasloc.train._memory import estimate_memory
-from scape_gasloc.train._state import make_method, restore, save, start
+from scape_gasloc.train._state import restore, save, start
 from scape_gasloc.train.optimizers import make_optimizer
 from tests.helpers import long, make_mesh
 from tests.scape_gasloc.runs_for_tests import BITS, losses_of, restored, tiny, write_corpus

@@ -22,8 +22,8 @@ from scape_gasloc.config._outer_optimizer import make_outer
 from scape_gasloc.data._loader import make_loader
 from scape_gasloc.report import metrics, write_report
 from scape_gasloc.train import State, _worker_metrics, build, start
+from scape_gasloc.train._build import make_method
 from scape_gasloc.train._run_clock import CLOCK
-from scape_gasloc.train._state import make_method
 from scape_gasloc.train._validation import validate
 from scape_gasloc.train.outer import local_step
 from scape_gasloc.train.summary import startup_text

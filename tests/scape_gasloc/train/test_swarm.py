@@ -18,11 +18,12 @@ from scape_gasloc import config as settings
 from scape_gasloc import models
 from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.commands import pretrain
-from scape_gasloc.config._swarm_section import PASSWORD_VARIABLE, read_password
 from scape_gasloc.distributed._watchdog import Watchdog
-from scape_gasloc.report import members, metrics
+from scape_gasloc.report import metrics
 from scape_gasloc.report.progress import Progress
 from scape_gasloc.swarm.member import first_batch
+from scape_gasloc.swarm.settings import PASSWORD_VARIABLE, read_password
+from scape_gasloc.swarm.status import as_record, table
 from scape_gasloc.train import build
 from scape_gasloc.train._memory import estimate_memory
 from scape_gasloc.train._state import start
@@ -217,14 +218,14 @@ def test_progress_line_shows_members():
     status = gasloc_jax.Status(
         "0" * 16, "ada", 0.0, phase="training", round=7, loss=2.5, tokens_per_sec=4100.0
     )
-    ada = members.as_record(status) | {"bytes_sent": 1_200_000, "exchange_age_secs": 3.2, "peers": ["bob"]}
+    ada = as_record(status) | {"bytes_sent": 1_200_000, "exchange_age_secs": 3.2, "peers": ["bob"]}
     record = {"step": 1, "loss": 2.0, "tokens_per_sec": 1.0, "bytes_sent_total": 0, "dense_bytes_total": 9}
     Progress(9, file=(out := io.StringIO())).update(record | {"swarm": [ada] * 8})
     assert (
         "swarm: ada (training, round 7, loss 2.500, 4.1k/s, sent 1.2 MB, exchange 3s ago), " in out.getvalue()
     )
     assert out.getvalue().endswith(" and 2 more\n") and "fewer" not in out.getvalue()
-    Console(file=(out := io.StringIO()), width=120).print(members.table([ada | {"silent_secs": 61}]))
+    Console(file=(out := io.StringIO()), width=120).print(table([ada | {"silent_secs": 61}]))
     assert "silent for 1m01s" in out.getvalue() and "3s ago with bob" in out.getvalue()
 
 

@@ -10,8 +10,6 @@ from rich.text import Text
 from scape_gasloc._units import amount, duration, quantity
 
 HEADINGS = ("member", "state", "round", "loss", "tokens/s", "sent", "received", "last exchange")
-TITLE = "Swarm"
-COUNT = "swarm_size"  # in metrics.jsonl
 _COPIED_FIELDS = ("name", "phase", "round", "loss", "steps", "tokens", "bytes_sent", "bytes_received")
 _SILENT_SECS = 5.0
 _IN_A_LINE = 6  # members
@@ -62,8 +60,3 @@ def in_a_line(members: Sequence[Record]) -> str:
     ]
     more = f" and {len(members) - _IN_A_LINE} more" if len(members) > _IN_A_LINE else ""
     return f"swarm: {', '.join(words)}{more}"
-
-
-def of_record(record: Record) -> Sequence[Record]:
-    """Returns the members in a line of metrics.jsonl, which are none for a run that trains alone."""
-    return record.get("swarm", ())

@@ -26,10 +26,10 @@ from scape_gasloc._terminal import console_on
 from scape_gasloc.commands._cli import run
 from scape_gasloc.commands.export_hf import check_out, write
 from scape_gasloc.config import Config, update
-from scape_gasloc.config._swarm_section import read_password
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
 from scape_gasloc.evaluate.trained import Trained, origin_in, shorten
-from scape_gasloc.report import members
+from scape_gasloc.swarm import status
+from scape_gasloc.swarm.settings import read_password
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -67,7 +67,7 @@ def main(settings: Settings) -> None:
     with gasloc_jax.Onlooker(settings.address, password=secret, certificates=settings.certificates) as swarm:
 
         def table() -> Table:
-            result = members.table(list(map(members.as_record, swarm.members())))
+            result = status.table(list(map(status.as_record, swarm.members())))
             result.caption = None if result.rows else f"no member answers at {settings.address}"
             return result
 

@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -9,9 +10,6 @@ import gasloc_jax
 from _scape_common.credentials import read_private
 from gasloc_jax.swarm import parse_address
 from scape_gasloc._fields import Settings, record_problem, require
-from scape_gasloc.config._link_section import LinkConfig
-from scape_gasloc.config._outer_section import OuterConfig
-from scape_gasloc.config._sections import RunConfig
 
 PASSWORD_VARIABLE = "SWARM_PASSWORD"
 _NUMBERS = ("wait_for", "max_age", "patience", "wait_secs", "round_secs", "join_secs")
@@ -30,8 +28,6 @@ class SwarmConfig(Settings):
 
     section: ClassVar[str] = "swarm"
     paths: ClassVar[tuple[str, ...]] = ("password_file", "certificates")
-    flags_to_leave: ClassVar[str] = "--swarm.join '' --swarm.listen ''"
-    why_unused: ClassVar[str] = "without swarm.join or swarm.listen"
 
     join: str | tuple[str, ...] = ""
     """HOST:PORT of a member, or of several. On loopback the first run that names it listens there."""
@@ -77,8 +73,11 @@ class SwarmConfig(Settings):
                     record_problem(str(error))
         self._validate_with(gasloc_jax.Swarm, *_NUMBERS, *(["name"] if self.name else []))
 
-    def check_run(self, run: RunConfig, outer: OuterConfig, link: LinkConfig) -> None:
-        """Notes the settings that members cannot follow independently."""
+    def check_run(self, config: Any) -> None:
+        """Notes the settings of the run's `Config` that members cannot follow independently."""
+        run, outer, link = config.run, config.outer, config.link
+        if not (self.is_on and run.sound and outer.sound and link.sound):
+            return
         require(
             outer.name in _OUTERS,
             f"outer.name must be one of {', '.join(_OUTERS)} in a swarm, got {outer.name}. Add --outer.name gasloc, or "
@@ -100,26 +99,25 @@ class SwarmConfig(Settings):
             not link.rates, "link.bandwidth simulates a link, but a swarm's links are real. Leave it out."
         )
 
-    @property
-    def _outward_keys(self) -> list[str]:
-        """Returns the settings that make the run open connections or read secrets."""
-        keys = ("join", "listen", "password_file", "certificates") if self.is_on else ()
-        return [f"swarm.{key}" for key in keys]
+    def unused(self, config: Any) -> Iterator[tuple[str, str]]:
+        if not self.is_on:
+            yield "swarm", "without swarm.join or swarm.listen"
+        elif config.outer.payload_dtype == "int4" and config.mesh.worker == 1:
+            yield "outer.random_signs", "in gossip, where no rotation takes that setting"
 
-    def _models_held(self, outer: OuterConfig) -> int:
+    def outward_keys(self) -> tuple[str, ...]:
+        keys = ("join", "listen", "password_file", "certificates") if self.is_on else ()
+        return tuple(f"swarm.{key}" for key in keys)
+
+    def _models_held(self, payload_dtype: str) -> int:
         """Returns how many float32 models a member's first device holds, however they are sharded.
 
         They are its proposal, a peer's, and their pull. Narrow messages are smaller, but come with the mean that they are
         made from. In int4, a peer that is one round late costs a fourth.
         """
-        return 3 + (outer.payload_dtype == "int4") if self.is_on else 0
-
-    def _describe(self, per_round: str) -> list[tuple[str, str]]:
-        """Returns a member's rows in the table that a run starts with."""
-        rows = [("swarm", f"these workers are one member, which sends {per_round} a round to the others")]
-        if self.listen:
-            rows.append(("", "and as much again for each member that joins here without listening itself"))
-        return rows
+        if not self.is_on:
+            return 0
+        return 4 if payload_dtype == "int4" else 3
 
     def arguments(self) -> dict[str, Any]:
         """Returns the keyword arguments of `gasloc_jax.Swarm`, including the password."""
