@@ -39,6 +39,22 @@ SIDE_PRODUCTS = {
         "swarm",
         "_shell_commands.py config/_config.py train/_build.py report/_panels.py commands/plan.py commands/pretrain.py",
     ),
+    "chats": (
+        "chat",
+        """
+        text/_columns.py prepare/_documents.py prepare/_encoder.py prepare/_diagnostics.py data/_fast_tokenizer.py
+        data/_special_tokens.py data/_packing.py checkpoint/_run_tokenizer.py train/_autoconfig.py train/preflight.py
+        commands/_finetuning.py commands/generate.py
+        """  # The rest have only a text for the user, or the name of a file or model.
+        """
+        text/_names.py data/_hub.py prepare/_settings.py prepare/_auto_tokenize.py config/_sections.py config/presets.py
+        commands/prepare_data.py commands/export_hf.py commands/import_hf.py swarm/command.py
+        """,
+    ),
+    "foreign_tokens": (
+        r"foreign_tokens|nanogpt|llm\.c",
+        "prepare/_source.py prepare/_settings.py commands/prepare_data.py train/preflight.py",
+    ),
 }
 
 # The folders of the libraries from the top down; those of one entry do not import each other.

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from scape_gasloc._files import Place
+from scape_gasloc.chats.encoding import end_of_answer
 from scape_gasloc.config import Config
 from scape_gasloc.data import _hf_metadata
 from scape_gasloc.data._downloads import tokens_here
@@ -68,7 +69,7 @@ def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Cal
         note(f"the run does not record how its model is prompted: {error}")
         return False
     if tokenizer is not None:
-        _hf_metadata.save(origin, tokenizer, to, has_chats=chats is not None)
+        _hf_metadata.save(origin, tokenizer, to, None if chats is None else end_of_answer(tokenizer))
     return tokenizer is not None
 
 

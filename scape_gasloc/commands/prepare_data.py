@@ -45,10 +45,12 @@ from scape_gasloc._units import amount, duration, quantity
 from scape_gasloc.commands import _cli
 from scape_gasloc.data._hub import is_hub_name
 from scape_gasloc.data._preview import example
-from scape_gasloc.prepare import Settings, State, describe_notes, prepare
-from scape_gasloc.prepare._diagnostics import OF_SETTINGS, lost_text, warnings
+from scape_gasloc.prepare._diagnostics import OF_SETTINGS, describe_notes, lost_text, warnings
 from scape_gasloc.prepare._documents import NO_UTF8, TOO_LONG, WARNED
+from scape_gasloc.prepare._prepare import prepare
+from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.prepare._source import Source
+from scape_gasloc.prepare._state import State
 
 _LINE_SECS = 10.0  # between two lines if the output is no terminal
 

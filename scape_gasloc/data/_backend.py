@@ -7,8 +7,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from scape_gasloc._shell_commands import import_extra
-from scape_gasloc.data._chat_template import Span
 from scape_gasloc.data._windowed_encoding import WINDOW, encode_in_windows
+
+Span = tuple[int, int]  # of characters
 
 
 def import_tokenizers() -> Any:

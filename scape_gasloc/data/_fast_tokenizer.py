@@ -18,11 +18,11 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from scape_gasloc._shell_commands import import_extra
+from scape_gasloc.chats.jinja import merge_templates
+from scape_gasloc.chats.template import ChatTemplate
 from scape_gasloc.data import _hub
-from scape_gasloc.data._backend import Backend, import_tokenizers
-from scape_gasloc.data._chat_template import ChatTemplate, Span
-from scape_gasloc.data._hub import TOOL_USE
-from scape_gasloc.data._jinja import merge_templates
+from scape_gasloc.data._backend import Backend, Span, import_tokenizers
+from scape_gasloc.data._hub import TEMPLATE, TOOL_USE
 from scape_gasloc.data._lost_text import LostText
 from scape_gasloc.data._special_tokens import ENDS, SpecialTokens, token_string
 from scape_gasloc.data._tiktoken_bpe import (
@@ -35,7 +35,6 @@ from scape_gasloc.data.token_file import check_ids, one_sequence, token_dtype
 
 FILE, CONFIG = "tokenizer.json", "tokenizer_config.json"
 SIDECARS = (CONFIG, "special_tokens_map.json")
-TEMPLATE = "chat_template.jinja"
 NAME_KEY = "scape_gasloc_tokenizer_name"
 """A key of an exported tokenizer_config.json: the digest of the changed tokenizer -> the name that it had before."""
 # The two files of a GPT-2 tokenizer by their names at OpenAI (which tiktoken fetches) and at Hugging Face.
@@ -148,8 +147,8 @@ class FastTokenizer:
         """Returns whether this document contains the end-of-text string and `encode` treats it as plain text."""
         return self._special.spells_end(text)
 
-    def encode_chat(self, text: str, spans: Iterable[Span]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-        """Returns the ids of a chat's text, and for each whether it reaches into one of the spans of characters."""
+    def encode_spans(self, text: str, spans: Iterable[Span]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+        """Returns the ids of a text with special tokens, and for each whether it reaches into one of the spans."""
         ids, inside = self._special.full_tokenizer.encode_spans(text, spans)
         return ids.astype(self._dtype), inside
 

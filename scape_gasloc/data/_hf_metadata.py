@@ -1,6 +1,6 @@
-"""Preserves a model's tokenizer, chat template, stop tokens and sampling settings from import to export.
+"""Preserves a model's tokenizer with its template, its stop tokens and sampling settings from import to export.
 
-An "origin" is a folder with these and a config.json: a Hugging Face model, or `tokenizer` in a fine-tuning or chat run.
+An "origin" is a folder with these and a config.json: a Hugging Face model, or `tokenizer` in a run that has kept them.
 
 An exported tokenizer makes transformers start a prompt as training started a document. In training, the token that ends a
 document stands before the next one. Many tokenizers make transformers add another token before or after a text, which a
@@ -11,14 +11,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-from scape_gasloc.data._chat_template import Unfit
 from scape_gasloc.data._fast_tokenizer import (
     CONFIG,
     FILE,
     NAME_KEY,
     SIDECARS,
     TEMPLATE,
-    FastTokenizer,
     digest,
 )
 from scape_gasloc.data.tokenizer import Tokenizer
@@ -62,30 +60,20 @@ def bos_tokens(origin: Path, tokenizer: Tokenizer) -> tuple[int, ...]:
     return added if _special_token_ids(origin).get("bos_token_id", *added[:1]) in added else ()
 
 
-def save(origin: Path | None, tokenizer: Tokenizer, to: Path, *, has_chats: bool) -> None:
-    """Saves the tokenizer and generation settings of a run that fine-tunes `origin` or trains a new model."""
+def save(origin: Path | None, tokenizer: Tokenizer, to: Path, stop: int | None = None) -> None:
+    """Saves the tokenizer and generation settings of a run that fine-tunes `origin` or trains a new model.
+
+    `stop` is a further token at which the model has learned to stop.
+    """
     tokenizer.save(to)
     bos = getattr(tokenizer, "beginning", ())
     new = {"bos_token_id": (*bos, tokenizer.end_of_text)[0], "eos_token_id": tokenizer.end_of_text}
     ids, generation = (_special_token_ids(origin), _generation_config(origin)) if origin else (new, dict(new))
     stops = stop_tokens(origin) if origin else [tokenizer.end_of_text]
-    if has_chats and (end := _end_of_answer(tokenizer)) not in stops:
-        generation["eos_token_id"] = [*stops, end]
+    if stop is not None and stop not in stops:
+        generation["eos_token_id"] = [*stops, stop]
     _write_json(to / MODEL, ids)
     _write_json(to / GENERATION, generation)
-
-
-def _end_of_answer(tokenizer: Tokenizer) -> int:
-    """Returns the token that ends an assistant's turn."""
-    if isinstance(tokenizer, FastTokenizer) and tokenizer.template is not None:
-        chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]
-        try:
-            ids, counted = tokenizer.encode_chat(*tokenizer.template.render_with_spans(chat))
-        except Unfit:
-            return tokenizer.end_of_text
-        special = [id for id in ids[counted].tolist() if not tokenizer.decode([id])]
-        return [tokenizer.end_of_text, *special][-1]
-    return tokenizer.end_of_text
 
 
 def export(origin: Path | None, tokenizer: Tokenizer, to: Path) -> None:

@@ -12,8 +12,8 @@ from scape_gasloc._shell_commands import install
 _NAME = re.compile(r"gpt2|\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _OUR_FOLDERS = ("runs", "data")
 _FILES = (".json", ".safetensors", ".pt", ".pth")
-TOOL_USE = "additional_chat_templates/tool_use.jinja"
-_SETTINGS = ("config.json", "generation_config.json", "tokenizer_config.json", "chat_template.jinja")
+TEMPLATE, TOOL_USE = "chat_template.jinja", "additional_chat_templates/tool_use.jinja"
+_SETTINGS = ("config.json", "generation_config.json", "tokenizer_config.json", TEMPLATE)
 ADVICE = (
     "Check the name, or try again later. A gated model needs `hf auth login`. Without a network, give a folder, or set "
     "HF_HUB_OFFLINE=1 to take the cache as it is."
@@ -78,7 +78,7 @@ def fetch(name: str, *, weights: bool) -> Path:
     try:
         path = snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"], tqdm_class=DelayedBar)
         folder = Path(path)
-        if (folder / "chat_template.jinja").is_file():
+        if (folder / TEMPLATE).is_file():
             snapshot_download(name, allow_patterns=[TOOL_USE], tqdm_class=DelayedBar)
     except Exception as error:  # No network, no such model, no permission and no cache have a class each.
         raise ValueError(

@@ -45,8 +45,8 @@ def make_loader(
 ) -> BatchLoader:
     """Returns an endless iterator of `{"tokens": int32 (global_batch, length + 1)}`.
 
-    Batches of chats also have "weight", float32 (global_batch, length): 1 for the targets in the assistant's turns, else 0.
-    Their rows begin where a chat begins.
+    Batches of files with prompts also have "weight", float32 (global_batch, length): 0 for the targets in a prompt, else 1.
+    Their rows begin where a document begins.
 
     Args:
       tokens: the training data. Any few batches contain the files of a mixture by their shares.
@@ -259,7 +259,7 @@ def eval_batches(
     """Returns the fixed batches of an evaluation, which are the same in each iteration.
 
     A batch is `{"tokens": int32 (global_batch, length + 1), "weight": float32 (global_batch, length)}`. The weight is 0 for
-    padding and the prompts of chats, and 1 for other targets. In a mixture, weights are scaled so that each file counts by
+    padding and prompts, and 1 for other targets. In a mixture, weights are scaled so that each file counts by
     its share.
 
     Without `max_batches`, every token but the first is a target exactly once, also at the end: the weights sum to

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from scape_gasloc._shell_commands import here
+from scape_gasloc.chats.packing import pack_into_rows
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.data.token_file import TokenFile, TokenHeader, open_tokens
 
@@ -38,40 +39,10 @@ def has_prompts(tokens: TokenFile) -> bool:
     return False
 
 
-def chat_rows(tokens: TokenFile, length: int) -> NDArray[np.int64]:
-    """Divides a file of chats into rows of `length` + 1 tokens, so that an answer is in one row with all that precedes it.
-
-    A row has as many whole chats as fit. A longer chat is cut into rows from its last answer backwards. Returns (rows, 2):
-    the first and the last token that belong to each row. Every row has a target that counts.
-    """
-    return _pack_chats_into_rows(tokens.path, tokens.header, length)
-
-
 @functools.lru_cache(maxsize=8)
-def _pack_chats_into_rows(path: Path, header: TokenHeader, length: int) -> NDArray[np.int64]:
-    """Returns int64 (rows, 2), the positions of each row's first and last token, at most `length` apart.
-
-    A row holds as many whole chats as fit, up to their last target. A longer chat is cut into rows from its end.
-    """
+def _chat_rows(path: Path, header: TokenHeader, length: int) -> NDArray[np.int64]:
     starts, prompts = (_open_index(path, suffix).astype(np.int64) for suffix in (".documents", PROMPTS))
-    answers = prompts.reshape(-1, 2)  # the first target of each, and one after the last
-    has_targets = (answers[:, 0] < answers[:, 1]) & (answers[:, 0] < header.count)
-    answers = np.minimum(answers[has_targets], header.count)
-    answer_starts = np.ascontiguousarray(answers[:, 0])
-    first_not_fitting = np.searchsorted(starts, starts + length + 1, "right") - 1
-    rows, chat = [], 0
-    while chat < len(starts) - 1:
-        next_chat = max(int(first_not_fitting[chat]), chat + 1)
-        # Walk back from `end`: each row stops at the last target that is left, and reaches back at most `length` tokens.
-        first, end = int(starts[chat]), int(starts[next_chat])
-        while (answer := np.searchsorted(answer_starts, end) - 1) >= 0:  # the last that begins before `end`
-            last_target = min(end, answers[answer, 1]) - 1
-            if last_target <= first:
-                break
-            rows.append((max(first, last_target - length), last_target))
-            end = rows[-1][0] + 1
-        chat = next_chat
-    return np.array(sorted(rows), np.int64).reshape(-1, 2)
+    return pack_into_rows(starts, prompts.reshape(-1, 2), length)
 
 
 class RowLayout:
@@ -80,7 +51,10 @@ class RowLayout:
     def __init__(self, files: Sequence[TokenFile], length: int, end_of_text: int | None):
         self._files, self._length, self._end_of_text = files, length, end_of_text
         chats = ((i, file) for i, file in enumerate(files) if has_prompts(file))
-        self._chats = {i: (chat_rows(file, length), _open_index(file.path, PROMPTS)) for i, file in chats}
+        self._chats = {
+            i: (_chat_rows(file.path, file.header, length), _open_index(file.path, PROMPTS))
+            for i, file in chats
+        }
         # Chat models often end each turn with the token that ends documents. Only the index knows which of them do.
         self._documents = {i: _open_index(files[i].path, ".documents") for i in self._chats}
         for i, file in enumerate(files):

@@ -9,9 +9,9 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from scape_gasloc.chats.jinja import merge_templates
+from scape_gasloc.chats.template import ChatTemplate
 from scape_gasloc.data._backend import Backend
-from scape_gasloc.data._chat_template import ChatTemplate
-from scape_gasloc.data._jinja import merge_templates
 
 ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|eos|>", "[SEP]")
 """The common strings of the token that ends a document."""

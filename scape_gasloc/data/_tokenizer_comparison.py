@@ -1,15 +1,23 @@
 """Compares tokenizers by behaviour, since their names only show whether their files are identical."""
 
+import collections
+import itertools
+import re
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
-from scape_gasloc.data._fast_tokenizer import FastTokenizer
+from scape_gasloc.data._fast_tokenizer import FastTokenizer, with_special_tokens
 from scape_gasloc.data._tiktoken_bpe import PROBE
 from scape_gasloc.data.token_file import TokenFile
-from scape_gasloc.data.tokenizer import Tokenizer, tokenizer_of
+from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, tokenizer_of
 
 _SAMPLE = 2000  # tokens of the vocabulary
+SAMPLES, SAMPLE_TOKENS = 8, 1024  # of ready ids, that tell their tokenizer
+MIN_SCORE = 0.95  # of pairs of neighbouring ids that come back
+_NO_TEXT = re.compile("[\0-\x08\x0e-\x1f]")
 
 
 def difference(one: Tokenizer, other: Tokenizer, *, any_end: bool = False) -> str | None:
@@ -66,3 +74,28 @@ def _merges(tokenizer: FastTokenizer) -> list[Any]:
         return [round(score, 4) for _, score in model["vocab"]]
     # A merge is ["a", "b"], or "a b" in an old file.
     return [merge if isinstance(merge, str) else " ".join(merge) for merge in model.get("merges", ())]
+
+
+def has_made(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> bool:
+    """Returns whether a tokenizer cuts the text of these ids as they do."""
+    return round_trip(tokenizer, samples) >= MIN_SCORE
+
+
+def round_trip(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> float:
+    """Returns the fraction of adjacent id pairs that survive decoding and re-encoding."""
+    if any(ids.min() < 0 or int(ids.max()) >= tokenizer.vocab_size for ids in samples):
+        return 0.0
+    borders = [tokenizer.end_of_text, *getattr(tokenizer, "beginning", ())]
+    options = with_special_tokens(tokenizer)
+    kept = total = 0
+    for ids in samples:
+        for document in np.split(ids, np.flatnonzero(np.isin(ids, borders))):
+            document = document[~np.isin(document, borders)]
+            text = tokenizer.decode(document, **options)
+            # Any small ids come back as bytes, but they are no text.
+            if isinstance(tokenizer, ByteTokenizer):
+                text = _NO_TEXT.sub("", text)
+            before = collections.Counter(itertools.pairwise(document.tolist()))
+            after = collections.Counter(itertools.pairwise(tokenizer.encode(text).tolist()))
+            kept, total = kept + (before & after).total(), total + before.total()
+    return kept / total if total else 0.0

@@ -262,7 +262,7 @@ def start_from(folder: Place, config: Config) -> Config:
 def check_tokens(folder: Place, tokens: TokenFile) -> None:
     """Raises ValueError unless the tokens are those that the Hugging Face model or the run in `folder` knows."""
     found = _try_load_tokenizer(folder)
-    # Chats bring their own way to end a turn.
+    # Tokens with prompts bring their own way to end a turn.
     if found is not None and (difference := tokenizer_mismatch(tokens, found, any_end=has_prompts(tokens))):
         raise _tokenizer_mismatch_error(folder, tokens.tokenizer_name, found.name, f": {difference}")
 

@@ -6,38 +6,33 @@ import re
 from typing import Any
 
 from scape_gasloc._shell_commands import quote_path, sanitize
-from scape_gasloc.data._fast_tokenizer import TEMPLATE
+from scape_gasloc.chats import faults as chat_faults
 from scape_gasloc.prepare import _documents
 from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.prepare._source import Source
 from scape_gasloc.prepare._state import State
-from scape_gasloc.text import _chats, _splits
+from scape_gasloc.text import _splits
 from scape_gasloc.text._discovery import filter_by_glob, read_head
 from scape_gasloc.text._files import is_common
 from scape_gasloc.text._hub_source import PRESETS, HubSource
+from scape_gasloc.text._names import ADVICE
 from scape_gasloc.text._sources import Files
 
 _OF_FILES = "Download the files again, rename one whose suffix is wrong, or choose others by --files '*.txt'."
-_OF_CHATS = (
-    'A chat is a list of turns like {"role": "user", "content": "Hi"}, in an order that the template takes, and the loss is '
-    'on those with the role "assistant".'
-)
 OF_SETTINGS = {
     _documents.NO_UTF8: "Name the encoding, such as --encoding cp1252 for Windows in Western Europe. If only a few bytes "
     "are wrong, --encoding utf-8 replaces them.",
     _documents.NO_TEXT: "Each record must be an object with a text, a chat or a list of token ids. "
-    + _chats.ADVICE.format("NAME"),
+    + ADVICE.format("NAME"),
     _documents.WRONG_IDS: "Name the --tokenizer that made the ids.",
-    _documents.NO_TEMPLATE: "A chat needs the chat template of a model, but this tokenizer has none. Fine-tune a chat "
-    "model, such as HuggingFaceTB/SmolLM2-135M-Instruct, and prepare with the --tokenizer of a chat model. To teach a base "
-    f"model to chat, save it in a folder, and put a {TEMPLATE} there.",
+    **chat_faults.OF_SETTINGS,
 }
 """The advice for faults that show a wrong setting if they are common."""
 _ADVICE = {
     **OF_SETTINGS,
     **dict.fromkeys((_documents.DAMAGED, _documents.BINARY), _OF_FILES),
-    **dict.fromkeys((_documents.BROKEN_CHAT, _documents.UNFIT, _documents.NO_ANSWER), _OF_CHATS),
+    **chat_faults.OF_RECORDS,
 }
 _FAULTS = (_documents.NO_JSON, _documents.IRREGULAR, _documents.TOO_LONG, *_ADVICE)
 _MAX_FAULTS = 10_000
@@ -132,7 +127,7 @@ def loss_error(state: State, *, is_final: bool) -> ValueError | None:
             f"{sanitize(notes.places[_documents.UNKNOWN][0])}. Use a --tokenizer that knows this script, or one of bytes."
         )
     for kind in ("reasoning", "tools"):
-        if (count := notes.counts.get(why := _documents.LOST[kind], 0)) > _MAX_LOST * documents:
+        if (count := notes.counts.get(why := chat_faults.LOST[kind], 0)) > _MAX_LOST * documents:
             return ValueError(
                 f"{count:,} of {documents:,} {why}, such as {sanitize(notes.places[why][0])}. Put a "
                 f"chat_template.jinja that has the {kind} into a copy of the tokenizer's folder, or remove the {kind} "

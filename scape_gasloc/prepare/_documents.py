@@ -8,26 +8,23 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from scape_gasloc.chats.columns import COLUMNS, is_chat, qa_columns
+from scape_gasloc.chats.faults import BROKEN_CHAT, LOST
+from scape_gasloc.chats.turns import Chat, InvalidChat, parse_chat
 from scape_gasloc.data.corpus import decode_source
 from scape_gasloc.data.tokenizer import replace_surrogates
-from scape_gasloc.prepare._chat_turns import Chat, InvalidChat, parse_chat
-from scape_gasloc.text import _chats, _splits
-from scape_gasloc.text._chats import COLUMNS, DEFAULT_COLUMN, is_chat
+from scape_gasloc.text import _splits
 from scape_gasloc.text._columns import IDS, LOSS_MASKS, PADDING, find_column, is_ids, text_column
 from scape_gasloc.text._files import Kind
 from scape_gasloc.text._json import JSON, find_records
+from scape_gasloc.text._names import DEFAULT_COLUMN, bare_name
 from scape_gasloc.text._sources import Block
 
 EXAMPLES = 5
 """The number of places that are named for each reason. All are counted."""
 TOO_LONG, IRREGULAR, DAMAGED = Kind.TOO_LONG.value, Kind.BROKEN_ROW.value, Kind.DAMAGED.value
 EMPTY, NO_JSON, BINARY, NO_UTF8 = "empty", "not JSON", "binary file", "not UTF-8"
-NO_TEXT, NO_TEMPLATE, WRONG_IDS = (
-    "without text",
-    "chat without a template",
-    "with ids that the tokenizer lacks",
-)
-BROKEN_CHAT, UNFIT, NO_ANSWER = "broken chat", "refused by the chat template", "chat without an answer"
+NO_TEXT, WRONG_IDS = "without text", "with ids that the tokenizer lacks"
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x1a\x1c-\x1f]")
 _WRONG_BYTE = re.compile("[\udc80-\udcff]")
@@ -37,13 +34,6 @@ REPAIRED = "repaired"
 UNKNOWN = "with unknown characters"
 """These are kept too, without the characters for which the tokenizer has no token."""
 HELD_OUT = "of a split that is held out"
-LOST = {
-    "reasoning": "chats lose the reasoning of their last answer, which the chat template leaves out",
-    "earlier reasoning": "chats lose the reasoning of earlier answers, which the chat template leaves out",
-    "tools": "chats lose their tools or a part of them, which the chat template leaves out",
-    "text": "chats lose some of their text, which the chat template leaves out",
-    "key": "chats have a turn with a key that has no effect",
-}
 UNREAD = "records have further columns, which are not read"
 BARE = "documents are only a question or only its answer; leave out --column to read both"
 SPELLED = (
@@ -172,15 +162,15 @@ def _choose_column(record: dict[str, Any], column: str, place: str, notes: Notes
         return name
     if name is None:  # The chat may be empty or broken.
         chats = [x for x in COLUMNS if isinstance(record.get(x, 0), list | str | None)]
-        return next(iter(chats or _chats.qa_columns(record)), None)
-    return _choose_text_or_chat(record, name, place, notes) if _chats.bare_name(name) == column else name
+        return next(iter(chats or qa_columns(record)), None)
+    return _choose_text_or_chat(record, name, place, notes) if bare_name(name) == column else name
 
 
 def _read_column(
     record: dict[str, Any], name: str, is_asked: bool, found: Document, notes: Notes
 ) -> Iterator[Document]:
     """Yields the document in a column, with the record's split. A column that --column asks for is read alone."""
-    pair = _chats.qa_columns(record)
+    pair = qa_columns(record)
     is_answer = pair[:1] == [name]
     is_whole_chat = is_answer and is_chat(record[name]) and len(record[name]) > 1
     if is_asked and name in pair and not is_whole_chat:
@@ -220,7 +210,7 @@ def _extract_document(
     record: dict[str, Any], name: str, is_answer: bool, found: Document, notes: Notes
 ) -> Iterator[Document]:
     """Yields the text or the chat that is in this column, or that this answer belongs to."""
-    value, is_of_chats = record[name], _chats.bare_name(name) in COLUMNS
+    value, is_of_chats = record[name], bare_name(name) in COLUMNS
     is_json_chat = isinstance(value, str) and (
         is_chat(value) or (is_of_chats and value.lstrip()[:2] in ("[{", "[]", "[\n"))
     )

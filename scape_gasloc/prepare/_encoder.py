@@ -11,15 +11,16 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from scape_gasloc.data._chat_template import Unfit
+from scape_gasloc.chats.encoding import encode_chat
+from scape_gasloc.chats.faults import NO_TEMPLATE
+from scape_gasloc.chats.turns import Chat
 from scape_gasloc.data._fast_tokenizer import FastTokenizer
+from scape_gasloc.data._tokenizer_comparison import SAMPLE_TOKENS, SAMPLES, has_made
 from scape_gasloc.data.corpus import SPLITS, Split, split_of_text
 from scape_gasloc.data.token_file import token_dtype
-from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer, replace_surrogates
+from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer
 from scape_gasloc.prepare import _documents
-from scape_gasloc.prepare._bin_tokenizer import SAMPLE_TOKENS, SAMPLES, has_made
-from scape_gasloc.prepare._chat_turns import Chat
-from scape_gasloc.prepare._documents import NO_ANSWER, UNFIT, UNKNOWN, Content, Notes, documents
+from scape_gasloc.prepare._documents import UNKNOWN, Content, Notes, documents
 from scape_gasloc.text._sources import Block
 
 _PIECE_CHARACTERS = 2**20
@@ -89,7 +90,7 @@ class Encoder:
     def texts(self, block: Block, split: Split, notes: Notes) -> Iterator[str]:
         """Yields the texts of a block that belong to one split."""
         for _, named, doc in self._usable_documents(block, notes):
-            text = "".join(_prompt_and_answer(doc)) if isinstance(doc, Chat) else doc
+            text = "".join(doc.as_prompt_and_answer()) if isinstance(doc, Chat) else doc
             if isinstance(text, list):
                 continue
             if (named or split_of_text(text.encode(), self._validation_fraction)) == split:
@@ -131,7 +132,7 @@ class Encoder:
             if self._by_names and use == "test":
                 notes.add(_documents.HELD_OUT, place)
             elif isinstance(text, Chat) and not text.is_pair and not has_template:
-                notes.add(_documents.NO_TEMPLATE, place)
+                notes.add(NO_TEMPLATE, place)
             elif isinstance(text, list) and (min(text) < 0 or max(text) >= size):
                 notes.add(_documents.WRONG_IDS, place)
             else:
@@ -190,64 +191,14 @@ class Encoder:
 
     def _encode_chat(self, chat: Chat, place: str, notes: Notes) -> _Document | None:
         """Tokenizes a chat with its loss mask, or notes why it is unusable and returns None."""
-        tokenizer, template = self.tokenizer, getattr(self.tokenizer, "template", None)
-        turn_change = chat.is_pair and template and template.turn_separator
-        # A question that contains the template's turn separator is formatted already, and must not be wrapped again.
-        is_formatted = turn_change and turn_change in chat.messages[-2]["content"]
-        if not isinstance(tokenizer, FastTokenizer) or template is None or is_formatted:
-            return self._encode_prompt_answer(chat, place, notes)
-        *before, last = chat.messages
-        if chat.is_pair and (answer := last["content"].rstrip()).endswith(tokenizer.end):
-            last = last | {"content": answer.removesuffix(tokenizer.end)}  # The template adds it.
-            chat = dataclasses.replace(chat, messages=[*before, last])
-        try:
-            text, answers = template.render_with_spans(chat.messages, chat.tools, chat.variables)
-            lost = dict(template.find_dropped(chat.messages, chat.tools, chat.variables))
-            if "turn" in lost:
-                raise Unfit(f"it leaves out {lost['turn']}")
-        except Unfit as error:
-            notes.add(UNFIT, f"{place}: {str(error)[:80]}")
+        encoded = encode_chat(
+            chat, self.tokenizer, self._first, lambda why, detail: notes.add(why, place + detail)
+        )
+        if encoded is None:
             return None
-        ids, counted = tokenizer.encode_chat(text := replace_surrogates(text), answers)
-        if not counted.any():
-            notes.add(NO_ANSWER, place)
-            return None
-        for kind, example in lost.items():
-            notes.add(_documents.LOST[kind], f"{place}: {example!r}")
-        _note_unused_columns(chat, text, place, notes)
-        # Where the template has no token that ends a turn, the model must learn to end the document.
-        is_open = tokenizer.decode(ids[counted][-1:]) != "" and not text[answers[-1][1] :].strip()
-        return _Document(text, ids, np.append(counted, is_open))
-
-    def _encode_prompt_answer(self, chat: Chat, place: str, notes: Notes) -> _Document:
-        """Tokenizes a question and its answer without a template. The loss counts the answer and the end token."""
-        question, answer = map(replace_surrogates, _prompt_and_answer(chat))
-        _note_unused_columns(chat, question + answer, place, notes)
-        tokenizer, text = self.tokenizer, question + answer
-        if isinstance(tokenizer, FastTokenizer):
-            if text.rstrip().endswith(tokenizer.end):  # Its token follows anyway.
-                text = text.rstrip().removesuffix(tokenizer.end)
-            ids, counted = tokenizer.encode_chat(text, [(len(question), len(text))])
-        else:
-            ids = np.concatenate([asked := tokenizer.encode(question), tokenizer.encode(answer)])
-            counted = np.arange(len(ids)) >= len(asked)
-        # Prepend the beginning-of-text tokens unless they are there. The final True is for the end token.
-        bos = self._first[: 0 if np.array_equal(ids[: self._first.size], self._first) else None]
-        counted = np.concatenate([np.zeros(len(bos), bool), counted, [True]])
-        return _Document(text, np.concatenate([bos, ids]), counted)
-
-
-def _prompt_and_answer(chat: Chat) -> tuple[str, str]:
-    """Returns a question and its answer as the two parts of one text, for a model that is to continue the first."""
-    question, answer = "\n\n".join(x["content"] for x in chat.messages[:-1]), chat.messages[-1]["content"]
-    return question + "\n" * (not question[-1:].isspace() and not answer[:1].isspace()), answer
-
-
-def _note_unused_columns(chat: Chat, text: str, place: str, notes: Notes) -> None:
-    """Notes the columns that the rendered chat omits. Short values count as omitted, since they match by chance."""
-    repeats = [isinstance(x, str) and len(x.strip()) > 7 and x.strip() in text for x in chat.unread.values()]
-    if names := [repr(name) for name, is_repeat in zip(chat.unread, repeats, strict=True) if not is_repeat]:
-        notes.add(_documents.UNREAD, f"{place}: {', '.join(names)[:200]}")
+        if names := chat.columns_missing_from(encoded.text):
+            notes.add(_documents.UNREAD, f"{place}: {', '.join(map(repr, names))[:200]}")
+        return _Document(*encoded)
 
 
 def _line_before(text: str, position: int) -> int:

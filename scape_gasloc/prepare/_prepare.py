@@ -23,8 +23,7 @@ from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
 from scape_gasloc.migrations import MANIFEST_FORMAT
 from scape_gasloc.prepare import _diagnostics, _encoder, _output_folder
-from scape_gasloc.prepare._bin_conversion import TokenFiles
-from scape_gasloc.prepare._bin_tokenizer import WrongTokenizer
+from scape_gasloc.prepare._converter import Converter, WrongTokenizer
 from scape_gasloc.prepare._diagnostics import describe_notes as describe_notes
 from scape_gasloc.prepare._documents import Notes as Notes
 from scape_gasloc.prepare._encoder import Encoded, Encoder
@@ -58,7 +57,7 @@ def prepare(
         before, state = _output_folder.previous_request(out), State.load(work / STATE)
         is_complete = (out / MANIFEST).exists()
         source, remarks = open_source(settings, before)
-        if not settings.tokenizer and not isinstance(source, TokenFiles):
+        if not settings.tokenizer and not isinstance(source, Converter):
             settings = dataclasses.replace(settings, tokenizer="byte")
         request = {"format": MANIFEST_FORMAT, "settings": settings.as_json, "source": source.describe()}
         if before:
@@ -86,7 +85,7 @@ def prepare(
         if problem := problem or _diagnostics.loss_error(state, is_final=True):
             _output_folder.clear_work(work)
             raise problem
-        if isinstance(source, TokenFiles):
+        if isinstance(source, Converter):
             remarks += source.remarks(tokenizer, sum(state.tokens.values()))
         read = sum(state.documents.values()) + sum(state.notes.counts.values())
         remarks += _diagnostics.unused_flags(settings, source, read)
@@ -125,7 +124,7 @@ def _encode_source(
         state.save(settings.out / WORK / STATE)
 
     def is_enough() -> bool:
-        if isinstance(source, TokenFiles):  # They end by themselves, with a share for each split.
+        if isinstance(source, Converter):
             return False
         # Files for validation are read first, and in full.
         splits = ("train",) if getattr(source, "validation", ()) else SPLITS
@@ -154,7 +153,7 @@ def _encoded_blocks(
     settings: Settings, source: Source, tokenizer: Tokenizer, position: _sources.Position
 ) -> Generator[tuple[Block, Encoded]]:
     """Yields blocks and their tokens, in the order of the source."""
-    if isinstance(source, TokenFiles):
+    if isinstance(source, Converter):
         yield from source.convert_blocks(tokenizer, position)
         return
     workers = settings.workers or os.process_cpu_count() or 1
@@ -186,7 +185,7 @@ def _load_or_train_tokenizer(
     if folder.exists():
         return get_tokenizer(folder)
     tokenizer: Tokenizer | None
-    if isinstance(source, TokenFiles):
+    if isinstance(source, Converter):
         tokenizer = source.tokenizer()
     elif settings.tokenizer.startswith("train:"):
         tokenizer = _train_tokenizer(settings, source, show, should_stop)

@@ -10,9 +10,9 @@ from typing import Any
 from scape_gasloc._files import on_disk
 from scape_gasloc.data._hub import is_hub_name, similar_local_names
 from scape_gasloc.data.corpus import source_files, stdlib_folder
-from scape_gasloc.prepare._bin_conversion import TokenFiles
-from scape_gasloc.prepare._bin_discovery import list_names, select_bins
-from scape_gasloc.prepare._bin_files import IDX, SUFFIXES
+from scape_gasloc.foreign_tokens.conversion import open_token_files
+from scape_gasloc.foreign_tokens.files import IDX, SUFFIXES
+from scape_gasloc.prepare._converter import Converter
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text import _splits
 from scape_gasloc.text._discovery import (
@@ -23,12 +23,15 @@ from scape_gasloc.text._discovery import (
     is_code_or_docs,
     is_records,
     is_text_name,
+    list_names,
     select_files,
 )
 from scape_gasloc.text._hub_source import PRESETS, HubSource
 from scape_gasloc.text._sources import Files
 
-Source = Files | HubSource | TokenFiles
+Source = Files | HubSource | Converter
+# What opens a path as a `Converter`, or returns None -> the suffixes of its files.
+_CONVERTERS = {open_token_files: (*SUFFIXES, IDX)}
 _NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 
 
@@ -37,9 +40,9 @@ def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Sour
     path = on_disk(settings.source, "--source")
     if settings.source == "stdlib" or (settings.source in PRESETS and not path.exists()):
         return _open_text_source(settings, before), ()
-    choice = select_bins(path, settings)
-    if choice.parts:
-        return TokenFiles(choice, settings), choice.remarks
+    for open_converter in _CONVERTERS:
+        if converter := open_converter(path, settings):
+            return converter, ()
     source = _open_text_source(settings, before)
     remarks: list[str] = []
     if isinstance(source, Files) and path.is_dir():
@@ -136,7 +139,7 @@ def _is_path(source: str) -> bool:
 
 
 def _is_file_name(source: str) -> bool:
-    return is_text_name(source) or source.endswith((*SUFFIXES, IDX))
+    return is_text_name(source) or any(map(source.endswith, _CONVERTERS.values()))
 
 
 def _is_hub_dataset(settings: Settings) -> bool:

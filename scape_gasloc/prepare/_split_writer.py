@@ -54,7 +54,7 @@ class _Appender:
 
 
 class PartWriter:
-    """Writes NAME.tokens, NAME.documents, and for chats NAME.prompts.
+    """Writes NAME.tokens, NAME.documents, and NAME.prompts if there are any.
 
     `name` is "train" or "validation". `tokens`, `documents` and `prompts` count what an earlier call committed, which is
     kept. A prompt is a run of tokens that the loss leaves out.

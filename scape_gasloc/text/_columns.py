@@ -6,9 +6,10 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from scape_gasloc._shell_commands import import_extra
-from scape_gasloc.text import _chats, _splits
-from scape_gasloc.text._chats import bare_name
+from scape_gasloc.chats import columns as chats
+from scape_gasloc.text import _splits
 from scape_gasloc.text._files import Damaged, Item, Kind, Unreadable
+from scape_gasloc.text._names import ADVICE, DEFAULT_COLUMN, METADATA, bare_name, without_none
 
 BATCH_ROWS = 64
 IDS = "input_ids"
@@ -32,22 +33,36 @@ def find_column(names: Collection[str], column: str) -> str | None:
 def text_column(record: dict[str, Any], column: str) -> str | None:
     """Returns the key of a JSON object that has its text, or else its chat, or else its token ids."""
     name = find_column(record, column)
-    return (_chats.chat_column(record, column) or _ids_column(record, column)) if name is None else name
+    return (chats.chat_column(record, column) or _ids_column(record, column)) if name is None else name
 
 
 def _ids_column(names: Collection[str], column: str) -> str | None:
-    return IDS if IDS in names and column == _chats.DEFAULT_COLUMN else None
+    return IDS if IDS in names and column == DEFAULT_COLUMN else None
 
 
 def columns_to_read(names: Collection[str], column: str) -> list[str]:
     """Returns the column of text and those that belong to it, which for a chat are all. Returns [] if there is none."""
-    chats, name = _chats.chat_columns(names), find_column(names, column)
-    if name in chats or (chats and column == _chats.DEFAULT_COLUMN and name is None):
+    of_chat, name = chats.chat_columns(names), find_column(names, column)
+    if name in of_chat or (of_chat and column == DEFAULT_COLUMN and name is None):
         return list(names)
-    name = _ids_column(names, column) if name is None else name
-    masks = (PADDING, *LOSS_MASKS) if name != _chats.DEFAULT_COLUMN else ()
-    beside = (_splits.COLUMN, *_chats.EXTRAS, *_chats.COLUMNS, *masks)
-    return [] if name is None else [name, *(x for x in names if x != name and bare_name(x) in beside)]
+    if name is None and (name := _ids_column(names, column)) is None:
+        return []
+    masks = (PADDING, *LOSS_MASKS) if name != DEFAULT_COLUMN else ()
+    beside = (_splits.COLUMN, *chats.EXTRAS, *chats.COLUMNS, *masks)
+    return [name, *(x for x in names if x != name and bare_name(x) in beside)]
+
+
+def has_documents(columns: Collection[str], column: str) -> bool:
+    """Returns whether one of the columns has whole documents, rather than only questions or answers."""
+    return any(find_column(columns, x) for x in (column, *chats.COLUMNS))
+
+
+def is_record(value: Any, column: str) -> bool:
+    """Returns whether a JSON value is an object with one document."""
+    name = text_column(value, column) if isinstance(value, dict) else None
+    if name is None:
+        return False
+    return chats.is_chat(value[name]) or is_ids(value[name]) or not isinstance(value[name], dict | list)
 
 
 def to_json(record: Any) -> str:
@@ -61,13 +76,10 @@ def _to_text(value: Any) -> str:
 def row_item(place: str, row: dict[str, Any]) -> Item:
     """Returns a table's row as its only cell, or else as a record."""
     (name, value), *others = row.items()
-    if others or not isinstance(value, str | bytes | None) or bare_name(name) in (*_chats.COLUMNS, IDS):
-        return (
-            place,
-            Kind.JSON,
-            to_json({k: x if is_ids(x) else _chats.without_none(x) for k, x in row.items()}),
-        )
-    return place, Kind.CELL, _to_text(value or "")
+    if not others and isinstance(value, str | bytes | None) and bare_name(name) not in (*chats.COLUMNS, IDS):
+        return place, Kind.CELL, _to_text(value or "")
+    record = {key: x if is_ids(x) else without_none(x) for key, x in row.items()}
+    return place, Kind.JSON, to_json(record)
 
 
 def require_columns(schema: Any, column: str, source: str) -> list[str]:
@@ -76,12 +88,10 @@ def require_columns(schema: Any, column: str, source: str) -> list[str]:
     names = [x.name for x in schema if "binary" not in str(x.type) or find_column([x.name], column)]
     if columns := columns_to_read(names, column):
         return columns
-    texts = (
-        x.name for x in schema if "string" in str(x.type) and not _chats.METADATA.fullmatch(bare_name(x.name))
-    )
+    texts = (x.name for x in schema if "string" in str(x.type) and not METADATA.fullmatch(bare_name(x.name)))
     raise Unreadable(
         f"{source} has no column {column!r}. Its columns are {', '.join(schema.names)}. "
-        + _chats.ADVICE.format(next(texts, "NAME"))
+        + ADVICE.format(next(texts, "NAME"))
     )
 
 

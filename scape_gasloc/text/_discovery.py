@@ -6,11 +6,11 @@ import fnmatch
 import os
 import pathlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Literal
 
-from scape_gasloc.text import _chats, _json, _tables
-from scape_gasloc.text._columns import columns_to_read, find_column
+from scape_gasloc.text import _json, _tables
+from scape_gasloc.text._columns import columns_to_read, has_documents
 from scape_gasloc.text._files import Damaged, Unreadable, open_text, suffixes
 
 Format = Literal["text", "json", "table", "parquet", "arrow"]
@@ -82,7 +82,7 @@ def _json_keys(head: str) -> set[str]:
 def select_files(folder: pathlib.Path, names: list[str], column: str, encoding: str) -> list[str]:
     """Returns those of `names` whose format has the most bytes.
 
-    A table or a .json counts only if it has the column or chats. With only questions and answers it may well be a side
+    A table or a .json counts only if it has whole documents. With only questions and answers it may well be a side
     file, so it counts only where there is no other corpus. Any other .json probably holds settings.
     """
     groups, with_answers = collections.defaultdict(list), []
@@ -92,7 +92,7 @@ def select_files(folder: pathlib.Path, names: list[str], column: str, encoding: 
             head = read_head(folder / name, encoding)
             header = _tables.find_header(head, column) if kind == "table" else None
             columns = columns_to_read(header.names if header else _json_keys(head), column)
-            if not any(find_column(columns, x) for x in (column, *_chats.COLUMNS)):
+            if not has_documents(columns, column):
                 with_answers += [name] if columns else []
                 continue
         groups[kind].append(name)
@@ -171,3 +171,9 @@ def is_auxiliary(name: str) -> bool:
     """Returns whether a file merely accompanies data: a script, readme, config or tokenizer file."""
     is_code_or_config = suffixes(name)[0] in _CODE or suffixes(name) == (".json", "")
     return is_code_or_config or bool(_ACCESSORY.search(name.lower()))
+
+
+def list_names(names: Iterable[str]) -> str:
+    """Joins the first three names for a message, and counts the rest."""
+    names = list(names)
+    return ", ".join(names[:3]) + f" and {len(names) - 3} more" * (len(names) > 3)

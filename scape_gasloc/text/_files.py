@@ -23,7 +23,7 @@ class Kind(enum.Enum):
     """Says what the value of an `Item` is, or why the item was left out."""
 
     TEXT = "plain text"
-    CELL = "a table's cell, which may hold a chat"
+    CELL = "a table's cell, which may hold JSON"
     JSON = "a record in JSON, which the processes that encode will parse"
     PYTHON = "the bytes of a source file that may declare its encoding"
     TOO_LONG = "too long"

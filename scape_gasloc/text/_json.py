@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from typing import Any, TextIO
 
 from scape_gasloc.text import _files, _splits
-from scape_gasloc.text._chats import is_chat
-from scape_gasloc.text._columns import is_ids, text_column, to_json
+from scape_gasloc.text._columns import is_record, text_column, to_json
 from scape_gasloc.text._files import Item, Kind, Unreadable
 
 JSON = json.JSONDecoder(strict=False, parse_constant=lambda _: None)
@@ -52,7 +51,7 @@ def read_json(file: TextIO, name: str, column: str) -> Iterator[Item]:
     """Yields the records of a file. An array is streamed, but an object that contains the records is parsed whole."""
     number = 0
     for text, value, is_in_array in _parse_values(file, name):
-        if is_in_array or not isinstance(value, dict) or _is_record(value, column):
+        if is_in_array or not isinstance(value, dict) or is_record(value, column):
             records = [text]
         else:
             records = [*map(to_json, find_records(value, column))] or [to_json(_likely_record(value))]
@@ -90,22 +89,15 @@ def _parse_values(file: TextIO, name: str) -> Iterator[tuple[str, Any, bool]]:
             at = end
 
 
-def _is_record(value: Any, column: str) -> bool:
-    name = text_column(value, column) if isinstance(value, dict) else None
-    if name is None:
-        return False
-    return is_chat(value[name]) or is_ids(value[name]) or not isinstance(value[name], dict | list)
-
-
 def find_records(value: Any, column: str) -> list[Any]:
     """Returns the records anywhere in a value. A key such as "test" gives those below it their split."""
-    if _is_record(value, column):
+    if is_record(value, column):
         return [value]
     if isinstance(value, list):  # Entries that are no records are counted as left out.
         return value if any(find_records(x, column) for x in value) else []
     if not isinstance(value, dict):
         return []
-    if (rows := _table_rows(value, column)) and _is_record(rows[0], column):
+    if (rows := _table_rows(value, column)) and is_record(rows[0], column):
         return rows
     records = []
     for key, inner in value.items():

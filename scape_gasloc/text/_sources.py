@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from scape_gasloc.data.corpus import Split
-from scape_gasloc.text import _chats, _columns, _discovery, _json, _tables
+from scape_gasloc.text import _columns, _discovery, _json, _tables
 from scape_gasloc.text._files import (
     Damaged,
     Item,
@@ -22,6 +22,7 @@ from scape_gasloc.text._files import (
     split_text,
     suffixes,
 )
+from scape_gasloc.text._names import ADVICE
 
 Position = tuple[int, int, int]
 """The number of a file or shard, the documents read from it, and for a data set those read from all shards."""
@@ -104,7 +105,7 @@ class Files:
         header = _tables.find_header(head, self.column)
         if head.strip() and not header:
             raise Unreadable(
-                f"{name} has no column {self.column!r}. It begins with {head[:150]!r}. {_chats.ADVICE.format('NAME')} "
+                f"{name} has no column {self.column!r}. It begins with {head[:150]!r}. {ADVICE.format('NAME')} "
                 "--column 2 is the second column of a table without names. If letters are wrong, add --encoding."
             )
         return header if head.strip() else None

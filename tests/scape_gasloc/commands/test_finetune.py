@@ -19,7 +19,8 @@ from scape_gasloc.config._resolver import resolve
 from scape_gasloc.data import _hub
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
-from scape_gasloc.prepare import Settings, prepare
+from scape_gasloc.prepare._prepare import prepare
+from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.report import metrics
 from scape_gasloc.train import _autoconfig, _memory
 from scape_gasloc.train._hardware import device_of

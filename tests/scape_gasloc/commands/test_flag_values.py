@@ -7,13 +7,14 @@ import sys
 import pytest
 
 from scape_gasloc import config as settings
-from scape_gasloc import prepare
 from scape_gasloc.commands import _cli, generate, plan, pretrain
 from scape_gasloc.config._unmatched_patterns import idle_words
 from scape_gasloc.data import _fast_tokenizer, _hub
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
 from scape_gasloc.prepare import _source
+from scape_gasloc.prepare._prepare import prepare
+from scape_gasloc.prepare._settings import Settings
 
 
 @pytest.fixture(autouse=True)
@@ -70,19 +71,17 @@ def test_unused_prepare_settings_warn(tmp_path):
     for i in range(9):
         (tmp_path / f"notes/{i}.txt").write_text(f"Note {i}.")
     asked = {"column": "body", "separator": "<end>", "split": "test", "train_text_mb": float("inf")}
-    asked = prepare.Settings(
-        source="notes", out=tmp_path / "out", workers=1, validation_fraction=0.5, **asked
-    )
+    asked = Settings(source="notes", out=tmp_path / "out", workers=1, validation_fraction=0.5, **asked)
     with pytest.raises(ValueError, match=r"--split test has no effect.* --column body has no effect"):
-        prepare.prepare(asked)
-    asked = dataclasses.replace(asked, column=prepare.Settings.column, split=prepare.Settings.split)
-    (remark,) = prepare.prepare(asked)["remarks"]
+        prepare(asked)
+    asked = dataclasses.replace(asked, column=Settings.column, split=Settings.split)
+    (remark,) = prepare(asked)["remarks"]
     assert remark.startswith("--separator '<end>' has no effect")
     manifest = tmp_path / "out/manifest.json"
     json.loads(manifest.read_text(), parse_constant=pytest.fail)
     stored = manifest.read_text().replace('"inf"', "Infinity").replace('"format": 2', '"format": 1')
     manifest.write_text(stored.replace('"encoding": "",', ""))  # as version 0.1 wrote it
-    assert prepare.prepare(asked)
+    assert prepare(asked)
 
 
 @pytest.mark.parametrize(
@@ -120,11 +119,11 @@ def test_a_mistyped_path_is_not_sent_to_the_hub(tmp_path, monkeypatch):
         with pytest.raises(ValueError, match="Check the path"):
             get_tokenizer(name)
         with pytest.raises(ValueError, match="there is no file or folder"):
-            _source.open_source(prepare.Settings(source=name, out=tmp_path / "out"), None)
+            _source.open_source(Settings(source=name, out=tmp_path / "out"), None)
     assert not asked
     get_tokenizer("owner/model")
     for name, revision in (("owner/set", ""), ("wikitext", ""), ("corpus/other", "main")):
-        _source.open_source(prepare.Settings(source=name, out=tmp_path / "out", revision=revision), None)
+        _source.open_source(Settings(source=name, out=tmp_path / "out", revision=revision), None)
     assert asked == ["owner/model", "owner/set", "wikitext", "corpus/other"]
 
 

@@ -44,7 +44,7 @@ print(tokenizers.__version__, train(["the tide comes in twice a day"], 270).name
 for x in pickle.load(sys.stdin.buffer):
     for text in "ab a日本 b", "<s>a b</s><|im_start|>The tide\n\n<|endoftext|> é":
         ids = x.encode(text)
-        print(x.name, x.beginning, ids, x.lost_bytes(text, ids), ascii(x.decode(ids)), x.encode_chat(text, [(3, 6)]))
+        print(x.name, x.beginning, ids, x.lost_bytes(text, ids), ascii(x.decode(ids)), x.encode_spans(text, [(3, 6)]))
 """
 
 

@@ -7,7 +7,7 @@ import pytest
 from tokenizers import Tokenizer, decoders, normalizers, pre_tokenizers
 from tokenizers.models import BPE, Unigram, WordPiece
 
-from scape_gasloc.data._chat_template import Unfit
+from scape_gasloc.chats.template import ChatRejected
 from scape_gasloc.data._fast_tokenizer import FastTokenizer, train
 from scape_gasloc.data._text_bytes import TextBytes
 from scape_gasloc.data._tokenizer_comparison import difference
@@ -60,7 +60,7 @@ ANSWERS = {
 def test_answers_are_found_with_the_token_that_ends_them(tmp_path, name):
     tokenizer = get_tokenizer(save_tokenizer(tmp_path / "t", name, end="</s>"))
     text, spans = tokenizer.template.render_with_spans(CHAT)
-    ids, counted = tokenizer.encode_chat(text, spans)
+    ids, counted = tokenizer.encode_spans(text, spans)
     assert text == tokenizer.template.render(CHAT) == tokenizer.decode(ids, special_tokens=True)
     assert tokenizer.decode(ids[counted], special_tokens=True) == ANSWERS[name]
 
@@ -71,7 +71,7 @@ def test_chats_have_the_ids_of_transformers(tmp_path, name):
     transformers = pytest.importorskip("transformers")
     ours = get_tokenizer(folder := save_tokenizer(tmp_path / "t", name, end="</s>", adds_first=True))
     theirs = transformers.AutoTokenizer.from_pretrained(folder)
-    ids, counted = ours.encode_chat(*ours.template.render_with_spans(CHAT))
+    ids, counted = ours.encode_spans(*ours.template.render_with_spans(CHAT))
     expected = theirs.apply_chat_template(CHAT, return_assistant_tokens_mask=name == "marked")
     assert ids.tolist() == expected["input_ids"]
     assert counted.tolist() == expected.get("assistant_masks", counted.tolist())
@@ -81,10 +81,10 @@ def test_chats_have_the_ids_of_transformers(tmp_path, name):
 
 def test_templates_that_refuse_or_are_broken_are_refused(tmp_path):
     folder = save_tokenizer(tmp_path / "t", "inst")
-    with pytest.raises(Unfit, match="Roles must alternate"):
+    with pytest.raises(ChatRejected, match="Roles must alternate"):
         get_tokenizer(folder).template.render(CHAT[1:])
     (folder / "chat_template.jinja").write_text("{{ messages.__class__.__mro__ }}")
-    with pytest.raises(Unfit, match="unsafe"):
+    with pytest.raises(ChatRejected, match="unsafe"):
         get_tokenizer(folder).template.render(CHAT)
     (folder / "chat_template.jinja").write_text("{% for m in messages %}")
     with pytest.raises(ValueError, match="is no valid Jinja"):

@@ -10,8 +10,8 @@ from tokenizers import Tokenizer, normalizers
 from tokenizers.models import BPE
 from tokenizers.trainers import BpeTrainer
 
+from scape_gasloc.chats.template import ChatRejected, ChatTemplate
 from scape_gasloc.data import _windowed_encoding
-from scape_gasloc.data._chat_template import ChatTemplate, Unfit
 from scape_gasloc.data._fast_tokenizer import train
 from scape_gasloc.data.tokenizer import get_tokenizer
 from tests.scape_gasloc.chat_models import CHATML, SPECIAL, TEMPLATES, chat, save_tokenizer
@@ -126,7 +126,7 @@ def test_the_template_for_tools_is_taken_for_chats_with_tools(tmp_path, where):
 def test_a_template_that_does_not_end_is_given_up(source):
     with pytest.raises(ValueError, match="template of the model was given up") as raised:
         template(source).render(chat("a"))
-    assert not isinstance(raised.value, Unfit)
+    assert not isinstance(raised.value, ChatRejected)
 
 
 @pytest.mark.parametrize(
@@ -166,7 +166,7 @@ def test_a_long_chat_may_be_copied_in_every_turn():
 
 
 def test_what_a_template_says_is_text():
-    with pytest.raises(Unfit, match=r"^\\x1b\[2Jno$"):
+    with pytest.raises(ChatRejected, match=r"^\\x1b\[2Jno$"):
         template("{{ raise_exception('\x1b[2Jno') }}").render(chat("a"))
 
 

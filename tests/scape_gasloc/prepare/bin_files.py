@@ -5,9 +5,10 @@ import struct
 
 import numpy as np
 
-from scape_gasloc import prepare
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.data.token_file import open_tokens
+from scape_gasloc.prepare._prepare import prepare
+from scape_gasloc.prepare._settings import Settings
 
 END = 256
 MEGATRON_TYPES = {"u1": 1, "i1": 2, "<i2": 3, "<i4": 4, "<i8": 5, "<f8": 6, "<f4": 7, "<u2": 8}
@@ -50,9 +51,7 @@ def megatron(prefix, documents, dtype="<u2", *, sequence=10**6, code=None):
 
 
 def run(source, out, **changes):
-    return prepare.prepare(
-        prepare.Settings(source=str(source), out=out, **{"tokenizer": "byte", "workers": 1} | changes)
-    )
+    return prepare(Settings(source=str(source), out=out, **{"tokenizer": "byte", "workers": 1} | changes))
 
 
 def documents_of(out):

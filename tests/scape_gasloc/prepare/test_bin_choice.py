@@ -11,7 +11,9 @@ import tokenizers
 from scape_gasloc.commands import export_hf, prepare_data
 from scape_gasloc.data import _fast_tokenizer
 from scape_gasloc.data.tokenizer import get_tokenizer
-from scape_gasloc.prepare import Settings, _auto_tokenize, _bin_conversion
+from scape_gasloc.foreign_tokens import conversion
+from scape_gasloc.prepare import _auto_tokenize
+from scape_gasloc.prepare._settings import Settings
 from tests.helpers import long
 from tests.scape_gasloc.prepare.bin_files import (
     DOCUMENTS,
@@ -154,7 +156,7 @@ def test_mismatched_tokenizer_warns_or_is_refused(two_tokenizers, tmp_path, caps
 
 
 def test_a_late_id_that_the_tokenizer_lacks_needs_no_restart(two_tokenizers, tmp_path, monkeypatch):
-    monkeypatch.setattr(_bin_conversion, "BLOCK_TOKENS", 400)
+    monkeypatch.setattr(conversion, "BLOCK_TOKENS", 400)
     monkeypatch.setattr("scape_gasloc.prepare._prepare._COMMIT_SECS", -1)
     nanogpt(tmp_path, [*joined(TRAIN), 257])
     with pytest.raises(
@@ -166,7 +168,7 @@ def test_a_late_id_that_the_tokenizer_lacks_needs_no_restart(two_tokenizers, tmp
 
 def test_large_ids_and_documents_that_only_a_first_token_marks(tmp_path, monkeypatch):
     """As llm.c writes them for Llama 3."""
-    monkeypatch.setattr(_bin_conversion, "BLOCK_TOKENS", 3)
+    monkeypatch.setattr(conversion, "BLOCK_TOKENS", 3)
     first, end = 70_000, 70_001
     made = tokenizers.Tokenizer(tokenizers.models.BPE({"a": 7, "b": 300, "<s>": first, "</s>": end}, []))
     made.post_processor = tokenizers.processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", first)])

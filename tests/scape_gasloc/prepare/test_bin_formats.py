@@ -9,8 +9,9 @@ import zipfile
 import numpy as np
 import pytest
 
-from scape_gasloc import prepare
-from scape_gasloc.prepare import _bin_conversion, _megatron
+from scape_gasloc.foreign_tokens import _megatron, conversion
+from scape_gasloc.prepare._prepare import prepare
+from scape_gasloc.prepare._settings import Settings
 from tests.helpers import long
 from tests.scape_gasloc.prepare.bin_files import (
     DOCUMENTS,
@@ -31,7 +32,7 @@ TRAIN, VALIDATION = ended(DOCUMENTS[:30]), ended(DOCUMENTS[30:])
 @pytest.fixture
 def small_blocks(monkeypatch):
     """Shorter than most documents, so that these begin and end at every place of a block."""
-    monkeypatch.setattr(_bin_conversion, "BLOCK_TOKENS", 23)
+    monkeypatch.setattr(conversion, "BLOCK_TOKENS", 23)
     monkeypatch.setattr(_megatron, "_PIECE", 7)
 
 
@@ -105,8 +106,8 @@ def test_stopped_after_every_block_it_writes_the_same_bytes(has_index, tmp_path,
         megatron(tmp_path / "a", DOCUMENTS[:8]) if has_index else raw(tmp_path / "a.bin", joined(TRAIN[:8]))
     )
     run(source, tmp_path / "whole")
-    settings, calls = prepare.Settings(source=str(source), out=tmp_path / "stopped", tokenizer="byte"), 1
-    while prepare.prepare(settings, should_stop=lambda: True) is None:
+    settings, calls = Settings(source=str(source), out=tmp_path / "stopped", tokenizer="byte"), 1
+    while prepare(settings, should_stop=lambda: True) is None:
         calls += 1
     whole, stopped = (
         {x.name: x.read_bytes() for x in (tmp_path / name).iterdir()} for name in ("whole", "stopped")
@@ -116,7 +117,7 @@ def test_stopped_after_every_block_it_writes_the_same_bytes(has_index, tmp_path,
 
 @long
 def test_memory_does_not_grow_with_the_files(tmp_path, monkeypatch):
-    monkeypatch.setattr(_bin_conversion, "BLOCK_TOKENS", 2**13)
+    monkeypatch.setattr(conversion, "BLOCK_TOKENS", 2**13)
     monkeypatch.setattr(_megatron, "_PIECE", 2**11)
     path = megatron(tmp_path / "a", [[65] * 10] * 120_000)
     tracemalloc.start()

@@ -16,8 +16,9 @@ from scape_gasloc.data._loader import eval_batches, make_loader
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer
-from scape_gasloc.prepare import Settings, prepare
 from scape_gasloc.prepare._auto_tokenize import tokenize_cached
+from scape_gasloc.prepare._prepare import prepare
+from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text import _sources
 from tests.scape_gasloc.chat_models import BOS, chat, save_chats, save_tokenizer
 

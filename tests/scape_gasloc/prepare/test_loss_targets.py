@@ -5,12 +5,14 @@ import json
 import pytest
 import tokenizers
 
+from scape_gasloc.chats.faults import LOST
 from scape_gasloc.commands.prepare_data import main
 from scape_gasloc.data._loader import eval_batches
 from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer
-from scape_gasloc.prepare import Settings, _documents
+from scape_gasloc.prepare import _documents
+from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text._discovery import is_code_or_docs, is_records
 from scape_gasloc.text._splits import infer_splits
 from tests.scape_gasloc.chat_models import CHATML, chat, save_tokenizer
@@ -99,7 +101,6 @@ def test_a_turn_that_is_marked_off_has_no_loss(tmp_path, mark):
 CALL = {"tool_calls": [{"function": {"name": "tide", "arguments": {"port": "Cork"}}}]}
 CUTS = CHATML.replace("m.content", "m.content.split('</think>')[-1]")
 ONLY_CALLS = CHATML.replace("m.content", "m.tool_calls | tojson if m.tool_calls else m.content")
-LOST = _documents.LOST
 
 
 @pytest.mark.parametrize(

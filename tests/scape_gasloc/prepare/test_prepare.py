@@ -21,14 +21,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from scape_gasloc import prepare
 from scape_gasloc.commands import prepare_data as script
 from scape_gasloc.data.document_index import open_documents
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import get_tokenizer
-from scape_gasloc.prepare import Settings
 from scape_gasloc.prepare import _output_folder as _prepared_folder
+from scape_gasloc.prepare._prepare import prepare
+from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.prepare._source import open_source
+from scape_gasloc.prepare._state import State
 from scape_gasloc.text import _files, _hub_source, _sources
 from scape_gasloc.text._hub_source import HubSource
 from tests.helpers import long
@@ -52,7 +53,7 @@ def values(blocks):
 
 def run(source, out, **changes):
     settings = {"tokenizer": "byte", "workers": 1, "validation_fraction": 0.2} | changes
-    return prepare.prepare(Settings(source=str(source), out=out, **settings))
+    return prepare(Settings(source=str(source), out=out, **settings))
 
 
 def texts_of(out, split):
@@ -291,7 +292,7 @@ def test_a_very_long_line_takes_little_memory(tmp_path):
         file.seek(size, os.SEEK_CUR)
         file.write(b"\n" + lines(["after"]))
     code = (
-        "import resource, pathlib, sys; from scape_gasloc.prepare import Settings, prepare\n"
+        "import resource, pathlib, sys; from scape_gasloc.prepare._prepare import Settings, prepare\n"
         "before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss\n"
         "told = prepare(Settings(source=sys.argv[1], out=pathlib.Path(sys.argv[2]), workers=1, validation_fraction=0.2))\n"
         "print(told['notes'], resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)"
@@ -337,14 +338,11 @@ def test_interrupted_preparation_resumes(tmp_path, monkeypatch):
     path = write(tmp_path, "a.jsonl", TEXTS)
     settings = {"source": str(path), "workers": 1, "validation_fraction": 0.2, "tokenizer": "train:300"}
     whole, broken = (Settings(out=tmp_path / name, **settings) for name in ("whole", "broken"))
-    prepare.prepare(whole)
+    prepare(whole)
     stops = 0
     (tmp_path / "broken/.unfinished").mkdir(parents=True)
     (tmp_path / "broken/.unfinished/.state.json.1-a.tmp").write_text("left by a kill")
-    while (
-        prepare.prepare(broken, should_stop=lambda: (tmp_path / "broken/.unfinished/tokenizer").exists())
-        is None
-    ):
+    while prepare(broken, should_stop=lambda: (tmp_path / "broken/.unfinished/tokenizer").exists()) is None:
         stops += 1
     assert stops > 5
     assert contents(whole.out) == contents(broken.out)
@@ -441,7 +439,7 @@ def test_ctrl_c_keeps_what_is_done(tmp_path, capsys, monkeypatch):
     finally:
         signal.signal(signal.SIGINT, before)
     assert "the same command resumes from here" in capsys.readouterr().out
-    assert prepare.State.load(tmp_path / "out/.unfinished/state.json").read > 0
+    assert State.load(tmp_path / "out/.unfinished/state.json").read > 0
 
 
 def test_a_full_disk_says_that_the_command_resumes(tmp_path, monkeypatch):

@@ -8,8 +8,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from scape_gasloc import prepare
-from scape_gasloc.prepare import Settings, _diagnostics
+from scape_gasloc.prepare import _diagnostics
+from scape_gasloc.prepare._prepare import prepare
+from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text import _sources
 from tests.scape_gasloc.prepare.test_prepare import (
     TEXTS,
@@ -128,7 +129,7 @@ def stopped(path, out, monkeypatch, blocks=3, **settings):
     """A preparation that stops after some blocks; returns its state."""
     monkeypatch.setattr(_sources, "BLOCK_BYTES", 500)
     asked = Settings(source=str(path), out=out, workers=1, validation_fraction=0.2, **settings)
-    assert prepare.prepare(asked, should_stop=iter([False] * blocks + [True]).__next__) is None
+    assert prepare(asked, should_stop=iter([False] * blocks + [True]).__next__) is None
     return json.loads((out / ".unfinished/state.json").read_bytes())
 
 

@@ -10,7 +10,9 @@ from compression import zstd
 
 import pytest
 
-from scape_gasloc.prepare import Notes, Settings, _documents
+from scape_gasloc.prepare import _documents
+from scape_gasloc.prepare._documents import Notes
+from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.prepare._source import _open_text_source
 from scape_gasloc.text import _files, _sources
 from tests.scape_gasloc.prepare.test_prepare import run

@@ -5,8 +5,8 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from scape_gasloc.data._chat_messages import REASONING, Message, is_effective_flag, with_reasoning
-from scape_gasloc.data._jinja import ChatRejected
+from scape_gasloc.chats.jinja import ChatRejected
+from scape_gasloc.chats.messages import REASONING, Message, is_effective_flag, with_reasoning
 
 SENTINEL = "7039158264"  # Digits pass through JSON, repr and changes of case.
 _TRACER = re.compile(rf"{SENTINEL}(\d{{9}})")

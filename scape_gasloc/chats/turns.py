@@ -9,9 +9,9 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-from scape_gasloc.data._chat_messages import REASONING
-from scape_gasloc.text import _chats
-from scape_gasloc.text._chats import bare_name, chat_columns, is_chat, qa_columns, without_none
+from scape_gasloc.chats.columns import COLUMNS, CONTEXTS, chat_columns, is_chat, qa_columns
+from scape_gasloc.chats.messages import REASONING
+from scape_gasloc.text._names import METADATA, bare_name, without_none
 
 _KNOWN_ROLES = ("system", "user", "assistant", "tool", "ipython")
 _ROLES = {
@@ -40,6 +40,20 @@ class Chat:
     is_pair: bool = False
     written: str = ""
     unread: dict[str, Any] = dataclasses.field(default_factory=dict)
+
+    def as_prompt_and_answer(self) -> tuple[str, str]:
+        """Returns it as the two parts of one text, for a model that is to continue the first."""
+        question, answer = "\n\n".join(x["content"] for x in self.messages[:-1]), self.messages[-1]["content"]
+        are_apart = question[-1:].isspace() or answer[:1].isspace()
+        return question if are_apart else f"{question}\n", answer
+
+    def columns_missing_from(self, text: str) -> list[str]:
+        """Returns the unread columns that its text does not repeat. Short values would match by chance, so they never do."""
+
+        def is_repeated(value: Any) -> bool:
+            return isinstance(value, str) and len(value.strip()) > 7 and value.strip() in text
+
+        return [name for name, value in self.unread.items() if not is_repeated(value)]
 
 
 class InvalidChat(ValueError):
@@ -73,14 +87,10 @@ def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
         )
     if isinstance(rest.get("documents"), list):
         variables["documents"] = rest.pop("documents")
-    unread = {
-        key: x for key, x in rest.items() if x not in ("", [], {}) and not _chats.METADATA.fullmatch(key)
-    }
+    unread = {key: x for key, x in rest.items() if x not in ("", [], {}) and not METADATA.fullmatch(key)}
     roles = [x["role"] for x in messages if x["role"] != "system"]
     is_pair = as_answer and not tools and roles == ["user", "assistant"]
-    written = (
-        value if isinstance(value, str) and not as_answer and bare_name(name) not in _chats.COLUMNS else ""
-    )
+    written = value if isinstance(value, str) and not as_answer and bare_name(name) not in COLUMNS else ""
     return Chat(messages, tools, variables, is_pair, written, unread)
 
 
@@ -106,7 +116,7 @@ def _qa_to_turns(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
         prompt = map(_normalize_turn, _parse_literal(question, "the prompt"))
         return turns + [x | {"weight": 0} if x["role"] == "assistant" else x for x in prompt] + answers
     asked = "" if question is None else _to_text(question)
-    for more in (_to_text(left.pop(key)) for key in _chats.CONTEXTS if left.get(key) not in (None, "", [])):
+    for more in (_to_text(left.pop(key)) for key in CONTEXTS if left.get(key) not in (None, "", [])):
         if len(more) < 20 or more not in asked:  # Some data sets repeat the context in the question.
             asked = f"{asked}\n\n{more}" if asked else more
     if not asked:

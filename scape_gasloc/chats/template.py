@@ -10,10 +10,9 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from scape_gasloc.data import _template_probe
-from scape_gasloc.data._chat_messages import Message, has_loss, with_reasoning
-from scape_gasloc.data._jinja import CLOSE, OPEN, SandboxedTemplate
-from scape_gasloc.data._jinja import ChatRejected as Unfit
+from scape_gasloc.chats import _probe
+from scape_gasloc.chats.jinja import CLOSE, OPEN, ChatRejected, SandboxedTemplate
+from scape_gasloc.chats.messages import Message, has_loss, with_reasoning
 
 Span = tuple[int, int]
 Render = Callable[[Sequence[Message]], str]
@@ -74,10 +73,10 @@ class ChatTemplate:
 
     def find_dropped(
         self, messages: Sequence[Message], tools: Any, variables: Mapping[str, Any]
-    ) -> list[_template_probe.DroppedContent]:
+    ) -> list[_probe.DroppedContent]:
         """Returns the content of a chat that the template drops, and the message keys that it ignores."""
         values = {**variables, "tools": tools}
-        return _template_probe.find_dropped(self._render, values, messages, self.source)
+        return _probe.find_dropped(self._render, values, messages, self.source)
 
     def _locate_turns(
         self, render: Render, text: str, messages: Sequence[Message], turns: list[int]
@@ -102,11 +101,11 @@ class ChatTemplate:
     ) -> dict[int, Span] | None:
         """Returns the spans of these turns, or None unless sentinels in the other messages put each in its own piece."""
         chosen = set(turns)
-        fenced = [x if i in chosen else _template_probe.add_sentinel(x) for i, x in enumerate(messages)]
+        fenced = [x if i in chosen else _probe.add_sentinel(x) for i, x in enumerate(messages)]
         try:
             without, locate = self._render_without(render, fenced, chosen)
-            pieces, others = (x.split(_template_probe.SENTINEL) for x in (render(fenced), without))
-        except Unfit:
+            pieces, others = (x.split(_probe.SENTINEL) for x in (render(fenced), without))
+        except ChatRejected:
             return None
         offsets = list(itertools.accumulate(map(len, pieces), initial=0))
         changed = [n for n, (piece, other) in enumerate(zip(pieces, others, strict=False)) if piece != other]
@@ -124,10 +123,10 @@ class ChatTemplate:
         """Renders the chat with the answers in `turns` replaced. Also returns the function that locates a tool call."""
         calls = {i for i in turns if messages[i].get("tool_calls")}
         blank = [_EXCHANGE[1] if i in turns else x for i, x in enumerate(messages)]
-        with contextlib.suppress(Unfit):
+        with contextlib.suppress(ChatRejected):
             return render(blank), _diff_span
         # Some templates want all turns but calls and their results to alternate.
-        with contextlib.suppress(Unfit):
+        with contextlib.suppress(ChatRejected):
             return render([x for i, x in enumerate(blank) if i not in calls]), self._removed_turn_span
         # And some want a call before each result. These may repeat its name.
         other = {"arguments": {_BLANK: _BLANK}}
@@ -158,7 +157,7 @@ class ChatTemplate:
         """Returns the text between a question and its answer, which identifies chats rendered with this template."""
         try:
             between = self._render({}, _EXCHANGE).split(_BLANK)[1:-1]
-        except Unfit:
+        except ChatRejected:
             return ""
         return self._assistant_header.strip() or "".join(between).strip()
 
@@ -169,7 +168,7 @@ class ChatTemplate:
         try:
             without = self._render({}, question)
             prompted = self._render({"add_generation_prompt": True}, question)
-        except Unfit:
+        except ChatRejected:
             return ""
         return prompted[len(without) :] if prompted.startswith(without) else ""
 
@@ -192,7 +191,7 @@ class ChatTemplate:
         """Returns whether the template can render a tool result of type `kind`, dict or list. The answer is cached."""
         if kind not in self._supported_types:
             self._supported_types[kind] = True  # so that the probe below is rendered as it is
-            result, id = {"value": _template_probe.SENTINEL}, "a" * 9  # Mistral's ids have nine characters
+            result, id = {"value": _probe.SENTINEL}, "a" * 9  # Mistral's ids have nine characters
             call = {"id": id, "type": "function", "function": {"name": "f", "arguments": {}}}
             content = result if kind is dict else [result]
             turns: list[Message] = [
@@ -201,8 +200,8 @@ class ChatTemplate:
             ]
             try:
                 text = self._render({}, [_EXCHANGE[0], *turns, _EXCHANGE[1]])
-                self._supported_types[kind] = _template_probe.SENTINEL in text
-            except Unfit:
+                self._supported_types[kind] = _probe.SENTINEL in text
+            except ChatRejected:
                 self._supported_types[kind] = False
         return self._supported_types[kind]
 
@@ -223,7 +222,7 @@ def _tool_results(render: Render, messages: Sequence[Message], turn: int) -> str
     try:
         text = render([*call, *messages[turn + 1 : end]])
         return text[slice(*_diff_span(text, render(call)))]
-    except Unfit:
+    except ChatRejected:
         return ""
 
 

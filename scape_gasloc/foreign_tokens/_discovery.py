@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.data.corpus import Split
-from scape_gasloc.prepare._bin_files import (
+from scape_gasloc.foreign_tokens.files import (
     BIN,
     IDX,
     SUFFIXES,
@@ -24,6 +24,7 @@ from scape_gasloc.prepare._bin_files import (
 )
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text import _discovery, _splits
+from scape_gasloc.text._discovery import list_names
 
 _TRAIN, _VALIDATION = {"train"}, {"val", "valid", "validation"}
 # These are also just words, so they count only beside a split that is named train.
@@ -41,12 +42,6 @@ class BinSelection:
     parts: dict[Split, dict[str, BinFile]] = dataclasses.field(default_factory=dict)
     remarks: tuple[str, ...] = ()
     """Sentences about what was passed over."""
-
-
-def list_names(names: Iterable[str]) -> str:
-    """Joins the first three names for a message, and counts the rest."""
-    names = list(names)
-    return ", ".join(names[:3]) + f" and {len(names) - 3} more" * (len(names) > 3)
 
 
 def _pattern(name: str) -> str:

@@ -6,6 +6,7 @@ llm.c's files for Llama 3 have only that.
 
 import itertools
 import math
+import pathlib
 from collections.abc import Generator, Iterator
 from typing import Any, NamedTuple
 
@@ -16,13 +17,15 @@ from scape_gasloc.data._text_bytes import TextBytes
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.token_file import token_dtype
 from scape_gasloc.data.tokenizer import Tokenizer
-from scape_gasloc.prepare import _bin_tokenizer
-from scape_gasloc.prepare._bin_discovery import BinSelection, list_names, shard_stem
-from scape_gasloc.prepare._bin_files import BinFile
+from scape_gasloc.foreign_tokens import _tokenizer
+from scape_gasloc.foreign_tokens._discovery import BinSelection, select_bins, shard_stem
+from scape_gasloc.foreign_tokens.files import BinFile
+from scape_gasloc.prepare._converter import Converter
 from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._encoder import Encoded, Part
 from scape_gasloc.prepare._settings import Settings
-from scape_gasloc.text._sources import START, Block, Position
+from scape_gasloc.text._discovery import list_names
+from scape_gasloc.text._sources import Block, Position
 
 BLOCK_TOKENS = 2**20
 
@@ -37,13 +40,19 @@ class _Span(NamedTuple):
     stop: int
 
 
-class TokenFiles:
-    """Reads another trainer's token files as a source. It has no text, so `convert_blocks` yields the tokens."""
+def open_token_files(path: pathlib.Path, settings: Settings) -> TokenFiles | None:
+    """Opens the token files that a source means, or returns None if it means text."""
+    choice = select_bins(path, settings)
+    return TokenFiles(choice, settings) if choice.parts else None
+
+
+class TokenFiles(Converter):
+    """Reads another trainer's token files as a source."""
 
     def __init__(self, choice: BinSelection, settings: Settings):
         self.choice, self._settings = choice, settings
         self._files = {name: file for files in choice.parts.values() for name, file in files.items()}
-        self.total: int | None = sum(file.ids.count for file in self._files.values())
+        self.total = sum(file.ids.count for file in self._files.values())
 
     def describe(self) -> dict[str, Any]:
         return {
@@ -52,21 +61,17 @@ class TokenFiles:
             "files": {name: file.ids.end for name, file in self._files.items()},
         }
 
-    def blocks(self, position: Position = START) -> Iterator[Block]:
-        return iter(())
-
     def tokenizer(self) -> Tokenizer:
         settings = self._settings
-        return _bin_tokenizer.tokenizer_for(self.choice, settings.tokenizer, settings.is_for_model)
+        return _tokenizer.tokenizer_for(self.choice, settings.tokenizer, settings.is_for_model)
 
     def remarks(self, tokenizer: Tokenizer, tokens: int) -> tuple[str, ...]:
-        """Returns sentences on what was done, for the user. `tokens` were written."""
         train, validation = (list_names(self.choice.parts[split]) for split in SPLITS)
         validation = validation or f"the last {100 * self._settings.validation_fraction:g} % of each file"
         added = tokens - sum(span.stop - span.start for span in self._split_spans(tokenizer))
         ends = f" Documents without an end token got one, {added:,} in all." * bool(added)
         summary = f"Converted {self.describe()['format']}'s token files: {train} for training, {validation} for validation."
-        return summary + ends, *_bin_tokenizer.remarks(self.choice, tokenizer)
+        return *self.choice.remarks, summary + ends, *_tokenizer.remarks(self.choice, tokenizer)
 
     def convert_blocks(self, tokenizer: Tokenizer, position: Position) -> Generator[tuple[Block, Encoded]]:
         """Yields the converted blocks after `position`, which is a span's index and a token offset within it."""
@@ -94,7 +99,7 @@ class TokenFiles:
 
     def _read_ids(self, file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.integer]:
         ids = file.read(start, stop)
-        _bin_tokenizer.check_ids(ids, tokenizer, file, start)
+        _tokenizer.check_ids(ids, tokenizer, file, start)
         return ids
 
     def _split_spans(self, tokenizer: Tokenizer) -> list[_Span]:

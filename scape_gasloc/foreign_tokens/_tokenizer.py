@@ -4,32 +4,26 @@ The files do not say which it was, and with a wrong one a run trains well and th
 text in only one way, so encoding the decoded ids gives them back if it is the right one, and others if not.
 """
 
-import collections
 import itertools
 import json
 import pathlib
 import pickletools
-import re
 from collections.abc import Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
-from scape_gasloc.data._fast_tokenizer import FILE, FastTokenizer, with_special_tokens
+from scape_gasloc.data._fast_tokenizer import FILE, FastTokenizer
 from scape_gasloc.data._special_tokens import ENDS
-from scape_gasloc.data.tokenizer import ByteTokenizer, Tokenizer, get_tokenizer
-from scape_gasloc.prepare._bin_discovery import BinSelection, list_names
-from scape_gasloc.prepare._bin_files import BinFile
+from scape_gasloc.data._tokenizer_comparison import MIN_SCORE, SAMPLE_TOKENS, SAMPLES, has_made, round_trip
+from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer
+from scape_gasloc.foreign_tokens._discovery import BinSelection
+from scape_gasloc.foreign_tokens.files import BinFile
+from scape_gasloc.prepare._converter import WrongTokenizer
+from scape_gasloc.text._discovery import list_names
 
 META = "meta.pkl"
 _META_BYTES = 2**24
-SAMPLES, SAMPLE_TOKENS = 8, 1024
-_MIN_SCORE = 0.95  # of pairs of neighbouring ids that come back
-_NO_TEXT = re.compile("[\0-\x08\x0e-\x1f]")
-
-
-class WrongTokenizer(ValueError):
-    """A file has an id that the tokenizer lacks."""
 
 
 def tokenizer_for(choice: BinSelection, spec: str, is_for_model: bool = False) -> Tokenizer:
@@ -77,7 +71,7 @@ def remarks(choice: BinSelection, tokenizer: Tokenizer) -> list[str]:
     """Returns sentences by which the user can see whether the tokenizer is the right one."""
     samples, name = _samples(choice), next(iter(choice.parts["train"]))
     lines = [f"By tokenizer {tokenizer.name}, {name} begins: {tokenizer.decode(samples[0][:64])[:100]!r}"]
-    if (share := _round_trip(tokenizer, samples)) < _MIN_SCORE:
+    if (share := round_trip(tokenizer, samples)) < MIN_SCORE:
         lines.append(
             f"Warning: this tokenizer probably did not make {name}. Decoding and encoding again keeps {share:.0%} of the "
             "pairs of ids, and with the right one nearly all. If that is not your text, name another --tokenizer and add "
@@ -94,31 +88,6 @@ def _samples(choice: BinSelection) -> list[NDArray[np.integer]]:
         start = part * files[index].ids.count // SAMPLES
         samples.append(files[index].read(start, start + SAMPLE_TOKENS))
     return samples
-
-
-def has_made(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> bool:
-    """Returns whether a tokenizer cuts the text of these ids as they do."""
-    return _round_trip(tokenizer, samples) >= _MIN_SCORE
-
-
-def _round_trip(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> float:
-    """Returns the fraction of adjacent id pairs that survive decoding and re-encoding."""
-    if any(ids.min() < 0 or int(ids.max()) >= tokenizer.vocab_size for ids in samples):
-        return 0.0
-    borders = [tokenizer.end_of_text, *getattr(tokenizer, "beginning", ())]
-    options = with_special_tokens(tokenizer)
-    kept = total = 0
-    for ids in samples:
-        for document in np.split(ids, np.flatnonzero(np.isin(ids, borders))):
-            document = document[~np.isin(document, borders)]
-            text = tokenizer.decode(document, **options)
-            # Any small ids come back as bytes, but they are no text.
-            if isinstance(tokenizer, ByteTokenizer):
-                text = _NO_TEXT.sub("", text)
-            before = collections.Counter(itertools.pairwise(document.tolist()))
-            after = collections.Counter(itertools.pairwise(tokenizer.encode(text).tolist()))
-            kept, total = kept + (before & after).total(), total + before.total()
-    return kept / total if total else 0.0
 
 
 def _pickled_constants(pickled: bytes) -> list[object]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence, Sized
 from typing import Any, NoReturn
 
 from scape_gasloc._shell_commands import install, sanitize
-from scape_gasloc.data._jinja_sizes import growth, size_of
+from scape_gasloc.chats._jinja_sizes import growth, size_of
 
 OPEN, CLOSE = "\ud800", "\ud801"
 """They stand around what {% generation %} marks. No text has lone surrogates by the time it is rendered."""

@@ -13,8 +13,8 @@ import numpy as np
 from numpy.lib.format import MAGIC_PREFIX
 from numpy.typing import NDArray
 
-from scape_gasloc.prepare import _megatron
-from scape_gasloc.prepare._megatron import FileArray, Index
+from scape_gasloc.foreign_tokens import _megatron
+from scape_gasloc.foreign_tokens._megatron import FileArray, Index
 from scape_gasloc.text._discovery import is_lfs_pointer
 
 BIN, IDX = ".bin", ".idx"

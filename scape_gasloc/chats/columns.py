@@ -4,9 +4,10 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from scape_gasloc.text._names import DEFAULT_COLUMN, bare_name
+
 COLUMNS = ("messages", "conversations", "conversation")
 """Where a chat is looked for, in a record that lacks the default column."""
-DEFAULT_COLUMN = "text"
 _QUESTIONS = ("instruction", "prompt", "question", "query", "problem", "input")
 ANSWERS = ("output", "completion", "response", "answer", "solution", "chosen")
 """A record without a chat may have one of these columns, and one for the question."""
@@ -16,20 +17,6 @@ EXTRAS = ("system", "system_prompt", "tools", "functions", "history", "documents
 _KEYS = (("role", "content"), ("from", "value"))
 _WRITTEN = re.compile(r"""\s*(\{\s*["'](%s)["']\s*:\s*)?\[\s*\{\s*["']\w+["']\s*:""" % "|".join(COLUMNS))  # noqa: UP031
 _SPEAKER = re.compile(r"""["'](role|from)["']\s*:""")
-# Columns that evidently only describe a record. Any other that is not read is reported.
-METADATA = re.compile(
-    r"(.*[_ ])?(u?u?id|idx|index|source|dataset|subset|split|category|topic|type|lang|language|url|license|model|date)"
-    r"|unnamed.*|meta.*|__.*|"
-)
-ADVICE = (
-    "Use --column {} if that has whole documents or chats. For questions and their answers, call the two columns prompt "
-    "and completion."
-)
-
-
-def bare_name(name: Any) -> str:
-    """Normalizes a column name by stripping whitespace and quotes and folding case."""
-    return str(name).strip("\ufeff\u200b \t\r\n\xa0\"'").casefold()
 
 
 def is_chat(value: Any) -> bool:
@@ -64,10 +51,3 @@ def chat_column(record: Mapping[str, Any], column: str) -> str | None:
         if is_chat(x) or (bare_name(key) not in COLUMNS and not isinstance(x, dict | list))
     )
     return next(iter(chat_columns(usable)), None)
-
-
-def without_none(value: Any) -> Any:
-    """Removes the keys that an object has only because a table gives all rows the same."""
-    if isinstance(value, dict):
-        return {key: without_none(x) for key, x in value.items() if x is not None}
-    return [*map(without_none, value)] if isinstance(value, list) else value

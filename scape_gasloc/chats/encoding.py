@@ -1,0 +1,101 @@
+"""Tokenizes a chat, and marks the tokens that count in the loss."""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scape_gasloc.chats.faults import LOST, NO_ANSWER, UNFIT
+from scape_gasloc.chats.jinja import ChatRejected
+from scape_gasloc.chats.template import ChatTemplate
+from scape_gasloc.chats.turns import Chat
+from scape_gasloc.data._fast_tokenizer import FastTokenizer, replace_surrogates
+from scape_gasloc.data.tokenizer import Tokenizer
+
+Note = Callable[[str, str], Any]  # takes one of the `faults`, and what follows the chat's place in a message
+
+
+class EncodedChat(NamedTuple):
+    """Holds a chat's text and ids, and whether each id, and the end-of-text token after them, is a target."""
+
+    text: str
+    ids: NDArray[np.integer]
+    counted: NDArray[np.bool_]
+
+
+def encode_chat(
+    chat: Chat, tokenizer: Tokenizer, first: NDArray[np.integer], note: Note
+) -> EncodedChat | None:
+    """Tokenizes a chat, or notes why it is unusable and returns None. Without a template it begins with the ids `first`."""
+    if (
+        isinstance(tokenizer, FastTokenizer)
+        and tokenizer.template
+        and not _is_formatted(chat, tokenizer.template)
+    ):
+        return _encode_with_template(chat, tokenizer, tokenizer.template, note)
+    return _encode_prompt_and_answer(chat, tokenizer, first)
+
+
+def _is_formatted(chat: Chat, template: ChatTemplate) -> bool:
+    """Returns whether a question has the template's turn separator already, so that it must not be wrapped again."""
+    separator = template.turn_separator if chat.is_pair else ""
+    return bool(separator) and separator in chat.messages[-2]["content"]
+
+
+def _encode_with_template(
+    chat: Chat, tokenizer: FastTokenizer, template: ChatTemplate, note: Note
+) -> EncodedChat | None:
+    *before, last = chat.messages
+    if chat.is_pair and (answer := last["content"].rstrip()).endswith(tokenizer.end):
+        last = last | {"content": answer.removesuffix(tokenizer.end)}  # The template adds it.
+        chat = dataclasses.replace(chat, messages=[*before, last])
+    try:
+        text, answers = template.render_with_spans(chat.messages, chat.tools, chat.variables)
+        lost = dict(template.find_dropped(chat.messages, chat.tools, chat.variables))
+        if "turn" in lost:
+            raise ChatRejected(f"it leaves out {lost['turn']}")
+    except ChatRejected as error:
+        note(UNFIT, f": {str(error)[:80]}")
+        return None
+    text = replace_surrogates(text)
+    ids, counted = tokenizer.encode_spans(text, answers)
+    if not counted.any():
+        note(NO_ANSWER, "")
+        return None
+    for kind, example in lost.items():
+        note(LOST[kind], f": {example!r}")
+    # Where the template has no token that ends a turn, the model must learn to end the document.
+    is_open = tokenizer.decode(ids[counted][-1:]) != "" and not text[answers[-1][1] :].strip()
+    return EncodedChat(text, ids, np.append(counted, is_open))
+
+
+def _encode_prompt_and_answer(chat: Chat, tokenizer: Tokenizer, first: NDArray[np.integer]) -> EncodedChat:
+    """Tokenizes a question and its answer without a template. The loss counts the answer and the end token."""
+    question, answer = map(replace_surrogates, chat.as_prompt_and_answer())
+    text = question + answer
+    if isinstance(tokenizer, FastTokenizer):
+        if text.rstrip().endswith(tokenizer.end):  # Its token follows anyway.
+            text = text.rstrip().removesuffix(tokenizer.end)
+        ids, counted = tokenizer.encode_spans(text, [(len(question), len(text))])
+    else:
+        asked = tokenizer.encode(question)
+        ids = np.concatenate([asked, tokenizer.encode(answer)])
+        counted = np.arange(len(ids)) >= len(asked)
+    if not np.array_equal(ids[: first.size], first):
+        ids, counted = np.concatenate([first, ids]), np.concatenate([np.zeros(first.size, bool), counted])
+    return EncodedChat(text, ids, np.append(counted, True))
+
+
+def end_of_answer(tokenizer: Tokenizer) -> int:
+    """Returns the token that ends an assistant's turn."""
+    if isinstance(tokenizer, FastTokenizer) and tokenizer.template is not None:
+        chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]
+        try:
+            ids, counted = tokenizer.encode_spans(*tokenizer.template.render_with_spans(chat))
+        except ChatRejected:
+            return tokenizer.end_of_text
+        special = [id for id in ids[counted].tolist() if not tokenizer.decode([id])]
+        return [tokenizer.end_of_text, *special][-1]
+    return tokenizer.end_of_text

@@ -1,0 +1,1 @@
+"""Converts the token files of other trainers, such as nanoGPT, llm.c and Megatron."""
