@@ -84,7 +84,8 @@ class Decoder(nnx.Module):
             x_BxLxD, _ = jax.lax.scan(run, x_BxLxD, stacked, unroll=unroll)
         else:
             # Under a vmap an unrolled scan, as jnp.unstack, puts the layers first in the gradients, which costs a transpose.
-            (leaves, treedef), traced_once = jax.tree.flatten(stacked), jax.jit(run)
+            leaves, treedef = jax.tree.flatten(stacked)
+            traced_once = jax.jit(run)
             for one_layer in zip(*(jnp.split(x, config.n_layers) for x in leaves), strict=True):
                 weights = treedef.unflatten([x.reshape(x.shape[1:]) for x in one_layer])
                 x_BxLxD, _ = traced_once(x_BxLxD, weights)

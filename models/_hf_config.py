@@ -155,7 +155,8 @@ def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
 def _window_from_hf(hf: dict[str, Any]) -> int | None:
     """Returns the sliding window that all layers use, or None. Most Qwen files name one that no layer uses."""
     layers, is_qwen = hf["num_hidden_layers"], hf["model_type"] != "mistral"
-    window = hf.get("sliding_window", _WINDOW) if hf.get("use_sliding_window") or not is_qwen else None
+    may_slide = hf.get("use_sliding_window") or not is_qwen
+    window = hf.get("sliding_window", _WINDOW) if may_slide else None
     kinds = hf.get("layer_types")
     if kinds is None:
         num_full = hf.get("max_window_layers", _FULL_LAYERS) if is_qwen else 0

@@ -59,12 +59,11 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
                     f"the outer optimizer's state differs from what init makes for this worker's parameters: {differs}. "
                     "Inside shard_map give each worker its own shard, as gasloc_jax.make_round does."
                 )
+            misuse = chained_message(mixer.axis_name)
             if has_optimizer_before(updates):
-                raise ValueError(chained_message(mixer.axis_name))
+                raise ValueError(misuse)
             new, state = update(updates, state, params, **extra)
-            return refuse_if_reversed(
-                new, updates, params, chained_message(mixer.axis_name), is_outer=True
-            ), state
+            return refuse_if_reversed(new, updates, params, misuse, is_outer=True), state
 
         optimizer = cls(init_with_checks, update_with_checks)
         optimizer.mixer = mixer
@@ -99,10 +98,8 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
             return f"{pool.name}, 1 worker: nobody to exchange with"
         squared, mixing = "squared", f"disagreement halves in {pool.rounds_to_halve():.1f} rounds"
         if (rounds := pool.rounds_to_agree()) is not None:
-            squared, mixing = (
-                "disagreement squared",
-                f"all agree after {'a round' if rounds == 1 else f'{rounds} rounds'}",
-            )
+            squared = "disagreement squared"
+            mixing = "all agree after a round" if rounds == 1 else f"all agree after {rounds} rounds"
         if isinstance(payload := self.mixer.payload, Sparse):
             mixing = f"SPICE with {payload.keep} of every {CHUNK} entries"
         if growth is not None:

@@ -57,10 +57,8 @@ class Fragments:
         stack = self._stacked_layers(tree)
 
         def take(path, leaf):
-            rows, (grouped, runs) = (
-                _at_least_1d(leaf),
-                self._select_rows(path_name(path), leaf, number, stack),
-            )
+            rows = _at_least_1d(leaf)
+            grouped, runs = self._select_rows(path_name(path), leaf, number, stack)
             parts = [_slice_rows(rows, start, length) for start, _, length in runs]
             if grouped:
                 parts.insert(0, lax.dynamic_index_in_dim(self._group(rows), number, 1, keepdims=False))

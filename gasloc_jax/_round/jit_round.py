@@ -137,9 +137,8 @@ class RoundBuilder:
 
         def local(state: RoundState, *rest: Any) -> tuple[RoundState, dict]:
             stepped, metrics = mapped(state._replace(outer=None), *rest)
-            return stepped._replace(
-                outer=state.outer, anchor=state.params if anchor_outside else stepped.anchor
-            ), metrics
+            anchor = state.params if anchor_outside else stepped.anchor
+            return stepped._replace(outer=state.outer, anchor=anchor), metrics
 
         return local
 

@@ -133,16 +133,15 @@ class Round:
         self._check_half(state, after_first=self.worker.delay > 0)
         batches, steps = self._prepare_inputs(batches, local_steps)
         state = state if self.worker.delay else self._edits.rebase(state)
-        state, arrival = (
-            copy_aliased_buffers(state._replace(arrival=None), (batches, state.arrival)),
-            state.arrival,
-        )
+        arrival = state.arrival
+        state = copy_aliased_buffers(state._replace(arrival=None), (batches, arrival))
         return self._add_wire_bytes(self._program("local", state)(state, batches, steps, arrival))
 
     def exchange(self, state: RoundState) -> RoundState:
         """Runs only the exchange of a round, as a separate program like `local`."""
         self._check_half(state, after_first=self.worker.delay == 0)
-        state, anchor = self._edits.rebase(state) if self.worker.delay else state, None
+        state = self._edits.rebase(state) if self.worker.delay else state
+        anchor = None
         if not self.worker.keeps_anchor:
             state, anchor = state._replace(anchor=None), state.anchor
         state = self._program("exchange", state)(copy_aliased_buffers(state, anchor), anchor)

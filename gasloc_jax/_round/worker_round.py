@@ -50,6 +50,7 @@ class RoundState(NamedTuple):
 
 
 _RESERVED_METRICS = ("local_steps", "skipped", "weight", "wire_bytes")
+_WHOLE_MODEL = Fragments(1)
 
 
 class Weights(NamedTuple):
@@ -76,11 +77,11 @@ class WorkerRound:
 
     local_step: LocalStep
     outer: optax.GradientTransformationExtraArgs
-    fragments: Fragments
-    delay: int
-    drift_weight: Literal["uniform", "steps"]
-    reference_steps: int | None
-    inner_axes: tuple[str, ...]
+    fragments: Fragments = _WHOLE_MODEL
+    delay: int = 0
+    drift_weight: Literal["uniform", "steps"] = "uniform"
+    reference_steps: int | None = None
+    inner_axes: tuple[str, ...] = ()
     offload: bool = False
 
     @property
@@ -146,9 +147,8 @@ class WorkerRound:
         metrics = jax.tree.map(lambda total: total / steps, sums)
         if weights is not None:  # the loss is then a sum over targets, of the steps that were taken
             total = jnp.sum(jnp.where(jnp.arange(weights.total.size) < steps, weights.total, 0.0))
-            metrics |= jax.tree.map(lambda x: relative_weight(x, total), _target_weighted_metrics(sums)) | {
-                "weight": total
-            }
+            metrics |= jax.tree.map(lambda x: relative_weight(x, total), _target_weighted_metrics(sums))
+            metrics["weight"] = total
         metrics |= metrics.pop("aux", {})
         if self.inner_axes:
             metrics = lax.pmean(metrics, self.inner_axes)

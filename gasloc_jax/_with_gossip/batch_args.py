@@ -86,21 +86,26 @@ def batch_specs(
         )
 
     def specs(whole: Collection[int]) -> list[PartitionSpec]:
-        return [
-            user_specs[i]
-            if i in whole
-            else _shard_rows(x, names[i], user_specs[i], mesh, axes)
-            if i in arrays
-            else PartitionSpec()
-            for i, x in enumerate(values)
-        ]
+        chosen = [PartitionSpec()] * len(values)
+        for i in arrays:
+            chosen[i] = (
+                user_specs[i] if i in whole else _shard_rows(values[i], names[i], user_specs[i], mesh, axes)
+            )
+        return chosen
 
     ambiguous = [i for i in replicated if rows[names[i]] in batch_rows]
     # A worker's single row would broadcast against all rows, so tracing could not tell.
-    sizes = [len(ambiguous)] if mesh.shape[axes[0]] in batch_rows else range(len(ambiguous) + 1)
+    has_single_rows = mesh.shape[axes[0]] in batch_rows
+    return [specs(set(replicated) - set(x)) for x in _subsets_to_shard(ambiguous, has_single_rows)]
+
+
+def _subsets_to_shard(ambiguous: list[int], only_all: bool) -> list[Sequence[int]]:
+    """Returns the subsets of the ambiguous arrays to try, the smallest first."""
+    if only_all:
+        return [ambiguous]
     if len(ambiguous) > _MAX_UNCLEAR:
-        sizes = sorted({sizes[0], sizes[-1]})
-    return [specs(set(replicated) - set(x)) for n in sizes for x in itertools.combinations(ambiguous, n)]
+        return [(), ambiguous]
+    return [x for size in range(len(ambiguous) + 1) for x in itertools.combinations(ambiguous, size)]
 
 
 def trace_first_that_fits(
@@ -130,9 +135,13 @@ def batch_axis(spec: PartitionSpec, axis: str) -> int:
 
 def _shard_rows(x: Any, name: str, spec: PartitionSpec, mesh: Mesh, axes: Sequence[str]) -> PartitionSpec:
     """Returns `spec` with the batch dimension of `x` sharded over the workers. Raises ValueError unless it divides."""
-    entries, dim = [axes_in(PartitionSpec(entry)) for entry in spec] or [()], batch_axis(spec, axes[0])
-    # The workers' axis comes first, so that the rows of a worker are consecutive.
-    entries[dim] = (axes[0], *[a for a in entries[dim] if a != axes[0]]) if axes_in(spec) else tuple(axes)
+    entries = [axes_in(PartitionSpec(entry)) for entry in spec] or [()]
+    dim = batch_axis(spec, axes[0])
+    inner_axes = [a for a in entries[dim] if a != axes[0]] if axes_in(spec) else axes[1:]
+    entries[dim] = (
+        axes[0],
+        *inner_axes,
+    )  # The workers' axis comes first, so that a worker's rows are consecutive.
     num_shards = math.prod(mesh.shape[a] for a in entries[dim])
     if x.shape[dim] % num_shards:
         raise ValueError(

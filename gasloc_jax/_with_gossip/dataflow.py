@@ -175,48 +175,87 @@ def _is_flag(aval: Any) -> bool:
 
 def find_roles(jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]) -> Roles:
     """Analyzes a step that takes arrays like `like` from its argument `first` on, and returns their new values first."""
-    flow = _Flow(jaxpr, first, len(like), {})
-    # Weights that the step has updated already, as in a GAN, would make their moments count as read.
-    reads, new = {x.sources for x in flow.reads if not x.trains}, flow.new
-    read, changed = set().union(*reads), {i for i in floats if new[i].origin != i}
-
-    # The other changed arrays of the same shape from which array i is computed.
-    def peers(i: int) -> list[int]:
-        return [j for j in new[i].sources & changed if j != i and like[j].shape == like[i].shape]
-
-    def is_master(j: int, i: int) -> bool:
-        is_preferred = like[j].dtype.itemsize > like[i].dtype.itemsize or i not in new[j].sources
-        return (new[j].origin, new[j].conditions) == (new[i].origin, new[i].conditions) and is_preferred
-
-    copies = {i: j for i in changed for j in peers(i) if is_master(j, i) and {i, j} & read}
-    # Flax's fp8 layers pass their new scales and histories out as gradients, which replace the old ones.
-    weights = {copies.get(i, i) for i in changed & read if new[i].origin not in flow.gradients}
-    owners = {x.origin: x.sources | {_DATA} for x in flow.reads if x.trains}
-    # A target network that is set to the weights now and then has their origin, under more conditions.
-    for i in sorted(weights, key=lambda i: -len(new[i].conditions)):
-        owners[new[i].origin] = frozenset([i])
-    # The second pass knows the updated weights, and so tells which of them each update belongs to.
-    owned = _Flow(jaxpr, first, len(like), owners).new
-    moments = {i for i in changed - read if new[i].trains}
-    trained = {i for i in weights if owned[i].trains & {i, _ANY}}
-    trained |= {i for i in weights if not new[i].trains and new[i].sources & moments}  # with a delay
-    # Such as a gradient at the point that Nesterov's velocity leads to.
-    ahead = {
-        (i, j)
-        for i in weights - trained
-        for j in owned[i].trains & trained
-        if any({i, j} <= x for x in reads)
-    }
-    ahead = {(i, j) for i, j in ahead if j in peers(i) and i in new[i].sources - new[j].sources}
+    step = _Step(jaxpr, first, like, floats)
+    trained = step.trained_by_gradients()
+    ahead = step.trained_ahead(trained)
     trained |= {i for i, _ in ahead}
-    mutual = {(i, j) for i in trained for j in set(peers(i)) - trained - set(copies) if i in new[j].sources}
-    overwritten = {i for i in trained if not new[i].sources & {i, _DATA}}
-    learning = {
-        i: changed & new[i].sources
-        for i in changed - set(copies)
-        if (owned[i].trains & {i, _ANY} if new[i].trains else _DATA in new[i].sources)
-    }
-    carried = sum(i in new[i].sources for i in floats)
     return Roles(
-        flow.differentiates, changed, learning, carried, trained, copies, ahead | mutual, overwritten
+        differentiates=step.differentiates,
+        changed=step.changed,
+        learning={i: step.changed & step.new[i].sources for i in step.changed if step.learns(i)},
+        carried=sum(i in step.new[i].sources for i in floats),
+        trained=trained,
+        copies=step.copies,
+        coupled=ahead | step.mutual(trained),
+        overwritten={i for i in trained if not step.new[i].sources & {i, _DATA}},
     )
+
+
+class _Step:
+    """Interprets a step twice: first to find the weights, and then to tell which of them each update belongs to."""
+
+    def __init__(self, jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]):
+        flow = _Flow(jaxpr, first, len(like), {})
+        self._like, self.new, self.differentiates = like, flow.new, flow.differentiates
+        self.changed = {i for i in floats if self.new[i].origin != i}
+        # Weights that the step has updated already, as in a GAN, would make their moments count as read.
+        self._reads = {x.sources for x in flow.reads if not x.trains}
+        self._read = set().union(*self._reads)
+        self.copies = {i: j for i in self.changed for j in self._peers(i) if self._is_master(j, i)}
+        # Flax's fp8 layers pass their new scales and histories out as gradients, which replace the old ones.
+        updated = [i for i in self.changed & self._read if self.new[i].origin not in flow.gradients]
+        self._weights = {self.copies.get(i, i) for i in updated}
+
+        owners = {x.origin: x.sources | {_DATA} for x in flow.reads if x.trains}
+        # A target network that is set to the weights now and then has their origin, under more conditions.
+        for i in sorted(self._weights, key=lambda i: -len(self.new[i].conditions)):
+            owners[self.new[i].origin] = frozenset([i])
+        self._trains = [x.trains for x in _Flow(jaxpr, first, len(like), owners).new[: len(like)]]
+
+    def trained_by_gradients(self) -> set[int]:
+        """Returns the weights that their own gradients update, at once or with a delay through a moment."""
+        moments = {i for i in self.changed - self._read if self.new[i].trains}
+        at_once = {i for i in self._weights if self._has_own_gradient(i)}
+        return at_once | {
+            i for i in self._weights if not self.new[i].trains and self.new[i].sources & moments
+        }
+
+    def trained_ahead(self, trained: set[int]) -> set[tuple[int, int]]:
+        """Returns pairs of a weight and a trained array, such as Nesterov's velocity, at whose sum the gradient is taken."""
+
+        def leads(j: int, i: int) -> bool:
+            are_read_together = any({i, j} <= x for x in self._reads)
+            return (
+                are_read_together and j in self._peers(i) and i in self.new[i].sources - self.new[j].sources
+            )
+
+        return {(i, j) for i in self._weights - trained for j in self._trains[i] & trained if leads(j, i)}
+
+    def mutual(self, trained: set[int]) -> set[tuple[int, int]]:
+        """Returns pairs of a trained array and another one, which are computed from each other."""
+        others = self.changed - trained - set(self.copies)
+        return {(i, j) for i in trained for j in self._peers(i) if j in others and i in self.new[j].sources}
+
+    def learns(self, i: int) -> bool:
+        """Returns whether a changed array follows its own gradient, or the data without any gradient."""
+        if i in self.copies:
+            return False
+        return self._has_own_gradient(i) if self.new[i].trains else _DATA in self.new[i].sources
+
+    def _has_own_gradient(self, i: int) -> bool:
+        return bool(self._trains[i] & {i, _ANY})
+
+    def _peers(self, i: int) -> list[int]:
+        """Returns the other changed arrays of the same shape from which array i is computed."""
+        return [
+            j
+            for j in self.new[i].sources & self.changed
+            if j != i and self._like[j].shape == self._like[i].shape
+        ]
+
+    def _is_master(self, j: int, i: int) -> bool:
+        """Returns whether array i is cast from array j, and the loss reads one of the two."""
+        master, copy = self.new[j], self.new[i]
+        are_equal = (master.origin, master.conditions) == (copy.origin, copy.conditions)
+        is_preferred = self._like[j].dtype.itemsize > self._like[i].dtype.itemsize or i not in master.sources
+        return are_equal and is_preferred and bool({i, j} & self._read)

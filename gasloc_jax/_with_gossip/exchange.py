@@ -37,11 +37,8 @@ class Exchange:
         like: Sequence[Any],
         stored: GossipState,
     ):
-        self.indices, self._positions, self._round = (
-            jax.tree.leaves(positions),
-            positions,
-            make_round(positions),
-        )
+        self.indices = jax.tree.leaves(positions)
+        self._positions, self._round = positions, make_round(positions)
         state = self._round.abstract_state(self._params(like))
         self._like, self._stored = (state.params, state.outer), (stored.anchor, stored.outer)
         self._places = _find_places(*(dict(jax.tree.leaves_with_path(x)) for x in (self._like, self._stored)))
@@ -76,16 +73,15 @@ class Exchange:
         """Returns the round's view of the state."""
         stored, (like, treedef) = jax.tree.leaves((gossip.anchor, gossip.outer)), jax.tree.flatten(self._like)
         anchor, outer = treedef.unflatten(_fit(stored[i], x) for i, x in zip(self._places, like, strict=True))
+        counters = {"round": gossip.round, "steps": gossip.steps, "skipped": gossip.skipped}
         return RoundState(
-            self._params(leaves), anchor, (), outer, None, gossip.round, gossip.steps, gossip.skipped
+            self._params(leaves), anchor=anchor, inner=(), outer=outer, arrival=None, **counters
         )
 
     def _write(self, gossip: GossipState, state: RoundState) -> GossipState:
         """Returns the gossip state with the round's anchors, outer state and counters. It is the inverse of `read`."""
-        (stored, treedef), like = (
-            jax.tree.flatten((gossip.anchor, gossip.outer)),
-            jax.tree.leaves(self._stored),
-        )
+        stored, treedef = jax.tree.flatten((gossip.anchor, gossip.outer))
+        like = jax.tree.leaves(self._stored)
         for i, x in zip(self._places, jax.tree.leaves((state.anchor, state.outer)), strict=True):
             stored[i] = _fit(x, like[i])
         anchor, outer = treedef.unflatten(stored)

@@ -203,17 +203,8 @@ class LocalProgram:
                 pooled, kept = self.pooling.within_process(finish, terms[0], groups)
                 for i, x in zip(self.pooled, pooled, strict=True):
                     results[i] = _share(x, len(groups)) if groups and self.how[i] == "sum" else x
-            pairs = list(zip(results, self.how, strict=True))
-            statistics = treedef.unflatten(x if isinstance(kind, str) else None for x, kind in pairs)
-            others = treedef.unflatten(
-                None if isinstance(kind, str) else jnp.moveaxis(x, kind, 0) for x, kind in pairs
-            )
-            return (
-                add_leading_axis(materialize_on_cpu(new)),
-                steps + 1,
-                (statistics, others),
-                add_leading_axis(kept),
-            )
+            leaves = add_leading_axis(materialize_on_cpu(new))
+            return leaves, steps + 1, _separate(treedef, results, self.how), add_leading_axis(kept)
 
         in_specs = (constant_specs(consts, (name,)), self._state_specs, per_worker, self._value_specs)
         mapped = shard_map_workers(
@@ -221,12 +212,16 @@ class LocalProgram:
         )
         leaves, steps, (statistics, others), kept = mapped(consts, *args)
         axes = iter(x for x in self.how if isinstance(x, int))
-        return (
-            leaves,
-            steps,
-            (statistics, jax.tree.map(lambda x: jnp.moveaxis(x, 0, next(axes)), others)),
-            kept,
-        )
+        others = jax.tree.map(lambda x: jnp.moveaxis(x, 0, next(axes)), others)
+        return leaves, steps, (statistics, others), kept
+
+
+def _separate(treedef: Any, results: list[Any], how: list[Combination]) -> tuple[Any, Any]:
+    """Returns a tree of the statistics, and one of the other results with the axis first along which they are joined."""
+    pairs = list(zip(results, how, strict=True))
+    statistics = [x if isinstance(kind, str) else None for x, kind in pairs]
+    others = [None if isinstance(kind, str) else jnp.moveaxis(x, kind, 0) for x, kind in pairs]
+    return treedef.unflatten(statistics), treedef.unflatten(others)
 
 
 def _trace_alone(take: Any, axis_name: str, *args: Any) -> Jaxpr:

@@ -59,14 +59,18 @@ class Pooling:
 def _postpone(fn: Callable[[Any], list[Any]], argument: Any) -> tuple[list[Any], Jaxpr]:
     """Runs what does not depend on a function's argument, and returns the inputs of the rest and its jaxpr."""
     closed = jax.make_jaxpr(fn)(argument)
-    late, now, later = set(closed.invars), list[JaxprEqn](), list[JaxprEqn]()
+    late = set(closed.invars)
+    now: list[JaxprEqn] = []
+    later: list[JaxprEqn] = []
     for eqn in closed.eqns:
-        is_late = any(isinstance(x, Var) and x in late for x in eqn.invars)
-        late.update(eqn.outvars if is_late else ())
-        (later if is_late else now).append(eqn)
-    read = [*(x for eqn in later for x in eqn.invars), *closed.outvars]
-    needed = [*closed.invars, *dict.fromkeys(x for x in read if isinstance(x, Var) and x not in late)]
-    kept = jax.core.eval_jaxpr(
-        closed.replace(eqns=now, outvars=needed), closed.consts, *jax.tree.leaves(argument)
-    )
+        if any(isinstance(x, Var) and x in late for x in eqn.invars):
+            late.update(eqn.outvars)
+            later.append(eqn)
+        else:
+            now.append(eqn)
+    read_later = [*(x for eqn in later for x in eqn.invars), *closed.outvars]
+    computed_now = dict.fromkeys(x for x in read_later if isinstance(x, Var) and x not in late)
+    needed = [*closed.invars, *computed_now]
+    first_part = closed.replace(eqns=now, outvars=needed)
+    kept = jax.core.eval_jaxpr(first_part, closed.consts, *jax.tree.leaves(argument))
     return list(map(jnp.asarray, kept)), closed.replace(constvars=[], invars=needed, eqns=later)

@@ -49,11 +49,9 @@ def combine(xs: Sequence[Any], how: Sequence[Combination], axis_name: str, group
         is_float = jnp.issubdtype(x.dtype, jnp.inexact)
         wide = x.astype(jnp.promote_types(x.dtype, jnp.float32 if is_float or kind == "mean" else jnp.int32))
         total = _COLLECTIVES[kind](wide, axis_name, axis_index_groups=groups) if size > 1 else wide
-        return (
-            (total / size).astype(x.dtype if is_float else wide.dtype)
-            if kind == "mean"
-            else total.astype(x.dtype)
-        )
+        if kind != "mean":
+            return total.astype(x.dtype)
+        return (total / size).astype(x.dtype if is_float else wide.dtype)
 
     return list(map(reduce, xs, how, strict=True))
 

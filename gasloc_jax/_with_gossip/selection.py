@@ -35,21 +35,14 @@ def select(
     Raises:
       AmbiguousStep: the step is ambiguous, or trains arrays without a slot. The message gives a `wrt`.
     """
-    copies = {i: j for x in programs for i, j in x.copies.items()}
-    copies = {i: j for i, j in copies.items() if all(i in x.copies for x in programs if j in x.changed)}
+    copies = _lasting_copies(programs)
     changed = set().union(*(x.changed for x in programs))
     if is_explicit:
-        known_trained = {copies.get(i, i) for i in slots.indices}
+        trained = known_trained = {copies.get(i, i) for i in slots.indices}
     else:
         known_trained = set().union(*(_trained_indices(x, slots) for x in programs))
-    trained = known_trained | (slots.plausible - changed if has_flags and not is_explicit else set())
-    slot_of_master = {j: i for i, j in copies.items() if i in slots.indices}
-    exchanged = {i if i in slots.indices else slot_of_master.get(i, i): i for i in trained}
-    held = {i: slot for slot, i in before.exchanged.items()}  # an array keeps its slot, where its anchor is
-    for i in sorted(set(exchanged) - slots.indices):
-        spare = held.get(i, None if has_flags else slots.find_spare(i, {*exchanged, *before.exchanged}))
-        if spare is not None and spare not in exchanged:
-            exchanged[spare] = exchanged.pop(i)
+        trained = known_trained | (slots.plausible - changed) if has_flags else known_trained
+    exchanged = _assign_slots(slots, trained, copies, before, may_take_spare=not has_flags)
     if missing := set(exchanged) - slots.indices:
         ask(
             slots,
@@ -60,6 +53,28 @@ def select(
         ask(slots, "the step updates no array of its state from the gradient of that array", slots.indices)
     copies = {i: j for i, j in copies.items() if j in trained}
     return Selection(exchanged, copies, changed - trained - set(copies))
+
+
+def _lasting_copies(programs: Sequence[Roles]) -> dict[int, int]:
+    """Returns array -> master weight, for the copies that every program casts again if it changes the master."""
+    copies = {i: j for x in programs for i, j in x.copies.items()}
+    return {i: j for i, j in copies.items() if all(i in x.copies for x in programs if j in x.changed)}
+
+
+def _assign_slots(
+    slots: Slots, trained: set[int], copies: dict[int, int], before: Selection, may_take_spare: bool
+) -> dict[int, int]:
+    """Returns slot -> trained array. One for which there is no slot stands under its own index."""
+    slot_of_master = {j: i for i, j in copies.items() if i in slots.indices}
+    exchanged = {i if i in slots.indices else slot_of_master.get(i, i): i for i in trained}
+    held = {i: slot for slot, i in before.exchanged.items()}
+    for i in sorted(set(exchanged) - slots.indices):
+        slot = held.get(i)  # An array keeps its slot, where its anchor is.
+        if slot is None and may_take_spare:
+            slot = slots.find_spare(i, {*exchanged, *before.exchanged})
+        if slot is not None and slot not in exchanged:
+            exchanged[slot] = exchanged.pop(i)
+    return exchanged
 
 
 def _trained_indices(roles: Roles, slots: Slots) -> set[int]:

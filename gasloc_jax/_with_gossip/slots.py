@@ -49,11 +49,9 @@ class Slots:
         # `wrt` is None, a list of paths, the name of an entry, or a filter of flax.nnx.
         paths = wrt if _is_path_list(wrt) else None
         names_entry = isinstance(wrt, str | int) and not is_nnx_object(args[0])
-        optimizer_filters = [
-            x.wrt for x in args if is_nnx_object(x) and holds_optimizer(x) and hasattr(x, "wrt")
-        ]
         is_filter = wrt is not None and not paths and not names_entry
-        filters = [wrt] if is_filter else optimizer_filters or [None]
+        optimizers = [x for x in args if is_nnx_object(x) and holds_optimizer(x) and hasattr(x, "wrt")]
+        filters = [wrt] if is_filter else [x.wrt for x in optimizers] or [None]
         selected = [_filter_variables(tree, x) for tree in trees for x in filters]
         self.candidates = self.floats & _indices(selected) - _indices(find_nodes(trees, is_optax_state))
 
@@ -64,7 +62,7 @@ class Slots:
         elif names_entry:
             self.indices = _indices(first_model)
         else:
-            self.indices = self._guess_trained(_indices(first_model), tracked, len(optimizer_filters))
+            self.indices = self._guess_trained(_indices(first_model), tracked, len(optimizers))
         self._check_not_empty(args[0], wrt)
         # Stored states have the layout of the first model, and an outer optimizer's mask may follow it.
         self.is_first_model = self.indices == _indices(first_model)

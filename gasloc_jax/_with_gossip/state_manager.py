@@ -19,7 +19,6 @@ from _scape_common.typing import Filter, Params, PyTree
 from gasloc_jax._checks import check_hyperparams, warn_if_low_precision
 from gasloc_jax._gossip.diagnostics import UnboundAxis, is_outer_state
 from gasloc_jax._outer.base import OuterOptimizer
-from gasloc_jax._round.fragments import Fragments
 from gasloc_jax._round.inputs import needs_synchronous_dispatch
 from gasloc_jax._round.local_step import LocalStep
 from gasloc_jax._round.round import Round
@@ -68,7 +67,7 @@ class StateManager:
             )
         self.ops, self._one_at_a_time = WorkerAxisOps(mesh, self.axes[0]), needs_synchronous_dispatch(mesh)
         extra = optax.with_extra_args_support(outer)
-        self._worker = WorkerRound(_NO_STEP, extra, Fragments(1), 0, "uniform", None, self.axes[1:])
+        self._worker = WorkerRound(_NO_STEP, extra, inner_axes=self.axes[1:])
         self._set_specs(list(map(array_spec, leaves)))
         self._was_traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
         self._programs: list[Roles] = []
@@ -309,15 +308,11 @@ class StateManager:
         return self.ops.broadcast([as_array(x)], [self._specs[i]])[0]
 
     def _raise_mismatch(self, differs: str | None) -> None:
+        legacy = " For a state from version 0.3 or earlier, see the changelog of 0.4."
         raise ValueError(
             f"the state does not fit the model, the optimizers and the {self.ops.num_workers} workers that step.init began "
             f"with: {differs}. Pass the state that the last call returned. To change the number of workers, give step.mean "
-            "of each argument to the new step's init."
-            + (
-                ""
-                if self._slots.is_first_model
-                else " For a state from version 0.3 or earlier, see the changelog of 0.4."
-            )
+            f"of each argument to the new step's init.{'' if self._slots.is_first_model else legacy}"
         )
 
 

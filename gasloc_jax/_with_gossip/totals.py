@@ -10,7 +10,13 @@ from typing import Any, NamedTuple
 
 from _scape_common.split.chunks import check_chunks
 from _scape_common.split.evaluator import ById, Evaluator
-from _scape_common.split.graph import Reduction, SplitError, Value, reachable
+from _scape_common.split.graph import (
+    Graph,
+    Reduction,
+    SplitError,
+    Value,
+    reachable,
+)
 from _scape_common.split.liveness import Liveness, Pass
 from gasloc_jax._with_gossip.rows import Rows
 
@@ -57,52 +63,98 @@ def plan_totals(rows: Rows) -> Totals | None:
     """Returns the passes, or None if adding or averaging the workers' own results is as good, or all that can be done."""
     if isinstance(rows.whole, Exception) or rows.num_workers == 1:
         return None
-    graph, count = rows.whole.graph, rows.num_state
-    liveness, outputs, backward = Liveness(graph), graph.outputs, rows.backward(graph)
+    graph = rows.whole.graph
+    analysis = _Analysis(rows, graph)
+    given = analysis.given_reductions()
+    pooled = analysis.pooled_outputs(given)
+    if not pooled:
+        return None
+    final = analysis.liveness.make_pass([graph.outputs[i] for i in pooled], given)
 
-    def can_run(values: list[Value], checks_chunks: bool = True) -> bool:
+    others = [i for i in range(len(graph.outputs)) if i not in pooled]
+    local = analysis.local_outputs(others)
+    wanted = [graph.outputs[i] for i in others if i not in local]
+    if not local:  # Otherwise the step on a worker's rows has the prints.
+        wanted += graph.effects
+    main = Liveness(rows.guarded(graph)).make_pass(wanted, collected=given & {x for x, _ in final.live})
+    return Totals(main=main, final=final, pooled=pooled, local=local, draws=rows.shared_draws(graph))
+
+
+class _Analysis:
+    """Decides how each output of the global batch's graph is computed. Outputs go by their positions, the state first."""
+
+    def __init__(self, rows: Rows, graph: Graph):
+        self._rows, self._graph, self.liveness = rows, graph, Liveness(graph)
+        self._backward = rows.backward(graph)
+        of_backward = reachable(self._backward, lambda x: self.liveness.readers[x] if x.has_rows else ())
+        self._gradients = of_backward & set(graph.reductions)
+        # State that grows with the batch would be W times as large in the graph as on the worker's rows.
+        self._growing = {
+            old: new for old, new in zip(rows.state(graph), graph.outputs, strict=False) if new.degree
+        }
+
+    def given_reductions(self) -> set[Value]:
+        """Returns the reductions whose totals the final pass is given.
+
+        It computes the others again, such as a variance, or a sum of rows that were divided by their count.
+        """
+
+        def cheap_readers(x: Value) -> list[Value]:  # The model's layers are not run again.
+            return [y for y in self.liveness.readers[x] if not (y.has_rows and y.name in _PRODUCTS)]
+
+        reductions = set(self._graph.reductions)
+        again = reachable(reductions - self._gradients, cheap_readers)
+        again -= self.liveness.followers(self._gradients, through_rows=True)
+        return {x for x in reductions if x.inputs[0] not in again or len(x.inputs) > 1}
+
+    def pooled_outputs(self, given: set[Value]) -> list[int]:
+        """Returns the statistics to compute from totals, or none if the workers' own would combine to the same."""
+        outputs, candidates = self._graph.outputs, self._statistics_of_the_batch()
+        recomputed = set(self._graph.reductions) - given
+        inexact = self.liveness.followers([*_nonlinear(self.liveness), *recomputed])
+        # The totals of chunks that we cannot follow still say more than a mean of ratios.
+        can_pool = functools.cache(lambda i: self._can_run([i], checks_chunks=False))
+        gains = any(outputs[i] in inexact and can_pool(i) for i in candidates)
+        return list(filter(can_pool, candidates)) if gains else []
+
+    def _statistics_of_the_batch(self) -> list[int]:
+        # A counter in the state is each worker's own. Weights may be read, as by a penalty, however their gradients grow.
+        own = self.liveness.followers(self._gradients)
+        own |= self.liveness.followers(old for old, new in self._growing.items() if new not in own)
+
+        def is_of_the_batch(x: Value) -> bool:
+            # loss[None] asks for each worker's value, and the last state of a scan over the rows has rows.
+            return x not in own and x.aval.shape != (1,) and not x.has_rows
+
+        statistics = [
+            i for i, kind in enumerate(self._rows.kinds, self._rows.num_state) if isinstance(kind, str)
+        ]
+        return [i for i in statistics if is_of_the_batch(self._graph.outputs[i])]
+
+    def local_outputs(self, among: list[int]) -> set[int]:
+        """Returns the outputs that the graph cannot give a worker, so that the step must run on its rows."""
+        outputs, num_state = self._graph.outputs, self._rows.num_state
+        of_growing = self.liveness.followers(self._growing, through_rows=True)
+        local = {
+            i for i in among if outputs[i] in of_growing or (outputs[i].degree and not outputs[i].has_rows)
+        }
+        state, results = range(num_state), [[i] for i in among if i >= num_state]
+        for group in (state, *results):  # The state comes from one of the two as a whole.
+            if not self._can_run(group):
+                local.update(group)
+        return local
+
+    def _can_run(self, positions: Sequence[int], checks_chunks: bool = True) -> bool:
+        """Returns whether a pass can compute these outputs, with a known total for each reduction of a forward pass."""
+        values = [self._graph.outputs[i] for i in positions]
         try:
             if checks_chunks:
-                check_chunks(liveness, values)
-            found = [graph.reductions.get(x) for x, _ in liveness.make_pass(values).live]
+                check_chunks(self.liveness, values)
+            live = self.liveness.make_pass(values).live
         except SplitError:
             return False
-        return not any(
-            op and (op.in_while or op.is_assumed) and op.outputs[0] not in backward for op in found
-        )
-
-    # What grows with the batch would be W times as large in the graph as on the worker's rows.
-    growing = {old: new for old, new in zip(rows.state(graph), outputs, strict=False) if new.degree}
-    of_backward = reachable(backward, lambda x: liveness.readers[x] if x.has_rows else ())
-    gradients = of_backward & set(graph.reductions)
-    # A counter in the state is each worker's own. The weights may be read, as by a penalty, however their gradients grow.
-    apart = liveness.followers(gradients)
-    apart |= liveness.followers(old for old, new in growing.items() if new not in apart)
-    statistics = [i for i, kind in enumerate(rows.kinds, count) if isinstance(kind, str)]
-    pooled = [i for i in statistics if outputs[i] not in apart and outputs[i].aval.shape != (1,)]
-    pooled = [i for i in pooled if not outputs[i].has_rows]  # as the last state of a scan over the rows has
-    # A variance, or a sum of rows that were divided by their count, is computed again. The model's layers are not.
-    again = reachable(
-        set(graph.reductions) - gradients,
-        lambda x: [y for y in liveness.readers[x] if not (y.has_rows and y.name in _PRODUCTS)],
-    ) - liveness.followers(gradients, through_rows=True)
-    given = {x for x in graph.reductions if x.inputs[0] not in again or len(x.inputs) > 1}
-    inexact = liveness.followers([*_nonlinear(liveness), *set(graph.reductions) - given])
-    # The totals of chunks that we cannot follow still say more than a mean of ratios.
-    can_pool = functools.cache(lambda i: can_run([outputs[i]], checks_chunks=False))
-    if not any(outputs[i] in inexact and can_pool(i) for i in pooled):
-        return None
-    pooled = list(filter(can_pool, pooled))
-    final = liveness.make_pass([outputs[i] for i in pooled], given)
-
-    others, unlike = set(range(len(outputs))) - set(pooled), liveness.followers(growing, through_rows=True)
-    local = {i for i in others if outputs[i] in unlike or (outputs[i].degree and not outputs[i].has_rows)}
-    for group in [range(count), *([i] for i in others if i >= count)]:
-        local.update(() if can_run([outputs[i] for i in group]) else group)
-    # The step on a worker's rows has the prints too.
-    wanted = [outputs[i] for i in sorted(others - local)] + ([] if local else graph.effects)
-    main = Liveness(rows.guarded(graph)).make_pass(wanted, collected=given & {x for x, _ in final.live})
-    return Totals(main, final, pooled, local, rows.shared_draws(graph))
+        reductions = filter(None, (self._graph.reductions.get(x) for x, _ in live))
+        return all(op.outputs[0] in self._backward for op in reductions if op.in_while or op.is_assumed)
 
 
 def _nonlinear(liveness: Liveness) -> list[Value]:
@@ -113,10 +165,14 @@ def _nonlinear(liveness: Liveness) -> list[Value]:
 
     def is_linear(x: Value) -> bool:
         are_reduced = [y in reduced for y in x.inputs]
-        if x.name in _COPIES or x in extrema:
-            return x.name in _COPIES
-        if x.name in ("mul", "div"):
-            return x.degree in (0, 1) and not (all(are_reduced) if x.name == "mul" else are_reduced[1])
+        if x.name in _COPIES:
+            return True
+        if x in extrema:
+            return False
+        if x.name == "mul":
+            return x.degree in (0, 1) and not all(are_reduced)
+        if x.name == "div":
+            return x.degree in (0, 1) and not are_reduced[1]
         return x.name in _SUMS and all(y.degree == x.degree for y in x.inputs)
 
     return [x for x in reduced - set(reductions) if not is_linear(x)]

@@ -71,10 +71,8 @@ class WorkerAxisOps:
 
     def __init__(self, mesh: Mesh, axis_name: str):
         self.mesh, self.axis_name, self.num_workers = mesh, axis_name, int(mesh.shape[axis_name])
-        self._broadcast, self._mean = (
-            functools.cache(self._make_broadcast),
-            functools.cache(self._make_worker_mean),
-        )
+        self._broadcast = functools.cache(self._make_broadcast)
+        self._mean = functools.cache(self._make_worker_mean)
         self._reset = functools.cache(self._make_reset)
 
     def sharding(self, spec: PartitionSpec) -> NamedSharding:

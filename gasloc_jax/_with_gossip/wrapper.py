@@ -104,12 +104,8 @@ class _Program(NamedTuple):
 
     def arguments(self, leaves: list[Any], steps: jax.Array, values: list[Any]) -> tuple[Any, ...]:
         donated = {i: x for i, x in enumerate(leaves) if i not in self.constant}
-        return (
-            donated,
-            steps,
-            {i: leaves[i] for i in self.constant},
-            list(map(place_value, values, self.shardings, strict=True)),
-        )
+        kept = {i: leaves[i] for i in self.constant}
+        return donated, steps, kept, list(map(place_value, values, self.shardings, strict=True))
 
 
 _Trace = Callable[[FlatStep], tuple[_Program, Roles]]
@@ -325,7 +321,9 @@ class GossipStep:
         if constant := unreturned_arrays(step.structure, results):
             program = program._replace(jitted=local.jit(constant), constant=constant)
         order = sorted(range(len(local.how)), key=lambda i: isinstance(local.how[i], int))  # statistics first
-        how, pooled = [local.how[i] for i in order], list(map(order.index, local.pooled))
-        return program._replace(
-            how=how, pooled=pooled, pool_all=local.pooling.across_processes
-        ), manager.find_roles(*local.jaxpr)
+        program = program._replace(
+            how=[local.how[i] for i in order],
+            pooled=[order.index(i) for i in local.pooled],
+            pool_all=local.pooling.across_processes,
+        )
+        return program, manager.find_roles(*local.jaxpr)

@@ -110,12 +110,8 @@ def _drift_statistics(before: Params, after: Params) -> jax.Array:
     # Weighted by size, not by norm: norm scales have few entries, but a larger norm than all matrices together.
     shares = np.array([x.size for x in xs], np.float32)
     shrunk = jnp.where(new_norms < old_norms, 1 - new_norms / old_norms, 0.0) @ (shares / shares.sum())
-    return jnp.nan_to_num(
-        jnp.stack(
-            [global_norm(list(map(jnp.subtract, ys, xs, strict=True))), global_norm(new_norms), shrunk]
-        ),
-        nan=1e30,
-    )
+    moved = global_norm(list(map(jnp.subtract, ys, xs, strict=True)))
+    return jnp.nan_to_num(jnp.stack([moved, global_norm(new_norms), shrunk]), nan=1e30)
 
 
 def _add_broadcast(x: jax.Array, change: jax.Array) -> jax.Array:

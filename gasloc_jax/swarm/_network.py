@@ -200,8 +200,10 @@ class Network:
     def addresses(self) -> tuple[str, ...]:
         """Returns the addresses at which the others can reach this member."""
         listen, session = self._listen, self._session
-        if listen is None or not listen.is_every_interface:
-            return () if listen is None else (str(listen),)
+        if listen is None:
+            return ()
+        if not listen.is_every_interface:
+            return (str(listen),)
         links = session.info.links() if session else ()
         hosts = {link.src.removeprefix("tls/").rpartition(":")[0] for link in links}
         return tuple(f"{host}:{listen.port}" for host in sorted(hosts))

@@ -88,10 +88,8 @@ class SwarmRound(Round):
         """
         self._state_checker.check(state)
         # Only `params` is needed, but averaging the whole state compiles the program that `_publish_model` uses later.
-        swarm, ((params, _, _), round) = (
-            self.swarm,
-            self._leader.mean((_transferable_state(state), state.round)),
-        )
+        (params, _, _), round = self._leader.mean((_transferable_state(state), state.round))
+        swarm = self.swarm
         swarm.close()
         swarm.round, self._residuals, self._offers, self._has_met = int(round), {}, {}, False
         self._codec = make_codec(mean_structs(state.params), self._outer.mixer.payload, self.worker.fragments)
@@ -278,28 +276,36 @@ class SwarmRound(Round):
     def _exchange_with_peers(self, offer: Offer) -> dict[str, Any]:
         """Exchanges proposals, and returns any corrections to add before ("now") and after ("late") the outer step."""
         codec, member, round = self._codec, self._member, self.swarm.round
-        is_first, self._has_met = not self._has_met, True
         message = jax.device_get(jax.tree.leaves(offer.message))
         arrivals = member.meet(message, lambda x: codec.distance(self._offers[x.round], x.arrays))
         on_time = [x for x in arrivals if x.message.round == round and member.offers]
+        late = [x for x in arrivals if x.message.round < round or not member.offers]
         pulls = {}
         if on_time or offer.shift is not None:
-            # The weights are normalized over this member, which has 1 - peers_weight, and the peers that are on time.
-            total_weight = 1.0 - member.peers_weight + sum(x.weight for x in on_time)
-            messages = [x.message.arrays for x in on_time]
-            weights = [x.share * x.weight / total_weight for x in on_time]
-            pulls["now"] = codec.pull(offer.own, offer.shift, messages, weights, round)
-        elif is_first:  # compile with a pull of weight 0, before any peer has to wait for it
-            zeros = [np.zeros(shape, dtype) for shape, dtype in codec.form.arrays]
-            blank = message if codec.sample_form is None else zeros
-            codec.distance(offer.own, blank)
-            pulls["now"] = codec.pull(offer.own, None, [blank], [0.0], round)
-        if late := [
-            self._late_correction(x) for x in arrivals if x.message.round < round or not member.offers
-        ]:
-            pulls["late"] = jax.tree.map(lambda *same: functools.reduce(jnp.add, same), *late)
+            pulls["now"] = self._correction(offer, on_time)
+        elif not self._has_met:
+            pulls["now"] = self._compile_correction(offer, message)
+        if late:
+            corrections = map(self._late_correction, late)
+            pulls["late"] = jax.tree.map(lambda *same: functools.reduce(jnp.add, same), *corrections)
+        self._has_met = True
         self._offers = {number: self._offers[number] for number in member.rounds_expected()}
         return jax.block_until_ready(pulls)
+
+    def _correction(self, offer: Offer, on_time: list[Arrival]) -> Any:
+        """Returns the pull of the peers that are on time, with the weights normalized over them and this member."""
+        total_weight = 1.0 - self._member.peers_weight + sum(x.weight for x in on_time)
+        messages = [x.message.arrays for x in on_time]
+        weights = [x.share * x.weight / total_weight for x in on_time]
+        return self._codec.pull(offer.own, offer.shift, messages, weights, self.swarm.round)
+
+    def _compile_correction(self, offer: Offer, message: list[np.ndarray]) -> Any:
+        """Returns a pull of weight 0, so that its programs are compiled before any peer has to wait for that."""
+        codec = self._codec
+        if codec.sample_form is not None:  # A peer's message then has another form than this member's.
+            message = [np.zeros(shape, dtype) for shape, dtype in codec.form.arrays]
+        codec.distance(offer.own, message)
+        return codec.pull(offer.own, None, [message], [0.0], self.swarm.round)
 
     def _late_correction(self, arrival: Arrival) -> Any:
         """Returns the damped correction for a late proposal, against this member's own proposal of that round."""

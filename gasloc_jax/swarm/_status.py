@@ -146,7 +146,7 @@ def parse_drift(x: Any) -> Drift | None:
     if not isinstance(x, list) or len(x) < len(Drift._fields):
         return None
     drift = Drift(*x[: len(Drift._fields)])
-    norms_ok = all(_is_finite_number(n) and n >= 0 for n in drift[:3])
+    norms_ok = all(_is_finite_number(n) and n >= 0 for n in (drift.moved, drift.size, drift.shrunk))
     losses_ok = all(n is None or _is_finite_number(n) for n in (drift.loss, drift.rise))
     return drift if norms_ok and losses_ok and is_count(drift.steps) and drift.steps else None
 
