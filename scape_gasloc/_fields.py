@@ -279,11 +279,13 @@ def update[T](settings: T, values: Mapping[str, Any], *, prefix: str = "", known
 def _suggest_key(name: str, known: Sequence[str]) -> str:
     """Offers the known name most similar to `name` in the same section, or all names of that section if none is near."""
     section, _, last = name.rpartition(".")
-    pool = [k for k in known if k.rpartition(".")[0] == section] or list(known)
-    if not section and pool == list(known):  # a section's own name is misspelt
-        pool = sorted({k.partition(".")[0] for k in known})
-    similarity = {k: difflib.SequenceMatcher(None, last, k.rpartition(".")[2]).ratio() for k in pool}
-    best = max(pool, key=similarity.__getitem__)
+    sections = sorted({key.partition(".")[0] for key in known})
+    siblings = [key for key in known if key.rpartition(".")[0] == section] if section else sections
+    candidates = siblings or known  # The section may be misspelt.
+    similarity = {
+        key: difflib.SequenceMatcher(None, last, key.rpartition(".")[2]).ratio() for key in candidates
+    }
+    best = max(candidates, key=similarity.__getitem__)
     if similarity[best] >= _NEAR:
         return f"Did you mean {best!r}?"
-    return f"Known ones: {', '.join(pool if len(pool) < len(known) else sorted({k.partition('.')[0] for k in known}))}."
+    return f"Known ones: {', '.join(siblings or sections)}."

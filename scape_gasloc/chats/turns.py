@@ -183,11 +183,12 @@ def _part_text(part: Any) -> Any:
 def _join_parts(parts: list[dict[str, Any]]) -> tuple[str, dict[str, Any]]:
     """Returns the text of a content like [{"type": "text", "text": "Hi"}], and the keys that its turn gets from it."""
     thoughts = [x for x in parts if x.get("type") in ("thinking", "reasoning")]
+    text = "".join(_part_text(x) for x in parts if x not in thoughts)
     keys: dict[str, Any] = {"reasoning_content": "".join(map(_part_text, thoughts))} if thoughts else {}
-    # Nothing reads these keys, so they are reported.
-    unread = (key for x in parts for key in without_none(x).keys() - {"type", "text", "thinking"})
-    keys |= {f"{key} of a part": True for key in unread}
-    return "".join(_part_text(x) for x in parts if x not in thoughts), keys
+    for part in parts:
+        for key in without_none(part).keys() - {"type", "text", "thinking"}:
+            keys[f"{key} of a part"] = True  # Nothing reads such a key, so it is reported.
+    return text, keys
 
 
 def _normalize_tool_call(call: Any) -> dict[str, Any]:

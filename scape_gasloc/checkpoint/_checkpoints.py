@@ -30,7 +30,7 @@ from scape_gasloc.checkpoint._resize import Resize, keep_means, make_resize
 from scape_gasloc.checkpoint._run_lock import LockedFolder
 from scape_gasloc.checkpoint._saved import MEAN, Saved
 from scape_gasloc.checkpoint._scattered import SHARDS, Scattered
-from scape_gasloc.checkpoint._snapshot import Snapshot, has_room_for_copies, without_replicas
+from scape_gasloc.checkpoint._snapshot import copy_to_host, has_room_for_copies, without_replicas
 from scape_gasloc.checkpoint._stores import copy_history, first_unused, open_store
 from scape_gasloc.checkpoint._writer import NotWritten, Writer
 from scape_gasloc.config import Config, dotted
@@ -93,7 +93,7 @@ class Checkpoints:
         if isinstance(self.folder, Path) and not is_first():
             _shared_fs.wait_for_files(self.folder.parent, {CHECKPOINT_FOLDER: 0})
         self.steps: list[int] = []
-        self._copies: dict[str, Snapshot] = {}
+        self._has_room = False  # for a copy of the state; once there was, it is not asked again
         self._writer = Writer(
             self.folder, lambda: self.steps, keep=keep, keep_every=keep_every, own=own, held=held
         )
@@ -133,12 +133,12 @@ class Checkpoints:
         steps = [step for step in self.steps if (before is None or step < before) and only in (None, step)]
         check = functools.cache(lambda saved: verify(saved, self._disks, self._verifiers, parameters_only))
         # `check` gives one result for each disk, of which the first process's decides.
-        step, *problems = newest_intact(self.folder, steps, lambda saved: check(saved)[0])
+        step, problems = newest_intact(self.folder, steps, lambda saved: check(saved)[0])
         for text in problems:
             note(f"{text}; resuming from step {step} instead")
         if not self._disks.are_separate:
-            return int(step)
-        steps = [x for x in steps if x <= int(step)]
+            return step
+        steps = [x for x in steps if x <= step]
         common, lacking = newest_common(self.folder, steps, self._disks, check, note)
         if jax.process_index() in lacking:
             self._not_on_this_disk.add(common)
@@ -250,15 +250,13 @@ class Checkpoints:
         if self._disks.are_separate:
             meta[FOLLOWS] = None if is_first() else max(self.steps, default=-1)
         self._writer.wait()
-        if not self._copies and has_room_for_copies([x for item in arrays.values() for x in item.values()]):
-            self._copies = {"params": Snapshot(), "opt_state": Snapshot()}
-        sources = {
-            name: self._copies[name].take(leaves) if name in self._copies else without_replicas(leaves)
-            for name, leaves in arrays.items()
-        }
+        leaves = [x for item in arrays.values() for x in item.values()]
+        self._has_room = self._has_room or has_room_for_copies(leaves)
+        to_write = copy_to_host if self._has_room else without_replicas
+        sources = {name: to_write(item) for name, item in arrays.items()}
         self._writer.begin(step, sources, meta, also_keep)
         self.steps = sorted({*self.steps, step})
-        if not self._copies:
+        if not self._has_room:
             self._writer.wait()
 
     def wait(self) -> None:

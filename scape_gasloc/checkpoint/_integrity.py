@@ -48,13 +48,15 @@ def seal(folder: Path) -> None:
     write_checksums(folder, checksum_files(folder, (name for name in names_below(folder) if name != FILE)))
 
 
-def newest_intact(folder: Place, steps: Sequence[int], check: Callable[[Place], str | None]) -> list[str]:
-    """Returns the newest of `steps` that passes `check`, then the newer ones' problems. Raises ValueError if none does."""
+def newest_intact(
+    folder: Place, steps: Sequence[int], check: Callable[[Place], str | None]
+) -> tuple[int, list[str]]:
+    """Returns the newest of `steps` that passes `check`, and the newer ones' problems. Raises ValueError if none does."""
     problems: list[str] = []
     for step in reversed(steps):
         problem = check(folder / str(step))
         if not problem:
-            return [str(step), *problems]
+            return step, problems
         problems.append(f"the checkpoint of step {step} is damaged: {problem}")
     if problems:
         raise ValueError(

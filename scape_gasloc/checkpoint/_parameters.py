@@ -11,7 +11,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.sharding import PartitionSpec
 
+from _scape_common.mesh.replica import axes_in
 from _scape_common.typing import Params
 from scape_gasloc import models
 from scape_gasloc.checkpoint._leaves import by_path, like, parse_leaf, shapes
@@ -102,11 +104,11 @@ def _saved_splits(saved: Mapping[str, Any], paths: Iterable[str]) -> dict[str, S
     if division is None:
         return {path: [] for path in paths}
     specs, sizes = by_path(models.param_specs(config.model.build(), division)), dict(division.sizes)
-    splits: dict[str, Splits] = {}
-    for path in paths:
-        entries = [(i, (x,) if isinstance(x, str) else x or ()) for i, x in enumerate(specs[path])]
-        splits[path] = [(i, sizes[name]) for i, names in entries for name in names]
-    return splits
+
+    def splits(spec: PartitionSpec) -> Splits:
+        return [(i, sizes[name]) for i, entry in enumerate(spec) for name in axes_in(PartitionSpec(entry))]
+
+    return {path: splits(specs[path]) for path in paths}
 
 
 def _unshard_rows(rows: jax.Array, shape: tuple[int, ...], splits: Splits) -> jax.Array:

@@ -144,9 +144,10 @@ class Saved:
         prefix = next(path for path in with_bits if path.endswith(_OF_COMPRESS)).removesuffix(_OF_COMPRESS)
         stored, added = {}, {}
         for path in with_bits:
-            dense = prefix + path.removeprefix(f"{prefix}1/") if path.startswith(prefix) else path
-            if not path.startswith(f"{prefix}0/"):
-                stored.update({path: dense} if config._bits else {dense: path})
+            if not path.startswith(f"{prefix}0/"):  # a leaf of the optimizer, which both runs have
+                dense = prefix + path.removeprefix(f"{prefix}1/") if path.startswith(prefix) else path
+                new, old = (path, dense) if config._bits else (dense, path)
+                stored[new] = old
             elif config._bits:  # as if the saved islands had had it, so that their number may change too
                 shape = (self.workers, *wanted[path].shape[1:]) if self.workers else wanted[path].shape
                 added[path] = jax.ShapeDtypeStruct(shape, wanted[path].dtype)

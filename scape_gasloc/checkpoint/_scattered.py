@@ -126,12 +126,13 @@ def assemble(
                 data = np.resize(received, shape_of(region(x)))
             if workers and x.part:
                 data /= len(workers)
+            place = slices_in(x.block, region(x))
             if x.adds:
-                shards[x.block][slices_in(x.block, region(x))] += data
+                shards[x.block][place] += data
             elif region(x) == x.block:  # the usual case needs no copy
                 shards[x.block] = data
             else:
-                shards[x.block][slices_in(x.block, region(x))] = data
+                shards[x.block][place] = data
     shards = {block: x.astype(leaf.dtype, copy=False) for block, x in shards.items()}
     return jax.make_array_from_callback(
         leaf.shape, leaf.sharding, lambda index: shards[block_of(index, leaf.shape)], dtype=leaf.dtype

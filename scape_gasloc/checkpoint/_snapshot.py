@@ -4,8 +4,7 @@ import collections
 import functools
 import json
 import socket
-import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import jax
@@ -17,58 +16,25 @@ from _scape_common.mesh.replica import axes_in
 from scape_gasloc._available_memory import available_bytes
 
 
-class Snapshot:
-    """Holds a copy of a run's arrays in pinned host memory, with each shard stored once per process.
+def copy_to_host(leaves: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
+    """Returns copies of the arrays in pinned host memory, with each shard once per process. Communicates nothing.
 
-    On CPU devices later copies reuse the memory of the first one, since asking the system for new pages takes longer than
-    filling them. Accelerators have a memory pool and copy by themselves, so `take` does not wait for them.
+    Accelerators copy by themselves, and are not waited for.
     """
 
-    def __init__(self) -> None:
-        self._copies: dict[str, jax.Array] = {}
-        self._shapes: dict[str, jax.ShapeDtypeStruct] = {}
-        # A program runs on one set of devices, so each set has its paths and the program that refills their copies.
-        self._refills: list[tuple[list[str], Callable[..., list[jax.Array]]]] = []
+    def copy(x: jax.Array) -> jax.Array:
+        place = x.sharding.with_memory_kind("pinned_host")
+        if x.sharding == place and _is_on_cpu(
+            x
+        ):  # `device_put` cannot copy there what a program has offloaded.
+            return jnp.copy(x)
+        return jax.device_put(x, place, may_alias=False)
 
-    def take(self, leaves: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
-        """Returns copies of the arrays, which are valid until the next `take`. Communicates nothing."""
-        sources = without_replicas(leaves)
-        places = {path: _pinned_host_sharding(source.sharding) for path, source in sources.items()}
-        shapes = {path: _abstract_array(source, places[path]) for path, source in sources.items()}
-        if self._refills and shapes == self._shapes:
-            for paths, refill in self._refills:
-                copies = refill([self._copies[path] for path in paths], [sources[path] for path in paths])
-                self._copies.update(zip(paths, copies, strict=True))
-            return dict(self._copies)
-        if any(device.platform != "cpu" for leaf in sources.values() for device in leaf.devices()):
-            return dict(jax.device_put(sources, places, may_alias=False))
-        # On a CPU, `device_put` cannot copy what a program has offloaded.
-        self._copies = {
-            path: jnp.copy(x)
-            if x.sharding == places[path]
-            else jax.device_put(x, places[path], may_alias=False)
-            for path, x in sources.items()
-        }
-        self._shapes, self._refills = shapes, []
-        originals = {path: _abstract_array(source, source.sharding) for path, source in sources.items()}
-        threading.Thread(target=self._compile_refills, args=(shapes, originals), name="copy").start()
-        return dict(self._copies)
+    return {path: copy(x) for path, x in without_replicas(leaves).items()}
 
-    def _compile_refills(
-        self, copies: dict[str, jax.ShapeDtypeStruct], sources: Mapping[str, jax.ShapeDtypeStruct]
-    ) -> None:
-        """Compiles the programs that refill the copies, in the background."""
-        groups: dict[frozenset[jax.Device], list[str]] = {}
-        for path, copy in copies.items():
-            groups.setdefault(frozenset(copy.sharding.device_set), []).append(path)
-        refills: list[tuple[list[str], Callable[..., list[jax.Array]]]] = []
-        for paths in groups.values():
-            old = [copies[path] for path in paths]
-            places = [copy.sharding for copy in old]
-            refill = jax.jit(_copy, donate_argnums=0, keep_unused=True, out_shardings=places)
-            refills.append((paths, refill.lower(old, [sources[path] for path in paths]).compile()))
-        if self._shapes is copies:
-            self._refills = refills
+
+def _is_on_cpu(array: jax.Array) -> bool:
+    return all(device.platform == "cpu" for device in array.devices())
 
 
 def without_replicas(leaves: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
@@ -82,7 +48,7 @@ def has_room_for_copies(arrays: Collection[jax.Array]) -> bool:
     The other half is for the next step, which may have given back its working memory. All processes call it, and get the
     same answer: one that kept training would mistake those that wait for their writes for hung.
     """
-    if any(device.platform != "cpu" for array in arrays for device in array.devices()):
+    if not all(map(_is_on_cpu, arrays)):
         return True  # they pass through the host's memory in any case
     size = sum(shard.data.nbytes for array in arrays for shard in _dedupe(array).addressable_shards)
     reports = [json.loads(x) for x in of_all("room", json.dumps([_machine_id(), size, available_bytes()]))]
@@ -98,20 +64,6 @@ def _machine_id() -> str:
         return Path("/proc/sys/kernel/random/boot_id").read_text()
     except OSError:
         return socket.gethostname()
-
-
-def _abstract_array(array: jax.Array, sharding: Sharding) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(array.shape, array.dtype, sharding=sharding)
-
-
-def _copy(old: list[jax.Array], new: list[jax.Array]) -> list[jax.Array]:
-    """Copies `new` into the memory of `old`, which is donated."""
-    return [jnp.copy(x) for x in new]
-
-
-@functools.cache
-def _pinned_host_sharding(sharding: Sharding) -> Sharding:
-    return sharding.with_memory_kind("pinned_host")
 
 
 def _dedupe(array: jax.Array) -> jax.Array:

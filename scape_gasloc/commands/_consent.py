@@ -57,7 +57,8 @@ def _outward_settings(config: Config, folder: Place) -> dict[str, list[str]]:
     may_be_on_hub = isinstance(start, Path) and not start.exists()
     if may_be_on_hub or _is_other_bucket(start, folder):
         keys.append(_START)
-    return {key: [x] if isinstance(x, str) else [*x] for key in keys if (x := values[key])}
+    given = {key: values[key] for key in keys if values[key]}
+    return {key: [x] if isinstance(x, str) else list(x) for key, x in given.items()}
 
 
 def _is_other_bucket(source: Place, folder: Place) -> bool:

@@ -221,23 +221,28 @@ def table(results: dict[str, Any]) -> Table:
         scores_table.add_column(folder, justify="right", overflow="fold")
     columns = [entry["scores"] for entry in results.values()]
     accuracies = []
-    for name, scores in columns[0].items():
-        metric, of_models = main_metric(scores), [column.get(name, {}) for column in columns]
-        kind = metric.partition(",")[0]
-        # Some tasks give per cent, and the last model may have failed before this task.
-        if kind in _ACCURACY_METRICS and all(metric in x and not x[metric] > 1 for x in of_models):
-            accuracies.append([x[metric] for x in of_models])
-        shown = [other for other in scores if other.partition(",")[0] == kind] or [""]  # with each filter
-        if "tokens" in scores:  # These are the scores of --tokens.
-            shown += ["perplexity", "loss"]
-        for other in shown:
-            values = (f"{x[other]:.4f}" if other in x else "-" for x in of_models)
-            scores_table.add_row(name if other == metric else "", other, *values)
+    for task, scores in columns[0].items():
+        main = main_metric(scores)
+        of_models = [
+            column.get(task, {}) for column in columns
+        ]  # The last model may have failed before this task.
+        is_fraction = all(main in x and not x[main] > 1 for x in of_models)  # Some tasks give per cent.
+        if main.partition(",")[0] in _ACCURACY_METRICS and is_fraction:
+            accuracies.append([x[main] for x in of_models])
+        for metric in _shown_metrics(scores, main):
+            values = (f"{x[metric]:.4f}" if metric in x else "-" for x in of_models)
+            scores_table.add_row(task if metric == main else "", metric, *values)
     if len(accuracies) > 1:
         means = [sum(shares) / len(accuracies) for shares in zip(*accuracies, strict=True)]
         scores_table.add_section()
         scores_table.add_row(f"mean of {len(accuracies)}", "", *(f"{mean:.4f}" for mean in means))
     return scores_table
+
+
+def _shown_metrics(scores: dict[str, float], main: str) -> list[str]:
+    """Returns the main metric with each of its filters, and for --tokens also perplexity and loss."""
+    shown = [metric for metric in scores if metric.partition(",")[0] == main.partition(",")[0]] or [""]
+    return [*shown, "perplexity", "loss"] if "tokens" in scores else shown
 
 
 def command() -> None:

@@ -36,7 +36,6 @@ def make_loader(
     seed: int,
     num_workers: int = 1,
     start_step: int = 0,
-    vocab_size: int | None = None,
     process_index: int = 0,
     process_count: int = 1,
     shuffle_near: int = 0,
@@ -55,7 +54,6 @@ def make_loader(
       seed: determines the order. Any non-negative integer.
       num_workers: the number of data-parallel workers. Worker w gets the w-th of `num_workers` equal blocks of rows.
       start_step: skips this many batches.
-      vocab_size: the size of the model's vocabulary. If given, it must cover that of the tokens.
       process_index: the number of this process. It reads only the `process_index`-th of `process_count` equal blocks of
         rows, those of its local workers.
       process_count: the number of processes that share the workers.
@@ -66,16 +64,8 @@ def make_loader(
         as it stands before a prompt.
       padding: further rows of "weight" 0, spread evenly, with which a batch divides over the workers.
     """
-    rows = _process_rows(global_batch + padding, length, num_workers, process_index, process_count)
-    text = _validate_mixture(tokens, vocab_size)
-    if seed < 0 or start_step < 0:
-        raise ValueError(
-            f"seed and start_step must be >= 0, got seed={seed} and start_step={start_step}. Use 0."
-        )
-    if shuffle_near < 0 or shuffle_near == 1:
-        raise ValueError(
-            f"shuffle_near must be 0 or at least 2, got {shuffle_near}. 0 shuffles among all sequences."
-        )
+    rows = _process_rows(global_batch + padding, num_workers, process_index, process_count)
+    text = mixture([tokens]) if isinstance(tokens, TokenFile) else tokens
     sizes = RowLayout(text.files, length, None).sizes(short_rows=False)
     # A file of a mixture may be small and repeat often. A single file must fill a batch.
     for file, windows in zip(text.files, sizes, strict=True):
@@ -251,7 +241,6 @@ def eval_batches(
     max_batches: int | None = None,
     *,
     num_workers: int = 1,
-    vocab_size: int | None = None,
     end_of_text: int | None = None,
     process_index: int = 0,
     process_count: int = 1,
@@ -265,8 +254,8 @@ def eval_batches(
     Without `max_batches`, every token but the first is a target exactly once, also at the end: the weights sum to
     N - 1. With it, that many full batches are spread evenly over the file, or over the files of a mixture by their shares.
     """
-    rows = _process_rows(global_batch, length, num_workers, process_index, process_count)
-    text = _validate_mixture(tokens, vocab_size)
+    rows = _process_rows(global_batch, num_workers, process_index, process_count)
+    text = mixture([tokens]) if isinstance(tokens, TokenFile) else tokens
     if max_batches is not None and max_batches < 1:
         raise ValueError(f"max_batches must be >= 1, got {max_batches}. Leave it out to use the whole file.")
     for file in text.files:
@@ -328,15 +317,8 @@ class EvalBatches:
             yield {"tokens": tokens, **masks, "weight": weight * masks.get("weight", np.float32(1))}
 
 
-def _process_rows(
-    global_batch: int, length: int, num_workers: int, process_index: int, process_count: int
-) -> slice:
+def _process_rows(global_batch: int, num_workers: int, process_index: int, process_count: int) -> slice:
     """Returns the rows of a global batch that this process reads."""
-    if min(global_batch, length, num_workers, process_count) < 1:
-        raise ValueError(
-            f"global_batch, length, num_workers and process_count must be >= 1, got {global_batch}, "
-            f"{length}, {num_workers} and {process_count}. Use 1 or more of each."
-        )
     if global_batch % num_workers:
         raise ValueError(
             f"global_batch must be a multiple of the number of workers, got {global_batch} sequences for "
@@ -347,20 +329,5 @@ def _process_rows(
             f"the number of workers must be a multiple of the number of processes, got {num_workers} "
             f"workers in {process_count} processes. Give every process the same number of workers."
         )
-    if not 0 <= process_index < process_count:
-        raise ValueError(
-            f"process_index must be in [0, {process_count}), got {process_index}. Pass jax.process_index()."
-        )
     size = global_batch // process_count
     return slice(process_index * size, (process_index + 1) * size)
-
-
-def _validate_mixture(tokens: TokenFile | Mixture, vocab_size: int | None) -> Mixture:
-    """Returns the tokens as a mixture. Raises ValueError if the model's vocabulary does not cover them."""
-    text = mixture([tokens]) if isinstance(tokens, TokenFile) else tokens
-    if vocab_size is not None and text.vocab_size > vocab_size:
-        raise ValueError(
-            f"the model's vocabulary has only {vocab_size} ids, but the tokens in {text} need {text.vocab_size} (tokenizer "
-            f"{text.tokenizer_name!r}). Use a model with at least that vocabulary, or tokens made for this model."
-        )
-    return text

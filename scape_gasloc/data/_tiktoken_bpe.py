@@ -86,10 +86,10 @@ def byte_level_encoder(tokenizer: Any, file: str, dtype: np.dtype) -> ByteLevelE
         return None  # Words that no merges lead to are tokens, too.
     # tiktoken merges any two parts of a token, tokenizers only the pairs on its list. If that list leads to every token, no
     # other two parts of one ever meet.
-    complete = all(len(tokenizer.model.tokenize(token)) == 1 for token in ids)
-    probe = encoder.encode(PROBE) if complete else None
-    same = probe is not None and probe.tolist() == tokenizer.encode(PROBE, add_special_tokens=False).ids
-    return encoder if same else None
+    if any(len(tokenizer.model.tokenize(token)) != 1 for token in ids):
+        return None
+    probe, expected = encoder.encode(PROBE), tokenizer.encode(PROBE, add_special_tokens=False).ids
+    return encoder if probe is not None and probe.tolist() == expected else None
 
 
 def _split_pattern(pre_tokenizer: dict[str, Any]) -> str | None:

@@ -13,6 +13,7 @@ from jax import lax
 from jax.sharding import NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
+from _scape_common.adapters.initial_params import place_host_array
 from _scape_common.mesh.shard_map import shard_map_any_mesh
 from _scape_common.mesh.shared_mesh import SharedMesh, Workers, device_mesh
 from _scape_common.typing import Params
@@ -130,13 +131,9 @@ def evaluate_each(
     for batch in batches:
         if should_stop():
             return None
-        placed = {name: _replicate(rows, replicated) for name, rows in batch.items()}
+        placed = {name: place_host_array(rows, replicated) for name, rows in batch.items()}
         total += np.asarray(sums(params, placed), np.float64)
     return total[0] / total[1]
-
-
-def _replicate(rows: np.ndarray, sharding: NamedSharding) -> jax.Array:
-    return jax.make_array_from_callback(rows.shape, sharding, lambda index: rows[index])
 
 
 @functools.lru_cache(maxsize=16)

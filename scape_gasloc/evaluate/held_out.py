@@ -35,7 +35,7 @@ def score_tokens(
     # A short file gets a smaller batch, since padding takes as much time and memory as tokens.
     tokens_per_device = min(batch_tokens, math.ceil(len(file) / mesh.size) + length - 1)
     rows = mesh.size * max(1, tokens_per_device // max(1, length))
-    batches = eval_batches(file, rows, length, num_workers=mesh.size, vocab_size=model.config.vocab_size)
+    batches = eval_batches(file, rows, length, num_workers=mesh.size)
     result = evaluate(model.config, model.params, batches, mesh, mesh.axis_names)
     assert result is not None
     result = dataclasses.replace(result, text_bytes=TextBytes(model.tokenizer).of_batches(batches))

@@ -133,40 +133,56 @@ def load(
     is_hf_model, folder = is_hf(folder), place(folder)
     sharding = sharding or jax.sharding.make_single_device_sharding(jax.devices()[0])
     if is_hf_model:
-        if worker is not None:
-            raise ValueError(
-                f"{folder} is not a run in rounds, so it has no worker {worker} with parameters of its own. Leave the "
-                "worker out."
-            )
-        source, origin = str(folder), hf_here(folder)
-        config, params = models.import_hf(origin)
-        params = _place_weights(params, sharding, folder)
-        text_tokenizer = get_tokenizer(tokenizer or origin)
-        dtype = dtype or ("float32" if jax.default_backend() == "cpu" else None)
+        model = _load_hf(folder, worker, tokenizer, sharding)
     else:
-        folder, step = _run_and_step(folder)
-        run = run_config(folder)
-        text_tokenizer = get_tokenizer(tokenizer) if tokenizer else of_run(run, folder)
-        config, origin = run.model.build(), origin_in(folder)
-        if origin is None:
-            origin, text_tokenizer = _origin_of_start(run, text_tokenizer)
-        if worker is not None:
-            changes = {"checkpoint.parameters_from": str(folder), "checkpoint.parameters_worker": worker}
-            run = update(run, changes)
-        abstract = models.abstract_params(config)
-        shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), abstract)
-        with Checkpoints(folder) as checkpoints:
-            step = _intact_step(checkpoints, step, note)
-            params, source = checkpoints.restore_params(shapes, run, step), checkpoints.told_params(run, step)
-        config, params = shorten(config, params, trained_length(folder, note))
-    if text_tokenizer.vocab_size > config.vocab_size:
+        model = _load_run(folder, worker, tokenizer, sharding, note)
+    if model.tokenizer.vocab_size > model.config.vocab_size:
         raise ValueError(
-            f"the model in {folder} has only {config.vocab_size} ids, but its tokenizer {text_tokenizer.name!r} has "
-            f"{text_tokenizer.vocab_size}. Name the tokenizer that the model was trained with."
+            f"the model in {folder} has only {model.config.vocab_size} ids, but its tokenizer {model.tokenizer.name!r} has "
+            f"{model.tokenizer.vocab_size}. Name the tokenizer that the model was trained with."
         )
-    config = dataclasses.replace(config, dtype=dtype) if dtype else config
-    beginning = _hf_metadata.bos_tokens(origin, text_tokenizer) if origin else ()
-    return Trained(config, params, text_tokenizer, source, beginning, origin)
+    if is_hf_model and jax.default_backend() == "cpu":
+        dtype = dtype or "float32"
+    config = dataclasses.replace(model.config, dtype=dtype or model.config.dtype)
+    beginning = _hf_metadata.bos_tokens(model.origin, model.tokenizer) if model.origin else ()
+    return dataclasses.replace(model, config=config, beginning=beginning)
+
+
+def _load_hf(folder: Place, worker: int | None, tokenizer: str, sharding: jax.sharding.Sharding) -> Trained:
+    if worker is not None:
+        raise ValueError(
+            f"{folder} is not a run in rounds, so it has no worker {worker} with parameters of its own. Leave the "
+            "worker out."
+        )
+    origin = hf_here(folder)
+    config, params = models.import_hf(origin)
+    params = _place_weights(params, sharding, folder)
+    return Trained(config, params, get_tokenizer(tokenizer or origin), told=str(folder), origin=origin)
+
+
+def _load_run(
+    folder: Place,
+    worker: int | None,
+    tokenizer: str,
+    sharding: jax.sharding.Sharding,
+    note: Callable[[str], Any],
+) -> Trained:
+    folder, step = _run_and_step(folder)
+    run = run_config(folder)
+    text_tokenizer = get_tokenizer(tokenizer) if tokenizer else of_run(run, folder)
+    config, origin = run.model.build(), origin_in(folder)
+    if origin is None:
+        origin, text_tokenizer = _origin_of_start(run, text_tokenizer)
+    if worker is not None:
+        run = update(run, {"checkpoint.parameters_from": str(folder), "checkpoint.parameters_worker": worker})
+    like = jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), models.abstract_params(config)
+    )
+    with Checkpoints(folder) as checkpoints:
+        step = _intact_step(checkpoints, step, note)
+        params, told = checkpoints.restore_params(like, run, step), checkpoints.told_params(run, step)
+    config, params = shorten(config, params, trained_length(folder, note))
+    return Trained(config, params, text_tokenizer, told=told, origin=origin)
 
 
 def trained_length(folder: Place, note: Callable[[str], Any]) -> float:
@@ -261,38 +277,23 @@ def start_from(folder: Place, config: Config) -> Config:
 
 def check_tokens(folder: Place, tokens: TokenFile) -> None:
     """Raises ValueError unless the tokens are those that the Hugging Face model or the run in `folder` knows."""
-    found = _try_load_tokenizer(folder)
-    # Tokens with prompts bring their own way to end a turn.
-    if found is not None and (difference := tokenizer_mismatch(tokens, found, any_end=has_prompts(tokens))):
-        raise _tokenizer_mismatch_error(folder, tokens.tokenizer_name, found.name, f": {difference}")
-
-
-def _try_load_tokenizer(folder: Place) -> Tokenizer | None:
-    """Loads a model's tokenizer, or returns None, in which case only vocabulary sizes can be compared."""
-    files = tokenizer_folder(folder)
+    if (files := tokenizer_folder(folder)) is None:
+        return  # Only the sizes of the vocabularies can be compared.
     try:
-        return None if files is None else get_tokenizer(files)
+        found = get_tokenizer(files)
     except ValueError, FileNotFoundError:
-        return None
+        return
+    # Tokens with prompts bring their own way to end a turn.
+    if difference := tokenizer_mismatch(tokens, found, any_end=has_prompts(tokens)):
+        raise ValueError(
+            f"the data were tokenized by {tokens.tokenizer_name!r}, but the model in {folder} was trained with "
+            f"{found.name!r}: {difference}. Prepare the data with the model's tokenizer, or give the text itself as "
+            "--data.source."
+        )
 
 
-def _tokenizer_mismatch_error(folder: Place, of_data: str, of_model: str, why: str = "") -> ValueError:
-    return ValueError(
-        f"the data were tokenized by {of_data!r}, but the model in {folder} was trained with {of_model!r}{why}. Prepare "
-        "the data with the model's tokenizer, or give the text itself as --data.source."
-    )
-
-
-def start_params(
-    folder: Place, model: models.Config, tokenizer_name: str, sharding: jax.sharding.Sharding
-) -> Any:
-    """Returns the parameters of the Hugging Face model in `folder`, for a run of `model` on tokens of that tokenizer.
-
-    With "" as its name, the tokens are taken to have passed `check_tokens`.
-    """
-    found = _try_load_tokenizer(folder) if tokenizer_name else None
-    if found is not None and found.name != tokenizer_name:
-        raise _tokenizer_mismatch_error(folder, tokenizer_name, found.name)
+def start_params(folder: Place, model: models.Config, sharding: jax.sharding.Sharding) -> Any:
+    """Returns the parameters of the Hugging Face model in `folder`, for a run of `model`."""
     _, params = models.import_hf(hf_here(folder))
     models.merge(model, params)  # This raises an error that names the differences in shape.
     return _place_weights(params, sharding, folder)

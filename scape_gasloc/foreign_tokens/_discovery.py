@@ -119,10 +119,8 @@ def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSele
 
 def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings) -> BinSelection:
     """Returns a folder's token files, or an empty selection for its text. A folder that has both is refused."""
-    bins, text = (
-        _bin_names(folder, names),
-        _discovery.select_files(folder, names, settings.column, settings.encoding),
-    )
+    bins = _bin_names(folder, names)
+    text = _discovery.select_files(folder, names, settings.column, settings.encoding)
     is_corpus = len(text) > _FEW_SCRIPTS
     corpus = [name for name in text if is_corpus or not _discovery.is_auxiliary(name)]
     tokens = [name for name in bins if _looks_like_tokens(folder, name)]
@@ -137,10 +135,12 @@ def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings
         if tokens:
             chosen = [x for x in bins if x in tokens or (x in readable and _split_word(x))]
         _check_one_set(folder, chosen)
-        choice, unread = _open_token_files(folder, chosen, settings), [x for x in bins if x not in chosen]
-        return dataclasses.replace(
-            choice, remarks=choice.remarks + (f"Not read: {list_names(unread)}.",) * bool(unread)
-        )
+        choice = _open_token_files(folder, chosen, settings)
+        if unread := [x for x in bins if x not in chosen]:
+            choice = dataclasses.replace(
+                choice, remarks=(*choice.remarks, f"Not read: {list_names(unread)}.")
+            )
+        return choice
     if text and not corpus and (arrays := [name for name in names if _OTHER_ARRAYS.search(name)]):
         raise ValueError(
             f"{folder} has no text but {list_names(text)}, and {list_names(arrays)} cannot be read. Token files must be "
@@ -191,16 +191,21 @@ def _assign_splits(folder: pathlib.Path, files: dict[str, BinFile]) -> BinSelect
     def with_split_word(words: set[str]) -> list[str]:
         return [name for name in files if _split_word(name) in words]
 
-    uses = _splits.infer_splits(list(files), is_records=lambda _: True, is_code=lambda _: False)
-    held_out = [name for name in files if uses[name] in ("dev", "test")]
-    held_out = with_split_word(_HELD_OUT) if with_split_word(_TRAIN) else held_out
-    validation = (
-        with_split_word(_VALIDATION) or [name for name in held_out if _split_word(name) != "test"] or held_out
-    )
+    if with_split_word(_TRAIN):
+        held_out = with_split_word(_HELD_OUT)
+    else:
+        uses = _splits.infer_splits(list(files), is_records=lambda _: True, is_code=lambda _: False)
+        held_out = [name for name in files if uses[name] in ("dev", "test")]
+    not_for_tests = [name for name in held_out if _split_word(name) != "test"]
+    validation = with_split_word(_VALIDATION) or not_for_tests or held_out
     train = [name for name in files if name not in validation and name not in held_out]
     if not train:
         train, validation = validation, []
-    unread = [name for name in held_out if name not in validation]
-    remark = f"Not read, since it is neither for training nor for validation: {list_names(unread)}."
-    of_train, of_validation = ({x: files[x] for x in names} for names in (train, validation))
-    return BinSelection(folder, {"train": of_train, "validation": of_validation}, (remark,) if unread else ())
+    parts: dict[Split, dict[str, BinFile]] = {
+        "train": {name: files[name] for name in train},
+        "validation": {name: files[name] for name in validation},
+    }
+    if unread := [name for name in held_out if name not in validation]:
+        remark = f"Not read, since it is neither for training nor for validation: {list_names(unread)}."
+        return BinSelection(folder, parts, (remark,))
+    return BinSelection(folder, parts)

@@ -66,9 +66,9 @@ class _Relay:
             self._processes = None
             return None, None
         lines, status = self._processes.read([0], _READ_SECS), self._processes.failed_status
-        return lines, None if status is None else _Failure(
-            _describe_exit_status(status), status != os.EX_TEMPFAIL
-        )
+        if status is None:
+            return lines, None
+        return lines, _Failure(_describe_exit_status(status), is_cause=status != os.EX_TEMPFAIL)
 
 
 relay = _Relay()
@@ -126,7 +126,8 @@ class Engines:
     def failure(self) -> str:
         """Names the first worker that failed by itself. One that only missed another counts once all have answered."""
         causes = [x for x in self._failures if x.is_cause]
-        return next((x.text for x in (causes if any(self._requests) else causes + self._failures)), "")
+        failures = causes if causes or any(self._requests) else self._failures
+        return failures[0].text if failures else ""
 
     def start(self, arguments: Sequence[str]) -> None:
         """Ends the last program, and starts Python with these arguments on the engines that are there now."""

@@ -65,17 +65,26 @@ class Supervisor:
 
     def run(self) -> NoReturn:
         while True:
-            wait_secs = None if self._kill_at is None else max(0.0, self._kill_at - time.monotonic())
-            for key, events in self._selector.select(wait_secs):
-                if self._selector.get_map().get(key.fd) is not key:  # an earlier handler has closed it
-                    continue
-                if isinstance(key.data, _Worker):
-                    self._handle_pipe_event(key.data, key.fd, events)
-                else:
-                    key.data()
-            if self._kill_at is not None and time.monotonic() >= self._kill_at:
+            for key, events in self._selector.select(self._secs_until_kill()):
+                self._handle_event(key, events)
+            if self._secs_until_kill() == 0:
                 self._kill_at = None
                 self._signal_workers(signal.SIGKILL)
+
+    def _secs_until_kill(self) -> float | None:
+        """Returns what is left of the workers' grace after a failure, or None without one."""
+        return None if self._kill_at is None else max(0.0, self._kill_at - time.monotonic())
+
+    def _handle_event(self, key: selectors.SelectorKey, events: int) -> None:
+        """Serves a file that is ready. It was registered with the worker whose pipe it is, or with its handler."""
+        if self._selector.get_map().get(key.fd) is not key:  # An earlier handler has closed it.
+            return
+        if not isinstance(key.data, _Worker):
+            key.data()
+        elif events & selectors.EVENT_WRITE:
+            self._write_stdin(key.data)
+        else:
+            self._forward_output(key.data, key.fd)
 
     def end(self) -> NoReturn:
         self._signal_workers(signal.SIGKILL)
@@ -178,12 +187,6 @@ class Supervisor:
         for worker in self._workers.values():
             if worker.code is None:
                 worker.signal(number)
-
-    def _handle_pipe_event(self, worker: _Worker, fd: int, events: int) -> None:
-        if events & selectors.EVENT_WRITE:
-            self._write_stdin(worker)
-        else:
-            self._forward_output(worker, fd)
 
     def _write_stdin(self, worker: _Worker) -> None:
         """Writes as much of `worker.unsent` as the pipe takes, and watches the pipe while some is left."""

@@ -149,5 +149,6 @@ def _is_hub_dataset(settings: Settings) -> bool:
         return True
     if "/" in source:
         return is_hub_name(source) and not _is_file_name(source)
-    own_output = settings.out.parts[:1]  # which exists already, and often has a similar name
-    return all(name in own_output for name in similar_local_names(source))
+    lookalikes = set(similar_local_names(source))
+    # The folder of --out exists already, and often has a similar name.
+    return not lookalikes - set(settings.out.parts[:1])

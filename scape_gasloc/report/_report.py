@@ -268,35 +268,44 @@ def run_figure(run: RunResults) -> Figure:
 
 def _draw_panel(axes: Axes, panel: Panel, run: RunResults) -> None:
     """Draws a panel's curves, or a heatmap if it has a value for each worker and these differ."""
-    curves = [(key, label) for key, label in panel.curves if _has_metric(run, key)]
-    parts = {key for record in run.records for key in record if key.startswith(f"{curves[-1][0]}/")}
-    curves += [(key, key.partition("/")[2]) for key in sorted(parts)]
     start = _ZOOM_FROM * run.records[-1]["step"] if panel.zooms else 0
     records = [record for record in run.records if record["step"] >= start]
-    for step in metrics.series(records, "changes")[0] if panel.over == "step" else ():
-        axes.axvline(step, color="grey", linestyle="--", linewidth=0.8)
-    series = [(label, *metrics.series(records, key, panel.over)) for key, label in curves]
-    unit, meaning = "step" if panel.over == "step" else "seconds", panel.meaning
+    if panel.over == "step":
+        for step in metrics.series(records, "changes")[0]:
+            axes.axvline(step, color="grey", linestyle="--", linewidth=0.8)
+    curves = [(label, *metrics.series(records, key, panel.over)) for key, label in _curves_of(panel, run)]
+    meaning = panel.meaning
     if panel.by_worker:
-        label, steps, lists = series[0]
-        series = [(label, steps, [values[0] for values in lists])]
+        label, steps, lists = curves[0]
+        curves = [(label, steps, [values[0] for values in lists])]
         if any(len(set(values)) > 1 for values in lists):
             _draw_heatmap(axes, panel.unit, steps, lists)
-            series, meaning = [], f"One row for each worker. {meaning}"
-    lines = [
-        axes.plot(steps, values, marker="o" if len(steps) < 25 else None, markersize=3)[0]
-        for _, steps, values in series
-    ]
-    if series:
-        finite = [x for _, _, values in series for x in values if math.isfinite(x)]
-        _format_y_axis(axes, panel, largest=max([0.0, *finite]))
+            curves, meaning = [], f"One row for each worker. {meaning}"
+    if curves:
+        _draw_curves(axes, panel, curves)
+    unit = "step" if panel.over == "step" else "seconds"
     axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(meaning, 68))
     axes.xaxis.label.set_fontsize("small")
     axes.grid(alpha=0.3)
     if panel.title.startswith("loss") and panel.over == "step":
         _add_token_axis(axes, run)
-    if len(series) > 1:
-        add_legend(axes, lines, [label for label, _, _ in series], framealpha=0.6, fontsize="small")
+
+
+def _curves_of(panel: Panel, run: RunResults) -> list[tuple[str, str]]:
+    """Returns the key and label of each curve that the run has, and of each KEY/PART of the last."""
+    curves = [(key, label) for key, label in panel.curves if _has_metric(run, key)]
+    parts = {key for record in run.records for key in record if key.startswith(f"{curves[-1][0]}/")}
+    return curves + [(key, key.partition("/")[2]) for key in sorted(parts)]
+
+
+def _draw_curves(axes: Axes, panel: Panel, curves: list[tuple[str, list[Any], list[Any]]]) -> None:
+    lines = []
+    for _, steps, values in curves:
+        lines += axes.plot(steps, values, marker="o" if len(steps) < 25 else None, markersize=3)
+    finite = [x for _, _, values in curves for x in values if math.isfinite(x)]
+    _format_y_axis(axes, panel, largest=max([0.0, *finite]))
+    if len(curves) > 1:
+        add_legend(axes, lines, [label for label, _, _ in curves], framealpha=0.6, fontsize="small")
 
 
 def _add_token_axis(axes: Axes, run: RunResults) -> None:

@@ -99,10 +99,10 @@ class Supervisor:
             self._refuse_fork(statuses)
             group = next_group(self._me, statuses, total)
             is_invited = any(status.group for status in statuses.values())
-            if group and (
-                is_invited
-                or now >= max(began + pause_secs, self._gathered if len(group.hosts) < total else 0)
-            ):
+            ready_at = began + pause_secs
+            if group and len(group.hosts) < total:
+                ready_at = max(ready_at, self._gathered)
+            if group and (is_invited or now >= ready_at):
                 return group
             if now >= reminder:
                 reminder = now + _REMIND_SECS

@@ -111,10 +111,13 @@ def _table_rows(table: dict[str, Any], column: str) -> list[dict[str, Any]]:
     names, data = table.get("columns"), table.get("data")
     if isinstance(names, list) and isinstance(data, list) and all(isinstance(x, list) for x in data):
         return [dict(zip(map(str, names), row, strict=False)) for row in data]
+    # A column is a list, or an object with a key for each row.
     columns = {key: dict(enumerate(x)) for key, x in table.items() if isinstance(x, list)}
     columns |= {key: x for key, x in table.items() if isinstance(x, dict)}
-    name = text_column({key: next(filter(None, x.values()), None) for key, x in columns.items()}, column)
-    return [{key: x.get(row) for key, x in columns.items()} for row in columns[name]] if name else []
+    first_values = {key: next(filter(None, x.values()), None) for key, x in columns.items()}
+    if not (name := text_column(first_values, column)):
+        return []
+    return [{key: x.get(row) for key, x in columns.items()} for row in columns[name]]
 
 
 def _likely_record(container: dict[str, Any]) -> Any:

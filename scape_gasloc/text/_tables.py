@@ -148,10 +148,14 @@ def _parse_rows(file: TextIO, header: Header, quoting: dict[str, Any], limit: in
     last_named = max(i for i, name in enumerate(header.names) if name)
     while (row := _next_row(lines, number, options, limit)).lines:
         number, cells = row.lines.stop, row.cells
-        # Joined tables repeat the names, and spreadsheets add empty rows and cells.
-        if cells is None or (any(map(str.strip, cells)) and (width == 1 or cells != header.names)):
-            fits = cells is not None and len(cells) > last_named and not any(map(str.strip, cells[width:]))
-            yield row if fits else row._replace(cells=None)
+        if cells is None:
+            yield row
+            continue
+        # Spreadsheets add empty rows and cells, and joined tables repeat the names.
+        if not any(map(str.strip, cells)) or (width > 1 and cells == header.names):
+            continue
+        fits = len(cells) > last_named and not any(map(str.strip, cells[width:]))
+        yield row if fits else row._replace(cells=None)
 
 
 def _cut_lines(file: TextIO, limit: int) -> Iterator[str]:

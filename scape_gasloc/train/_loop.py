@@ -205,8 +205,8 @@ class Loop:
         if not 0 < limit <= skipped:
             return None
         text = (
-            f"{skipped} {self._method.unit}s in a row were skipped, for a gradient that is not finite or a loss far above "
-            "its recent mean"
+            f"{skipped} {self._run.setup.unit}s in a row were skipped, for a gradient that is not finite or a loss far "
+            "above its recent mean"
         )
         rollbacks = int(self._state.totals["rollbacks"])
         return SkipStreak(good_step + 1, rollbacks, self._state.loader.get_state(), text)

@@ -93,7 +93,6 @@ def _make_loader(setup: Setup) -> BatchLoader:
         seed=config.run.seed,
         start_step=config.data.skip_batches,
         num_workers=config.mesh.batch_parts,
-        vocab_size=setup.model.vocab_size,
         shuffle_near=config.data.shuffle_near,
         end_of_text=setup.data.end_of_text,
         padding=config.data.padding,
@@ -107,7 +106,7 @@ def _load_pretrained(folder: Place, setup: Setup, loader: BatchLoader) -> tuple[
     if trained.is_hf(folder):
         for file in setup.data.train.files:
             trained.check_tokens(folder, file)
-        return trained.start_params(folder, setup.model, "", setup.param_shardings), str(folder)
+        return trained.start_params(folder, setup.model, setup.param_shardings), str(folder)
     folder, step = trained._run_and_step(folder)
     runs.load_config(folder)  # raises a clear error if this is no run
     like = models.init_params(setup.model, 0, setup.param_shardings)

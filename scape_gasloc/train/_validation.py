@@ -83,7 +83,6 @@ def _validation_batches(setup: Setup, batches: int, process_index: int, process_
         config.data.length,
         batches or None,
         num_workers=config.mesh.batch_parts,
-        vocab_size=setup.model.vocab_size,
         end_of_text=setup.data.end_of_text,
         process_index=process_index,
         process_count=process_count,

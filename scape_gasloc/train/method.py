@@ -49,8 +49,6 @@ class Collected(NamedTuple):
 class Method(Protocol):
     """Defines how workers train. One "advance" is a step, or a round of several steps."""
 
-    unit: str
-    """The name of an advance: step or round."""
     in_flight: int
     """How many advances the host may be ahead of the devices; 0 if each returns when it is done."""
     max_lead: int = 0
@@ -158,7 +156,6 @@ class Method(Protocol):
 class DataParallel(Method):
     """All workers hold the same parameters and exchange in every step, which is a scape_jax.TrainStep."""
 
-    unit = "step"
     in_flight = 2
 
     def __init__(self, setup: Setup):

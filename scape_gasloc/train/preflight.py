@@ -84,9 +84,11 @@ def _unprepared_files(source: Path) -> list[str]:
     if not source.is_dir():
         matches = source.parent.glob(f"{glob.escape(source.name)}*")
         return sorted(x.name for x in matches if x == source or x.suffix == ".bin")
-    names = [x.name for x in itertools.islice(source.rglob("*"), 1000) if x.is_file() and x.name[0] != "."]
-    is_ours = (source / ".unfinished").exists() or any(name.endswith(".tokens") for name in names)
-    return [] if is_ours else sorted(names, key=lambda name: (not name.endswith((".bin", ".idx")), name))
+    some = itertools.islice(source.rglob("*"), 1000)
+    names = [x.name for x in some if x.is_file() and not x.name.startswith(".")]
+    if (source / ".unfinished").exists() or any(name.endswith(".tokens") for name in names):
+        return []
+    return sorted(names, key=lambda name: (not name.endswith((".bin", ".idx")), name))
 
 
 def missing_kernel(config: Config) -> str | None:

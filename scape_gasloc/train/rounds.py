@@ -52,8 +52,6 @@ class Rounds(Method):
     `params` holds the parameters of every worker, (W, *shape), and `opt_state` the rest of a gasloc_jax.RoundState.
     """
 
-    unit = "round"
-
     def __init__(self, setup: Setup):
         config = setup.config
         self._config, self._outer, self._round = config, config.outer, setup.step

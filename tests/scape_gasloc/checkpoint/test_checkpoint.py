@@ -16,7 +16,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from scape_gasloc import config as settings
 from scape_gasloc._files import names_below, write_whole
-from scape_gasloc.checkpoint import Checkpoints, _snapshot
+from scape_gasloc.checkpoint import Checkpoints, _checkpoints, _snapshot
 from scape_gasloc.checkpoint._integrity import checksum_files
 from scape_gasloc.checkpoint._stores import FolderStore
 from tests import helpers
@@ -86,7 +86,7 @@ def test_a_save_leaves_the_users_own_checkpoints_their_random_keys(tmp_path):
 
 def test_without_room_for_a_copy_the_state_is_written_from_where_it_lies(tmp_path, monkeypatch):
     monkeypatch.setattr(_snapshot, "available_bytes", lambda: 100)
-    monkeypatch.setattr(_snapshot.Snapshot, "take", lambda *_: pytest.fail("It was copied."))
+    monkeypatch.setattr(_checkpoints, "copy_to_host", lambda *_: pytest.fail("It was copied."))
     mesh = helpers.make_mesh(4)
     state = make_state(mesh)
     with Checkpoints(tmp_path) as checkpoints:

@@ -1,7 +1,5 @@
 """Copies in host memory: each part once, whatever the mesh, and untouched by the step that reuses the buffers."""
 
-import threading
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -9,7 +7,7 @@ import pytest
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from scape_gasloc.checkpoint._snapshot import Snapshot
+from scape_gasloc.checkpoint._snapshot import copy_to_host
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +21,7 @@ def mesh():
 def test_each_part_is_copied_once(mesh, spec, parts):
     values = np.arange(8 * 12, dtype=np.float32).reshape(8, 12)
     leaf = jax.device_put(values, NamedSharding(mesh, spec))
-    (copy,) = Snapshot().take({"leaf": leaf}).values()
+    (copy,) = copy_to_host({"leaf": leaf}).values()
     assert copy.sharding.memory_kind == "pinned_host"
     assert len(copy.addressable_shards) == parts
     assert sum(shard.data.nbytes for shard in copy.addressable_shards) == values.nbytes
@@ -31,32 +29,14 @@ def test_each_part_is_copied_once(mesh, spec, parts):
 
 
 def test_a_step_that_reuses_the_buffers_leaves_the_copies_alone(mesh):
-    """Without a copy of its own a checkpoint would hold the parameters of a later step. The later copies lie in the pages of
-    the first one.
-    """
+    """Without a copy of its own a checkpoint would hold the parameters of a later step."""
     leaves = {
         "replicated": jax.device_put(jnp.full((64, 64), 3.0), NamedSharding(mesh, P())),
         "split": jax.device_put(jnp.full((64, 64), 3.0), NamedSharding(mesh, P("data"))),
     }
-    snapshot = Snapshot()
     step = jax.jit(lambda tree: jax.tree.map(lambda x: x + 1, tree), donate_argnums=0)
-    pages = []
-    for value in (3, 6, 9):
-        copies = snapshot.take(leaves)
-        for _ in range(3):
-            leaves = step(leaves)
-        for name, copy in copies.items():
-            assert (np.asarray(copy) == value).all(), name
-            assert (np.asarray(leaves[name]) == value + 3).all(), name
-        pages.append([x.addressable_data(0).unsafe_buffer_pointer() for x in copies.values()])
-        for thread in (thread for thread in threading.enumerate() if thread.name == "copy"):
-            thread.join()
-    assert pages[0] == pages[1] == pages[2]
-
-
-def test_another_state_gets_copies_of_its_own(mesh):
-    """A run can go on with fewer workers, whose arrays have other shapes."""
-    snapshot = Snapshot()
-    for rows in (64, 32, 32, 64):
-        leaf = jax.device_put(jnp.full((rows, 8), float(rows)), NamedSharding(mesh, P("data")))
-        np.testing.assert_array_equal(snapshot.take({"leaf": leaf})["leaf"], np.full((rows, 8), rows))
+    copies = copy_to_host(leaves)
+    leaves = step(step(leaves))
+    for name, copy in copies.items():
+        assert (np.asarray(copy) == 3).all(), name
+        assert (np.asarray(leaves[name]) == 5).all(), name

@@ -186,16 +186,9 @@ def test_a_position_of_other_data_or_settings_is_refused(tokens_24, tmp_path):
     [
         ({"global_batch": 6, "num_workers": 4}, "6 sequences for 4 workers"),
         ({"global_batch": 3, "num_workers": 4}, "3 sequences for 4 workers.*Use 4"),
-        ({"global_batch": 0}, "got 0, 4, 1 and 1"),
-        ({"length": 0}, "got 4, 0, 1 and 1"),
-        ({"num_workers": 0}, "got 4, 4, 0 and 1"),
         ({"num_workers": 2, "process_count": 4}, "2 workers in 4 processes"),
-        ({"num_workers": 2, "process_count": 2, "process_index": 2}, r"\[0, 2\), got 2"),
         ({"global_batch": 25}, "global batch of 25 sequences.*got 24 sequences of 4 .*97 tokens of"),
         ({"length": 97}, "got 0 sequences"),
-        ({"seed": -1}, "seed=-1"),
-        ({"start_step": -1}, "start_step=-1"),
-        ({"vocab_size": 96}, "only 96 ids, .* need 97"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(tokens_24, changes, message):
@@ -210,14 +203,6 @@ def test_a_file_of_one_token_is_refused(tmp_path):
         loader_of(file)
     with pytest.raises(ValueError, match=r"at least 2 tokens.*got 1"):
         eval_batches(file, 4, LENGTH)
-
-
-def test_a_model_with_a_larger_vocabulary_is_fine(tokens_24):
-    with loader_of(tokens_24, vocab_size=97) as loader:
-        take(loader, 1)
-    assert len(eval_batches(tokens_24, 4, LENGTH, vocab_size=128)) == 6
-    with pytest.raises(ValueError, match=r"only 96 ids, .* need 97"):
-        eval_batches(tokens_24, 4, LENGTH, vocab_size=96)
 
 
 def targets(batches) -> list[int]:

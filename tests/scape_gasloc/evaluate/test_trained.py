@@ -18,6 +18,7 @@ from scape_gasloc import models
 from scape_gasloc.checkpoint._leaves import by_path
 from scape_gasloc.commands import export_hf, generate, import_hf, pretrain
 from scape_gasloc.config._model_section import ModelConfig, section_for
+from scape_gasloc.data.token_file import open_tokens, write_tokens
 from scape_gasloc.data.tokenizer import ByteTokenizer, get_tokenizer
 from scape_gasloc.evaluate import trained
 from scape_gasloc.train import build, start
@@ -126,13 +127,10 @@ def test_training_starts_from_a_hugging_face_model(exported, byte_corpus, capsys
         start(build(other))
 
 
-def test_tokens_of_another_tokenizer_are_refused(exported):
-    model, sharding = (
-        models.read_hf_config(exported),
-        jax.sharding.make_single_device_sharding(jax.devices()[0]),
-    )
+def test_tokens_of_another_tokenizer_are_refused(exported, tmp_path):
+    write_tokens(tmp_path / "train.tokens", [[1, 2]], 257, "other")
     with pytest.raises(ValueError, match=r"tokenized by 'other', but the model"):
-        trained.start_params(exported, model, "other", sharding)
+        trained.check_tokens(exported, open_tokens(tmp_path / "train.tokens"))
 
 
 @pytest.mark.parametrize(
