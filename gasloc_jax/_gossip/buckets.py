@@ -63,7 +63,9 @@ class Bucketing:
             shards = [lax.all_gather(x, self.island_axis, tiled=True) for x in shards]
         leaves, treedef = jax.tree.flatten(like)
         sizes = [x.size for x in leaves if x.size < SMALL]
-        large, small, out = iter(shards), iter(split(shards[-1][: sum(sizes)], sizes) if sizes else ()), []
+        large = iter(shards)
+        small = iter(split(shards[-1][: sum(sizes)], sizes) if sizes else ())  # They share the last bucket.
+        out = []
         for x in leaves:
             bucket = next(large if x.size >= SMALL else small)
             out.append(bucket if bucket.shape == x.shape else bucket[: x.size].reshape(x.shape))

@@ -88,19 +88,15 @@ class Graph:
         is_undirected = all(i in neighbours[j] for i in range(size) for j in neighbours[i])
         if len(sources) != 2 or not is_undirected or any(len(x) != 2 for x in neighbours):
             return None
+        rings = _rings(neighbours)
+        if any(len(ring) % 2 for ring in rings):
+            return None
         sets: tuple[list[tuple[int, int]], list[tuple[int, int]]] = ([], [])
-        remaining = set(range(size))
-        while remaining:
-            start = min(remaining)
-            ring = [start, min(neighbours[start])]
-            while ring[-1] != start:
-                ring.append(min(neighbours[ring[-1]] - {ring[-2]}))
-            if len(ring) % 2 == 0:  # the first worker is in the list twice
-                return None
-            for place, pair in enumerate(itertools.pairwise(ring)):
+        for ring in rings:
+            for place, pair in enumerate(itertools.pairwise([*ring, ring[0]])):
                 sets[place % 2].append((min(pair), max(pair)))
-            remaining -= set(ring)
-        set_of = [[int((min(i, s[i]), max(i, s[i])) in sets[1]) for i in range(size)] for s in sources]
+        second_partner = dict(sets[1]) | {j: i for i, j in sets[1]}
+        set_of = [[source_of[i] == second_partner[i] for i in range(size)] for source_of in sources]
         return tuple(tuple(sorted(pairs)) for pairs in sets), np.array(set_of, np.int32)
 
     def sources(self) -> np.ndarray:
@@ -341,3 +337,16 @@ class Pool:
     def sends_table(self) -> jax.Array:
         """Returns for each graph and worker whether it sends anything, bool (G, W)."""
         return jnp.asarray(np.stack([graph.sends() > 0 for graph in self.graphs]))
+
+
+def _rings(neighbours: list[set[int]]) -> list[list[int]]:
+    """Returns the workers of each ring in their order, given the two neighbours of every worker."""
+    rings, remaining = [], set(range(len(neighbours)))
+    while remaining:
+        start = min(remaining)
+        ring = [start, min(neighbours[start])]
+        while (following := min(neighbours[ring[-1]] - {ring[-2]})) != start:
+            ring.append(following)
+        rings.append(ring)
+        remaining -= set(ring)
+    return rings

@@ -198,14 +198,14 @@ def _weighted_difference(own: Rotated, message: Message, weight: Any) -> Rotated
 
 def unrotate(rotated: Rotated, like: PyTree, round: Scalar) -> Any:
     """Inverts `rotate`, to a float32 pytree with the shapes of `like`."""
-    (leaves, treedef), signs = jax.tree.flatten(like), random_signs(round)
+    leaves, treedef = jax.tree.flatten(like)
+    signs = random_signs(round)
     small = [i for i, x in enumerate(leaves) if x.size < SMALL]
     pieces = dict(zip(small, split(rotated.small, [leaves[i].size for i in small] or [0]), strict=False))
     for bundle, chunks in zip(_bundles(leaves), rotated.chunks, strict=True):
         counts = [chunk_shape(leaves[i].size)[0] for i in bundle]
-        pieces.update(
-            zip(bundle, split(_transform(chunks) * signs[None, : chunks.shape[1]], counts), strict=True)
-        )
+        restored = _transform(chunks) * signs[None, : chunks.shape[1]]
+        pieces.update(zip(bundle, split(restored, counts), strict=True))
     return treedef.unflatten(pieces[i].reshape(-1)[: x.size].reshape(x.shape) for i, x in enumerate(leaves))
 
 

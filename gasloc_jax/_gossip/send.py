@@ -57,13 +57,17 @@ def send_replicated(
     devices = lax.axis_size(axes)
 
     def shard(x: jax.Array) -> jax.Array | None:
-        if not x.size or devices == 1:
-            return x if x.size else None
+        if not x.size:
+            return None
+        if devices == 1:
+            return x
         return jnp.pad(x.reshape(-1), (0, -x.size % devices)).reshape(devices, -1)[lax.axis_index(axes)]
 
     def gather(like: jax.Array, x: jax.Array) -> jax.Array:
-        if not like.size or devices == 1:
-            return x if like.size else like
+        if not like.size:
+            return like
+        if devices == 1:
+            return x
         return lax.all_gather(x, axes, tiled=True)[: like.size].reshape(like.shape)
 
     received = send(jax.tree.map(shard, messages), graphs, index, axis)

@@ -57,7 +57,8 @@ class Rows:
         def find(op: Op) -> list[Value]:
             if is_backward(op.names):
                 return op.inner if isinstance(op, Nested) else op.outputs
-            return [x for body in getattr(op, "bodies", ()) for inner in body for x in find(inner)]
+            inner_ops = [inner for body in getattr(op, "bodies", ()) for inner in body]
+            return [x for inner in inner_ops for x in find(inner)]
 
         return {x for op in graph.ops for x in find(op)}
 
@@ -109,7 +110,10 @@ class Rows:
         of_model = liveness.followers(self.state(graph), through_rows=True)
         sums = {x for x in from_batch - of_model if x.name == "reduce_sum"}
         sums = reachable(sums, lambda x: [y for y in liveness.readers[x] if y.name in ("add", *COPIES)])
-        is_count = lambda x: not x.aval.shape and (x in sums or (is_integer(x) and x in from_batch))  # noqa: E731
+
+        def is_count(x: Value) -> bool:
+            return not x.aval.shape and (x in sums or (is_integer(x) and x in from_batch))
+
         return ["sum" if is_count(x) else None for x in graph.outputs[self.num_state :]]
 
     def needs_trace(self) -> bool:
@@ -130,11 +134,12 @@ class Rows:
         """
         arguments, liveness = _arguments(graph), Liveness(graph)
         differ = self._batch(graph) + [x for x in arguments if is_key(x.aval) or is_raw_key(x.aval)]
-        draws, twins = graph.draws, self.whole.graph.draws if isinstance(self.whole, Program) else []
-        for_rows = {
-            x for x, twin in zip(draws, twins, strict=False) if len(draws) == len(twins) and twin.has_rows
-        }
-        changing = liveness.followers(arguments, through_rows=True) & set(draws)
+        # The same draws in the global batch's graph show which of them have rows.
+        twins = self.whole.graph.draws if isinstance(self.whole, Program) else []
+        for_rows = set()
+        if len(twins) == len(graph.draws):
+            for_rows = {x for x, twin in zip(graph.draws, twins, strict=True) if twin.has_rows}
+        changing = liveness.followers(arguments, through_rows=True) & set(graph.draws)
         return (for_rows | changing) - liveness.followers(differ, through_rows=True)
 
 

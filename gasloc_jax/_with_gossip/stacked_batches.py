@@ -16,23 +16,28 @@ def check_split_axis(rows: Rows, axis_name: str) -> None:
     """Raises ValueError if the step's new state depends on having all entries along the split axis."""
     if rows.num_workers == 1:
         return
-    if isinstance(rows.whole, Exception):  # as for a Python loop
-        is_wrong = _has_fixed_divisor(rows, growth=1.5)
-    else:
-        graph, backward = rows.whole.graph, rows.backward(rows.whole.graph)
-        used = reachable(graph.outputs[: rows.num_state], lambda x: x.inputs)
-        scans = [op for op in graph.ops if isinstance(op, Scan) and op.length != op.eqn.params["length"]]
-        carries = [x for op in scans for x in op.carries if x in used and x.axis is None]
-        carries_state = any(x.is_cut and is_float(x) for x in carries)
-        accumulates = any("jvp(" not in str(op.names) and backward.intersection(op.inner) for op in scans)
-        is_wrong = carries_state or _reads_past_end(graph, used) or (accumulates and _has_fixed_divisor(rows))
-    if is_wrong:
+    if _needs_all_entries(rows):
         raise ValueError(
             "the step loops over the axis of its batch that is split among the workers, as over micro-batches or time, but "
             "each worker has only a part of that axis. If the rows lie along the second axis, place the batch by "
             f"jax.device_put(batch, jax.P(None, {axis_name!r})) under jax.set_mesh. If it is a loop over the rows, take its "
             "length and its divisor from len(batch)."
         )
+
+
+def _needs_all_entries(rows: Rows) -> bool:
+    """Returns whether the step's loops carry state over the split axis, index past a worker's part, or divide by all."""
+    if isinstance(rows.whole, Exception):  # as for a Python loop
+        return _has_fixed_divisor(rows, growth=1.5)
+    graph = rows.whole.graph
+    used = reachable(graph.outputs[: rows.num_state], lambda x: x.inputs)
+    scans = [op for op in graph.ops if isinstance(op, Scan) and op.length != op.eqn.params["length"]]
+    carries = [x for op in scans for x in op.carries if x in used and x.axis is None]
+    if any(x.is_cut and is_float(x) for x in carries) or _reads_past_end(graph, used):
+        return True
+    backward = rows.backward(graph)
+    accumulates = any("jvp(" not in str(op.names) and backward.intersection(op.inner) for op in scans)
+    return accumulates and _has_fixed_divisor(rows)
 
 
 def _reads_past_end(graph: Graph, used: set[Value]) -> bool:

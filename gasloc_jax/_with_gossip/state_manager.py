@@ -239,10 +239,11 @@ class StateManager:
                 self._is_last(j, leaves[i]) for i, j in zip(new, old, strict=True)
             )
 
-        positions = [
-            p if is_from(new, new) else next((q for q, old in enumerate(arrays) if is_from(new, old)), p)
-            for p, new in enumerate(arrays)
-        ]
+        def origin(position: int) -> int:
+            candidates = [position, *range(len(arrays))]  # its own first
+            return next((q for q in candidates if is_from(arrays[position], arrays[q])), position)
+
+        positions = [origin(position) for position in range(len(arrays))]
         return tuple(positions) if len(set(positions)) == len(positions) else None
 
     def exchange(self, leaves: list[Any], gossip: GossipState) -> tuple[list[Any], GossipState]:

@@ -27,6 +27,13 @@ def is_chat(value: Any) -> bool:
     return any(role in x and content in x for x in objects for role, content in _KEYS)
 
 
+def last_content(chat: Any) -> str | None:
+    """Returns the text of the last turn in a list of messages, or None if it has none."""
+    last = chat[-1] if isinstance(chat, list) else None
+    content = (last.get("content") or last.get("value")) if isinstance(last, dict) else None
+    return content if isinstance(content, str) else None
+
+
 def chat_columns(names: Iterable[str]) -> list[str]:
     """Returns the chat column among `names`, or else the answer and question columns, or else []."""
     by_name = {bare_name(name): name for name in names}

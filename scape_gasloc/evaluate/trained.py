@@ -95,10 +95,11 @@ def tokenizer_folder(model: str | Place) -> Path | None:
     if isinstance(model, Path) and _hub.is_hub_name(str(model)):
         folder = _hub.fetch(str(model), weights=False)
     else:
-        inner = model / KEPT_FOLDER if (model / KEPT_FOLDER / "tokenizer.json").is_file() else model
-        if isinstance(inner, BucketPath) and not inner.is_dir():
+        kept = model / KEPT_FOLDER
+        found = kept if (kept / "tokenizer.json").is_file() else model
+        if isinstance(found, BucketPath) and not found.is_dir():
             return None
-        folder = copy_of(inner, is_of_tokenizer) if isinstance(inner, BucketPath) else inner
+        folder = copy_of(found, is_of_tokenizer) if isinstance(found, BucketPath) else found
     return folder if any((folder / name).is_file() for name in ("tokenizer.json", "merges.txt")) else None
 
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from scape_gasloc.chats.columns import COLUMNS, is_chat, qa_columns
+from scape_gasloc.chats.columns import COLUMNS, is_chat, last_content, qa_columns
 from scape_gasloc.chats.faults import BROKEN_CHAT, LOST
 from scape_gasloc.chats.turns import Chat, InvalidChat, parse_chat
 from scape_gasloc.data.corpus import decode_source
@@ -198,10 +198,9 @@ def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: N
     other = next((x for x in COLUMNS if is_chat(record.get(x))), None)
     if other is None or not record[name]:
         return other or name
-    last = record[other][-1] if isinstance(record[other], list) else None
-    answer = last.get("content") or last.get("value") if isinstance(last, dict) else None
-    # Warn of the unread chat, unless the text contains its last answer and so is probably the same chat, rendered.
-    if not (isinstance(answer, str) and answer.strip() in str(record[name])):
+    # A text that contains the chat's last answer is probably the same chat, rendered.
+    answer = last_content(record[other])
+    if answer is None or answer.strip() not in str(record[name]):
         notes.add(UNREAD, f"{place}: {other!r}")
     return name
 

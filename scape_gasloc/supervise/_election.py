@@ -58,8 +58,9 @@ def next_group(me: int, statuses: Statuses, total: int) -> Group | None:
     is_enough = is_quorum(hosts, total) if resumes else len(hosts) == total
     if not is_enough or me != min(hosts):
         return None
+    # The host with the newest checkpoint gets rank 0, and among equals the lowest.
     ranked = sorted(
-        sorted(hosts), key=lambda host: (statuses[host].save, statuses[host].has_run), reverse=True
+        hosts, key=lambda host: (statuses[host].save, statuses[host].has_run, -host), reverse=True
     )
     return Group(ranked, [statuses[host].port for host in ranked], resumes)
 
