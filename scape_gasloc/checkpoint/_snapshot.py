@@ -24,9 +24,8 @@ def copy_to_host(leaves: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
 
     def copy(x: jax.Array) -> jax.Array:
         place = x.sharding.with_memory_kind("pinned_host")
-        if x.sharding == place and _is_on_cpu(
-            x
-        ):  # `device_put` cannot copy there what a program has offloaded.
+        # On a CPU, `device_put` cannot copy what a program has offloaded.
+        if x.sharding == place and _is_on_cpu(x):
             return jnp.copy(x)
         return jax.device_put(x, place, may_alias=False)
 

@@ -45,7 +45,7 @@ def outer_step(config: Config, chosen: Collection[str] = ()) -> dict[str, float]
         return {}
     optimizer = make_outer(config)
     # All member runs must pick the same, however many they are.
-    workers = _MANY if config._is_member else min(config.mesh.worker, _MANY * size)
+    workers = _MANY if config._has_other_runs else min(config.mesh.worker, _MANY * size)
     if outer.name == "noloco" and (stability := stability_of(optimizer)):
         momentum = stability.stable_momentum(optimizer.pool(workers), outer.momentum_in_use)
         return {_MOMENTUM: momentum} if momentum < outer.momentum_in_use else {}

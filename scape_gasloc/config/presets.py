@@ -91,7 +91,7 @@ def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
         values["outer.local_steps"] = _SHORT_ROUND
     # With more workers, or with a step that was meant for pairs, this graph may drive the workers apart.
     is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in OUTER_STEP)
-    if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config._is_member:
+    if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config._has_other_runs:
         values["outer.topology"] = "exponential"
     return values
 
