@@ -55,6 +55,24 @@ SIDE_PRODUCTS = {
         r"foreign_tokens|nanogpt|llm\.c",
         "prepare/_source.py prepare/_settings.py commands/prepare_data.py train/preflight.py",
     ),
+    "whitening": (
+        "whiten",
+        """
+        config/_optimizer_section.py config/_resolver.py config/presets.py report/_labels.py train/_autoconfig.py
+        train/optimizers.py
+        """,
+    ),
+}
+# The same for those whose folder is in `scape_jax`. They enter by `scape_jax.methods.METHODS`.
+SIDE_METHODS = {
+    "_onebit": (
+        "onebit",
+        """
+        config/_optimizer_section.py config/presets.py migrations.py simulate/_methods.py simulate/_plan.py
+        simulate/_time_to_loss.py train/_autoconfig.py whitening/defaults.py
+        """,
+    ),
+    "_baselines": ("sparseloco|distributed_lion|topk", "config/_optimizer_section.py migrations.py"),
 }
 
 # The folders of the libraries from the top down; those of one entry do not import each other.
@@ -148,10 +166,10 @@ def test_trainer_folder_imports_only_those_below_it():
                 assert not f"{name}.".startswith(above), f"{path}:{line} {name}"
 
 
-@pytest.mark.parametrize("name", SIDE_PRODUCTS)
+@pytest.mark.parametrize("name", SIDE_PRODUCTS | SIDE_METHODS)
 def test_the_core_names_a_side_product_only_where_it_enters(name):
     outside = [path for path in modules() if path.parts[0] == "scape_gasloc" and path.parts[1] != name]
-    words, entries = SIDE_PRODUCTS[name]
+    words, entries = (SIDE_PRODUCTS | SIDE_METHODS)[name]
     naming = [path for path in outside if re.search(words, (ROOT / path).read_text(encoding="utf-8").lower())]
     assert {path.relative_to("scape_gasloc").as_posix() for path in naming} == set(entries.split())
 

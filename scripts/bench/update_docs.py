@@ -81,8 +81,9 @@ def _scape_gaps() -> Iterator[Row]:
 
 def _overview() -> Iterator[Row]:
     """Yields the README's table, which is the race without its learning rates."""
-    for row in read("race/tables.json")["race"]:
-        yield {column: cell for column, cell in row.items() if column != "learning rate"}
+    rows = read("race/tables.json")["race"]
+    columns = [name for name, cell in rows[0].items() if cell and name != "learning rate"]
+    return ({name: row[name] for name in columns} for row in rows)
 
 
 def _race_rates() -> Iterator[Row]:

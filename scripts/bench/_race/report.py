@@ -41,7 +41,8 @@ def steps_to_loss(study: Study[Run], run: Run, dense: Run) -> float:
 
 def secs_to_loss(study: Study[Run], timings: Study[Run], run: Run, dense: Run, mbit: float) -> float:
     """Estimates the time of those steps. What a warm-up sends beyond the timed steps counts at the link's rate."""
-    step = timings.result(replace(run, mbit=mbit))
+    # A step's time does not depend on the rate.
+    step = timings.result(replace(run, mbit=mbit, rate=RATES[0]))
     warmup_bytes = max(0, study.result(run)["bytes"] - run.steps * step["bytes"])
     return steps_to_loss(study, run, dense) * step["step_secs"] + 8e-6 * warmup_bytes / mbit
 
