@@ -77,24 +77,26 @@ def discharge_references(closed: Any) -> tuple[Any, list[Any]]:
 
     Its constants are still the references, in place of their values. JAX has no public way to remove them.
     """
-    if not any(
-        type(x).__name__.startswith(("Read", "Write", "Accum", "InternalMutable")) for x in closed.effects
-    ):
+    reference_effects = ("Read", "Write", "Accum", "InternalMutable")
+    if not any(type(x).__name__.startswith(reference_effects) for x in closed.effects):
         return closed, []
     from jax._src.state.discharge import discharge_state
 
-    count = len(closed.consts)
+    # JAX discharges only arguments, so the constants become arguments first, and constants again at the end.
     with_arguments = jax.make_jaxpr(lambda consts, args: jax.core.eval_jaxpr(closed, consts, *args))
     pure = discharge_state(with_arguments([x.aval for x in closed.constvars], closed.in_avals))
-    consts, outputs = pure.invars[:count], pure.outvars
-    references = [(x, var) for x, var in zip(closed.consts, consts, strict=True) if isinstance(x, jax.Ref)]
-    finals = zip(references, outputs[len(closed.outvars) :], strict=True)
-    written = [(x, final) for (x, var), final in finals if final is not var]
+    constvars, invars = pure.invars[: len(closed.consts)], pure.invars[len(closed.consts) :]
+    # After the function's own results comes each reference's last value, which is its first if it is only read.
+    results, last_values = pure.outvars[: len(closed.outvars)], pure.outvars[len(closed.outvars) :]
+    references = [(x, var) for x, var in zip(closed.consts, constvars, strict=True) if isinstance(x, jax.Ref)]
+    written = [
+        (x, last) for (x, first), last in zip(references, last_values, strict=True) if last is not first
+    ]
     jaxpr = pure.replace(
-        constvars=[*pure.constvars, *consts],
+        constvars=[*pure.constvars, *constvars],
         consts=[*pure.consts, *closed.consts],
-        invars=pure.invars[count:],
-        outvars=[*outputs[: len(closed.outvars)], *(final for _, final in written)],
+        invars=invars,
+        outvars=[*results, *(last for _, last in written)],
     )
     return jaxpr, [x for x, _ in written]
 

@@ -60,14 +60,14 @@ class _Flow:
         return unknown if isinstance(x, Literal) else self.signs.get(x, unknown)
 
     def _run(self, eqns: Sequence[JaxprEqn]) -> None:
-        for eqn in (x for x in eqns if "jvp(" not in str(x.source_info.name_stack)):
+        for eqn in eqns:
+            if "jvp(" in str(
+                eqn.source_info.name_stack
+            ):  # Gradients count as positive, however they are computed.
+                continue
             operands, check = list(map(self.read, eqn.invars)), check_of(eqn)
             if isinstance(check, _Descent):
-                own = _Sign(-0.5, _UPDATE) if check is self._check else None
-                # Another optimizer has negated its inputs, however it computes.
-                other = _Sign(math.nan if check.is_outer else -0.5, _ARRAY)
-                given = [_Sign(-x.number, _UPDATE) for x in map(self.read, check.grads) if x.rank == _UPDATE]
-                results = [own or (given[0] if given and not check.is_outer else other)] * len(eqn.outvars)
+                results = [self._sign_of_updates(check)] * len(eqn.outvars)
             elif eqn.primitive.name in ("jit", "closed_call", "custom_jvp_call", "cond", "scan"):
                 branches = [self._call(body, operands) for body in jaxprs_in_params(eqn.params)]
                 results = list(map(_merge, zip(*branches, strict=True)))
@@ -75,29 +75,48 @@ class _Flow:
                 results = [self._apply(eqn, operands)] if operands and len(eqn.outvars) == 1 else []
             self.signs.update(zip(eqn.outvars, results, strict=False))
 
+    def _sign_of_updates(self, optimizer: _Descent) -> _Sign:
+        """Returns the sign of what one of our optimizers has returned."""
+        if optimizer is self._check:
+            return _Sign(-0.5, _UPDATE)
+        if optimizer.is_outer:
+            return _Sign(math.nan, _ARRAY)
+        # Another optimizer has negated its inputs, however it computes.
+        updates = [x for x in map(self.read, optimizer.grads) if x.rank == _UPDATE]
+        return _Sign(-updates[0].number, _UPDATE) if updates else _Sign(-0.5, _ARRAY)
+
     def _call(self, body: Any, operands: list[_Sign]) -> list[_Sign]:
+        # From the end, since a conditional's first operand is its index.
         self.signs.update(zip(reversed(body.invars), reversed(operands), strict=False))
         self._run(body.eqns)
         return list(map(self.read, body.outvars))
 
     def _apply(self, eqn: JaxprEqn, operands: list[_Sign]) -> _Sign:
-        name, first, aval = eqn.primitive.name, operands[0], eqn.outvars[0].aval
-        ranks, limit = [x.rank for x in operands], _UPDATE if getattr(aval, "shape", ()) else _SCALAR
+        """Returns the sign of a primitive's result. A scalar always has the lowest rank."""
+        name, aval = eqn.primitive.name, eqn.outvars[0].aval
+        ranks = [x.rank for x in operands]
+        highest_rank = _UPDATE if getattr(aval, "shape", ()) else _SCALAR
         if name in _COPIES:
-            return first
-        if name in _EVEN or getattr(aval, "dtype", bool) == np.bool_ or eqn.params.get("y", 1) % 2 == 0:
-            return _Sign(0.5, min(*ranks, _ARRAY, limit))
+            return operands[0]
+        is_even_power = eqn.params.get("y", 1) % 2 == 0
+        if name in _EVEN or is_even_power or getattr(aval, "dtype", bool) == np.bool_:
+            return _Sign(0.5, min(*ranks, _ARRAY, highest_rank))
         if name in ("mul", "div", "dot_general"):
-            number = 0.5 if eqn.invars[0] is eqn.invars[1] else first.number * operands[1].number
-            return _Sign(number, min(max(ranks), _ARRAY if min(ranks) == _UPDATE else _UPDATE, limit))
+            is_square = eqn.invars[0] is eqn.invars[1]
+            number = 0.5 if is_square else operands[0].number * operands[1].number
+            rank = _ARRAY if min(ranks) == _UPDATE else max(ranks)  # A product of two updates is no update.
+            return _Sign(number, min(rank, highest_rank))
         if name in ("neg", "sub"):
             operands = [*operands[:-1], operands[-1]._replace(number=-operands[-1].number)]
-        result = _merge(operands[name == "select_n" :] if name in _MERGING else operands[:1])
+        if name == "select_n":
+            result = _merge(operands[1:])  # after the predicate
+        else:
+            result = _merge(operands) if name in _MERGING else operands[0]
         if name in ("add", "sub") and result.rank == _UPDATE and any(x.is_parameter for x in operands):
             self.applied.append(result.number)
             return _Sign(math.nan, _ARRAY)
         self.has_moments |= name == "add" and result.rank == _UPDATE and min(ranks) < _UPDATE
-        return _Sign(result.number, min(result.rank, limit))
+        return _Sign(result.number, min(result.rank, highest_rank))
 
 
 def _merge(terms: Sequence[_Sign]) -> _Sign:
@@ -115,7 +134,8 @@ def has_optimizer_before(grads: Grads) -> bool:
     if not leaves or not (readers := trace_readers(leaves[0])):
         return False
     flow = _Flow(readers[0]())
-    return any(-1 != flow.read(x).number < 0 for x in filter(None, map(tracer_variable, leaves)))
+    numbers = [flow.read(x).number for x in filter(None, map(tracer_variable, leaves))]
+    return any(x < 0 and x != -1 for x in numbers)
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -132,7 +152,9 @@ class _Descent:
     def report(self, used: tuple[int, ...]) -> None:
         # The jaxpr outlives the trace, and must not keep its tracers alive.
         eqns, self.read_equations = self.read_equations(), list
-        flow, read = _Flow(eqns, self), {id(x) for eqn in eqns for x in eqn.invars}
+        flow = _Flow(eqns, self)
+        # What no equation reads is a result of the step.
+        read = {id(x) for eqn in eqns for x in eqn.invars}
         returned = [flow.read(x) for eqn in eqns for x in eqn.outvars if id(x) not in read]
         # Whoever returns an outer step with a plain negative factor may subtract it.
         signs = [x.number for x in returned if x.rank == _UPDATE and (flow.has_moments or not self.is_outer)]

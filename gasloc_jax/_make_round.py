@@ -129,22 +129,7 @@ def make_round(
     shard_axes = () if replica is None else replica.axes
     inner_axes = tuple(name for name in mesh.axis_names if name not in (axis_name, *shard_axes))
     if isinstance(outer, OuterOptimizer):
-        for name, given, allowed in (
-            ("axis_name", outer.axis_name, (axis_name,)),
-            ("island_axis", outer.island_axis, (None, *inner_axes)),
-        ):
-            if given not in allowed and mesh.size > 1:
-                raise ValueError(
-                    f"{name} of the outer optimizer must be {' or '.join(map(repr, allowed))} on this mesh, got {given!r}. "
-                    "Build both for the same axes."
-                )
-        outer.pool(int(mesh.shape[axis_name]))  # raises for a mixing matrix of another size
-        island = [a for a in inner_axes if mesh.shape[a] > 1]
-        if island and outer.island_axis is None and count_nodes(device_mesh(mesh), (axis_name,)) > 1:
-            warn(
-                f"{FLAT_MESH}: all devices of an island send the same messages. Give the outer optimizer "
-                f"island_axis={island[0]!r}."
-            )
+        _check_axes(outer, mesh, axis_name, inner_axes)
     check_integer("fragments", fragments, 1, "1 exchanges the whole model in every round.")
     check_integer("delay", delay, 0, "0 applies an exchange at once.")
     offload = has_host_memory(mesh, offload)
@@ -173,3 +158,25 @@ def make_round(
     if swarm is not None:
         return SwarmRound(worker, mesh, axis_name, replica, swarm)
     return Round(worker, mesh, axis_name, replica)
+
+
+def _check_axes(
+    outer: OuterOptimizer, mesh: Mesh | SharedMesh, axis_name: str, inner_axes: tuple[str, ...]
+) -> None:
+    """Raises ValueError unless the outer optimizer is built for this mesh, and warns if it would waste a link."""
+    for name, given, allowed in (
+        ("axis_name", outer.axis_name, (axis_name,)),
+        ("island_axis", outer.island_axis, (None, *inner_axes)),
+    ):
+        if given not in allowed and mesh.size > 1:
+            raise ValueError(
+                f"{name} of the outer optimizer must be {' or '.join(map(repr, allowed))} on this mesh, got {given!r}. "
+                "Build both for the same axes."
+            )
+    outer.pool(int(mesh.shape[axis_name]))  # raises for a mixing matrix of another size
+    island = [a for a in inner_axes if mesh.shape[a] > 1]
+    if island and outer.island_axis is None and count_nodes(device_mesh(mesh), (axis_name,)) > 1:
+        warn(
+            f"{FLAT_MESH}: all devices of an island send the same messages. Give the outer optimizer "
+            f"island_axis={island[0]!r}."
+        )

@@ -3,6 +3,7 @@
 Each process may have made its own, from another seed, another file or another version of the model.
 """
 
+import math
 import zlib
 from typing import Any
 
@@ -113,8 +114,9 @@ def check_initial_params(
     if not flat or (mesh.size == 1 and not finite):
         return
     replicated = tuple(name for name in mesh.axis_names if name not in (*workers, *parts))
-    size = lambda axes: int(np.prod([mesh.shape[name] for name in axes], dtype=int))  # noqa: E731
-    shape = (size(workers), size(replicated), size(parts), len(flat))
+    # The digests have the axes (worker, replica inside it, shard, leaf). Only shards may differ.
+    sizes = [math.prod(mesh.shape[name] for name in axes) for axes in (workers, replicated, parts)]
+    shape = (*sizes, len(flat))
 
     def gather_digests(leaves: list[jax.Array]) -> list[jax.Array]:
         per_leaf = [jnp.stack([digest(x) for x in leaves])]
@@ -125,7 +127,7 @@ def check_initial_params(
     in_specs = jax.tree.leaves(jax.tree.broadcast(specs, params, is_leaf=is_spec), is_leaf=is_spec)
     fn = shard_map_any_mesh(gather_digests, mesh, (in_specs,), PartitionSpec(), check_vma=False)
     digests, *is_finite = map(np.asarray, jax.jit(fn)([x for _, x in flat]))
-    differs = (digests != digests[:1, :1]).any(axis=(1, 2))
+    differs = (digests != digests[:1, :1]).any(axis=(1, 2))  # (worker, leaf)
     if differs.any():
         leaf = int(np.argmax(differs.any(axis=0)))
         raise ValueError(
@@ -140,21 +142,23 @@ def check_initial_params(
         )
 
 
+def _is_on_host(x: object) -> bool:
+    return isinstance(x, np.ndarray) or (isinstance(x, jax.Array) and x.is_fully_addressable)
+
+
 def check_same_batch(batch: PyTree, mesh: Mesh) -> None:
     """Checks that all processes have the same host arrays in a batch, since each takes only its workers' rows of them.
 
     Communicates 4 bytes a device between processes, and nothing for a batch of global arrays.
     """
-    is_on_host = lambda x: isinstance(x, np.ndarray) or (isinstance(x, jax.Array) and x.is_fully_addressable)  # noqa: E731
-    arrays = (
-        [x for x in jax.tree.leaves(batch) if is_on_host(x) and x.ndim and not is_key(x)]
-        if mesh.is_multi_process
-        else []
-    )
+    if not mesh.is_multi_process:
+        return
+    arrays = [x for x in jax.tree.leaves(batch) if _is_on_host(x) and x.ndim and not is_key(x)]
     if not arrays:
         return
     checksum = zlib.crc32(b"".join(np.asarray(x).tobytes() for x in arrays))
-    if len(np.unique(_all_gather_host_vector(np.array([checksum], np.uint32), mesh, mesh.axis_names))) > 1:
+    checksums = _all_gather_host_vector(np.array([checksum], np.uint32), mesh, mesh.axis_names)
+    if len(np.unique(checksums)) > 1:
         raise ValueError(
             "the hosts have passed different batches. An array in host memory counts as the global batch, of which each "
             "host takes only its workers' rows, so the others would never be trained on. If each has loaded its own rows, "

@@ -81,10 +81,10 @@ def parse_collectives(text: str) -> list[Node]:
             if opcode in KINDS and "is_host_transfer=true" not in rest:
                 nodes.append(_parse_collective(opcode, rest, computations[name], devices))
             elif opcode == "while":
-                trips = re.search(r'"known_trip_count":\{(?:"n":"?(\d+))?', rest)
-                for key, extra_runs in (("condition", 1), ("body", 0)):
+                trips = _trip_count(rest)
+                for key, extra_runs in (("condition", 1), ("body", 0)):  # The last test ends the loop.
                     if body := parse_computation(_called_computation_names(rest, key)[0]):
-                        nodes.append(Loop(body, int(trips[1] or 0) + extra_runs if trips else None))
+                        nodes.append(Loop(body, None if trips is None else trips + extra_runs))
             elif opcode == "conditional":
                 names = _called_computation_names(
                     rest, "branch_computations", "false_computation", "true_computation"
@@ -97,6 +97,12 @@ def parse_collectives(text: str) -> list[Node]:
         return nodes
 
     return parse_computation("ENTRY")
+
+
+def _trip_count(attributes: str) -> int | None:
+    """Returns how often a while loop runs, or None if XLA does not know. It leaves out a count of 0."""
+    known = re.search(r'"known_trip_count":\{(?:"n":"?(\d+))?', attributes)
+    return int(known[1] or 0) if known else None
 
 
 def type_bytes(types: str) -> int:
@@ -138,9 +144,11 @@ def _parse_hlo_computations(text: str) -> dict[str, dict[str, _Instruction]]:
     instructions: dict[str, _Instruction] = {}
     for line in text.splitlines():
         if head := _HEAD.match(line):
-            instructions = computations.setdefault("ENTRY" if head[1] else head[2], {})
+            is_entry, name = head.groups()
+            instructions = computations.setdefault("ENTRY" if is_entry else name, {})
         elif match := _INSTRUCTION.match(line):
-            instructions[match[1]] = _Instruction(match[2], match[3], match[4])
+            name, result, opcode, rest = match.groups()
+            instructions[name] = _Instruction(result, opcode, rest)
     return computations
 
 
@@ -171,7 +179,8 @@ def _parse_mesh_groups(axes: str, device_ids: str | None, over: str) -> Groups:
     group_key, group_size = position.copy(), 1
     for name, major, size in re.findall(r"'([^']*)'(?::\((\d+)\)(\d+))?", over):
         size = int(size or sizes[name])
-        stride = math.prod(list(sizes.values())[list(sizes).index(name) :]) // (int(major or 1) * size)
+        from_this_axis = list(sizes.values())[list(sizes).index(name) :]
+        stride = math.prod(from_this_axis) // (int(major or 1) * size)
         group_key -= position // stride % size * stride
         group_size *= size
     return _split_into_groups(order[np.argsort(group_key, kind="stable")], group_size)

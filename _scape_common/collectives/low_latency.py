@@ -42,7 +42,8 @@ def map_bucketed(function: Callable[[jax.Array], jax.Array], tree: PyTree) -> An
     groups: dict[Any, list[int]] = {}
     for i, x in enumerate(leaves):
         is_small = x.size * x.dtype.itemsize < _MAX_BUCKETED_BYTES
-        groups.setdefault(x.dtype.name if is_small else i, []).append(i)
+        bucket_key = x.dtype.name if is_small else i  # A large array is alone in its group.
+        groups.setdefault(bucket_key, []).append(i)
     results = {}
     for group in groups.values():
         arrays = [leaves[i] for i in group]

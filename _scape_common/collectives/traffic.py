@@ -83,30 +83,34 @@ class Traffic:
 
     def __repr__(self) -> str:
         axes = [axis for axis, size in self._shape.items() if size > 1] or list(self._shape)
-        sums: dict[tuple[str, str, str], np.ndarray] = {}
-        for collective, times in self._counted:
-            if collective.steady:
-                where = [f"branch {index + 1} of {count}" for index, count in collective.branch]
-                where += ["loop of unknown length, counted once"] if collective.times is None else []
-                key = (collective.kind, ", ".join(collective.axes), ", ".join(where))
-                numbers = [
-                    1,
-                    collective.operand_bytes,
-                    *(collective.sent_bytes.get(axis, 0) for axis in axes),
-                ]
-                sums[key] = sums.get(key, 0) + times * np.array(numbers, np.int64)
-        rows = [["collective", "axes", "times", "operand bytes", *(f"sent over {axis}" for axis in axes), ""]]
-        rows += [[kind, over, *(f"{n:,}" for n in row), where] for (kind, over, where), row in sums.items()]
-        unknown = any(collective.times is None for collective in self.collectives)
-        note = "and more, if a loop of unknown length repeats" if unknown else ""
-        rows.append(["steady step", "", "", "", *(f"{self[axis]:,}" for axis in axes), note])
-        rows.append(["most in any step", "", "", "", *(f"{self.most(axis):,}" for axis in axes), note])
+        has_unknown_loop = any(collective.times is None for collective in self.collectives)
+        note = "and more, if a loop of unknown length repeats" if has_unknown_loop else ""
+        rows = [
+            ["collective", "axes", "times", "operand bytes", *(f"sent over {axis}" for axis in axes), ""],
+            *self._steady_rows(axes),
+            ["steady step", "", "", "", *(f"{self[axis]:,}" for axis in axes), note],
+            ["most in any step", "", "", "", *(f"{self.most(axis):,}" for axis in axes), note],
+        ]
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        aligns = "<<" + ">" * (2 + len(axes)) + "<"
+        aligns = "<<" + ">" * (2 + len(axes)) + "<"  # numbers to the right
         return "\n".join(
             "  ".join(f"{cell:{a}{w}}" for cell, a, w in zip(row, aligns, widths, strict=True)).rstrip()
             for row in rows
         )
+
+    def _steady_rows(self, axes: list[str]) -> list[list[str]]:
+        """Returns the table's rows for the steady step, in which like collectives at the same place are added up."""
+        sums: dict[tuple[str, str, str], np.ndarray] = {}
+        for collective, times in self._counted:
+            if not collective.steady:
+                continue
+            where = [f"branch {index + 1} of {count}" for index, count in collective.branch]
+            if collective.times is None:
+                where.append("loop of unknown length, counted once")
+            key = (collective.kind, ", ".join(collective.axes), ", ".join(where))
+            sent = [collective.sent_bytes.get(axis, 0) for axis in axes]
+            sums[key] = sums.get(key, 0) + times * np.array([1, collective.operand_bytes, *sent], np.int64)
+        return [[kind, over, *(f"{n:,}" for n in row), where] for (kind, over, where), row in sums.items()]
 
     def _validate_axes(self, axes: Axes) -> tuple[str, ...]:
         names = axes if isinstance(axes, tuple) else (axes,)
@@ -173,12 +177,21 @@ class Traffic:
                 }
                 sent = {axis: round(node.operand_bytes * share) for axis, share in shares.items() if share}
                 if sent:  # XLA keeps some collectives over an axis of one device
-                    fields = (node.kind, tuple(sent), node.operand_bytes, sent)
-                    yield Collective(*fields, times if known else None, branch, steady, node.source), times
-            elif isinstance(node, Loop) and node.times is None:
-                yield from self._iter_collectives(node.body, times, False, branch, steady)
+                    collective = Collective(
+                        kind=node.kind,
+                        axes=tuple(sent),
+                        operand_bytes=node.operand_bytes,
+                        sent_bytes=sent,
+                        times=times if known else None,
+                        branch=branch,
+                        steady=steady,
+                        source=node.source,
+                    )
+                    yield collective, times
             elif isinstance(node, Loop):
-                yield from self._iter_collectives(node.body, times * (node.times or 0), known, branch, steady)
+                runs = 1 if node.times is None else node.times
+                is_known = known and node.times is not None
+                yield from self._iter_collectives(node.body, times * runs, is_known, branch, steady)
             else:
                 chosen = self._steady_branch_index(node)
                 for index, body in enumerate(node.branches):

@@ -20,13 +20,15 @@ def disable_unshared_cache() -> None:
     """Probes the cache with a new program, since a shared folder also misses if the keys differ. All ranks must call it."""
     if jax.default_backend() != "gpu" or jax.process_count() == 1:
         return
-    folder = jax.config.jax_enable_compilation_cache and jax.config.jax_compilation_cache_dir
+    folder = jax.config.jax_compilation_cache_dir if jax.config.jax_enable_compilation_cache else None
     if not any(of_all("cache", str(folder or ""))):
         return
+    # Process 0 compiles a program of a new name. Then each process looks whether it finds that in the cache.
     name, is_first = f"probe_{uuid.uuid4().hex}", jax.process_index() == 0
     if is_first:
         _compile_probe(name)
-    hits = of_all("cache", "hit" if _compile_probe(broadcast_text("cache", name)) else "")
+    is_hit = _compile_probe(broadcast_text("cache", name))
+    hits = of_all("cache", "hit" if is_hit else "")
     if folder and is_first:
         for file in pathlib.Path(folder).glob(f"*{name}*"):  # a bucket keeps these few KB
             file.unlink(missing_ok=True)

@@ -7,7 +7,7 @@ several tasks but does not say how they reach each other is an error: otherwise 
 import dataclasses
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from _scape_common.hosts.launchers import Group, Launcher, detect_launcher, detect_tpu_pod, parse_int
 
@@ -30,6 +30,13 @@ class Flags:
 NO_FLAGS = Flags()
 
 
+class _Stated(NamedTuple):
+    """Holds a value with the name of the flag or variable that gave it."""
+
+    source: str
+    value: Any
+
+
 def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
     """Determines this process's rank, the process count and the coordinator's address.
 
@@ -46,14 +53,17 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
       ValueError: the description is incomplete, contradicts itself, or holds text in place of a number.
     """
     by_flags = {n: v for n, v in zip(_FLAGS, dataclasses.astuple(flags), strict=True) if v is not None}
-    if len(by_flags) == len(_FLAGS):
+    if len(by_flags) == len(_FLAGS):  # All three together override everything else.
         environment = {}
     variables = {name: environment[name] for name in _VARIABLES if environment.get(name)}
-    count = parse_int(COUNT, variables.get(COUNT)) if flags.processes is None else flags.processes
-    if count == 1 and not flags.process and "--coordinator" not in by_flags and ADDRESS not in variables:
+    given_count = parse_int(COUNT, variables.get(COUNT)) if flags.processes is None else flags.processes
+    has_address = "--coordinator" in by_flags or ADDRESS in variables
+    if given_count == 1 and not flags.process and not has_address:  # It is told to train alone.
         return Group()
     launcher = _try_detect_launcher(environment, is_needed=len(variables) < len(_VARIABLES))
-    if not by_flags and not variables and not (launcher := launcher or detect_tpu_pod()):
+    if not (by_flags or variables or launcher):
+        launcher = detect_tpu_pod()
+    if not (by_flags or variables or launcher):
         if _POD_INDEX in environment:
             raise ValueError(
                 f"a pod of an indexed Job needs {ADDRESS} and {COUNT} to train with the others, got neither. Set both in "
@@ -61,24 +71,25 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
             )
         return Group()
     chosen = _read_sources(flags, environment, launcher)
-    address, count_of, index_of = chosen
-    if address is None or count_of is None or index_of is None:
+    address, count, index = chosen
+    if address is None or count is None or index is None:
         raise ValueError(_incomplete_group_message(chosen, [*by_flags, *variables], launcher))
-    _validate_process_group(address, count_of, index_of)
+    _validate_process_group(address, count, index)
     sources = [name for name, given in (("flags", by_flags), ("JAX's variables", variables)) if given]
     group = Group(source=" and ".join(sources)) if launcher is None else launcher.group
     # Under a scheduler a host's name only says where process 0 runs, while the user's IP address names a network.
     is_scheduled = launcher is not None or _POD_INDEX in environment
-    is_by_hand = address[0] in (_FLAGS[0], ADDRESS) and (not is_scheduled or bool(_NUMERIC.match(address[1])))
+    is_from_user = address.source in ("--coordinator", ADDRESS)
+    is_by_hand = is_from_user and (not is_scheduled or bool(_NUMERIC.match(address.value)))
     return dataclasses.replace(
-        group, count=count_of[1], index=index_of[1], coordinator=address[1], is_by_hand=is_by_hand
+        group, count=count.value, index=index.value, coordinator=address.value, is_by_hand=is_by_hand
     )
 
 
 def _read_sources(
     flags: Flags, environment: Mapping[str, str], launcher: Launcher | None
-) -> list[tuple[str, Any] | None]:
-    """Returns the address, the count and the index, each as (name of its source, value), or None if no source has it."""
+) -> list[_Stated | None]:
+    """Returns the address, the count and the index, or None for each that no source has."""
     addresses = [("--coordinator", flags.coordinator), (ADDRESS, environment.get(ADDRESS) or None)]
     counts = [("--processes", flags.processes), (COUNT, parse_int(COUNT, environment.get(COUNT) or None))]
     indices = [("--process", flags.process), (INDEX, parse_int(INDEX, environment.get(INDEX) or None))]
@@ -102,16 +113,19 @@ def _try_detect_launcher(environment: Mapping[str, str], is_needed: bool) -> Lau
         return None
 
 
-def _consistent_value(given: Sequence[tuple[str, Any]]) -> tuple[str, Any] | None:
+def _consistent_value(given: Sequence[tuple[str, Any]]) -> _Stated | None:
     """Returns the first (source, value) that is set. Raises ValueError if another source disagrees."""
-    stated = [(name, value) for name, value in given if value is not None]
-    for name, value in stated[1:]:
-        if value != stated[0][1]:
+    stated = [_Stated(name, value) for name, value in given if value is not None]
+    if not stated:
+        return None
+    first, *others = stated
+    for name, value in others:
+        if value != first.value:
             raise ValueError(
-                f"{stated[0][0]} and {name} must say the same, got {stated[0][1]} and {value}. Unset one of them, or give "
+                f"{first.source} and {name} must say the same, got {first.value} and {value}. Unset one of them, or give "
                 "--coordinator, --processes and --process, which together override the others."
             )
-    return stated[0] if stated else None
+    return first
 
 
 def _incomplete_group_message(found: Sequence[Any], given: Sequence[str], launcher: Launcher | None) -> str:
@@ -130,12 +144,13 @@ def _incomplete_group_message(found: Sequence[Any], given: Sequence[str], launch
     )
 
 
-def _validate_process_group(address: tuple[str, str], count: tuple[str, int], index: tuple[str, int]) -> None:
-    """Raises ValueError for a malformed address or an index out of range. Each argument is (its source, its value)."""
-    require_address(address[1], f"{address[0]} must be the host and a free port of process 0")
-    if count[1] < 1 or not 0 <= index[1] < count[1]:
+def _validate_process_group(address: _Stated, count: _Stated, index: _Stated) -> None:
+    """Raises ValueError for a malformed address or an index out of range."""
+    require_address(address.value, f"{address.source} must be the host and a free port of process 0")
+    if not 0 <= index.value < count.value:
         raise ValueError(
-            f"{index[0]} must be in 0..{count[0]} - 1 = {count[1] - 1}, got {index[1]}. Count the processes from 0."
+            f"{index.source} must be in 0..{count.source} - 1 = {count.value - 1}, got {index.value}. Count the "
+            "processes from 0."
         )
 
 

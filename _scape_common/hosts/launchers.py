@@ -97,7 +97,8 @@ def _detect_slurm(environment: Mapping[str, str]) -> Launcher | None:
     name = next((name for name in counts if environment.get(name)), None)
     if name is None:
         raise ValueError(_missing_variables_message("a Slurm step", counts))
-    tasks = _parse_task_count(environment[name]) if name == counts[1] else _int_from_env(name, environment)
+    is_by_node = name == "SLURM_STEP_TASKS_PER_NODE"
+    tasks = _parse_task_count(environment[name]) if is_by_node else _int_from_env(name, environment)
     index = _int_from_env("SLURM_PROCID", environment)
     if tasks < 2 and index == 0:
         return None
@@ -107,11 +108,13 @@ def _detect_slurm(environment: Mapping[str, str]) -> Launcher | None:
     job, step = _int_from_env("SLURM_JOB_ID", environment), environment.get("SLURM_STEP_ID", "0")
     hosts = expand_node_list(environment["SLURM_STEP_NODELIST"])
     # Jobs that share a node get ports of their own, and so do the steps of a job.
-    port = _FIRST_PORT + (job + 101 * int(step if step.isdecimal() else 0)) % _PORTS
-    device = _local_device_ids(environment, "SLURM_LOCALID", tasks > len(hosts))
-    nodes = hosts if len(hosts) == tasks else ()
+    step_number = int(step) if step.isdecimal() else 0
+    port = _FIRST_PORT + (job + 101 * step_number) % _PORTS
+    device = _local_device_ids(environment, "SLURM_LOCALID", shared=tasks > len(hosts))
+    nodes = hosts if len(hosts) == tasks else ()  # Only then does a rank tell its host.
     group = Group(source="Slurm", name=f"Slurm step {job}.{step}", local_device_ids=device, hosts=nodes)
-    address = f"{hosts[0] if len(hosts) > 1 else '127.0.0.1'}:{environment.get(PORT) or port}"
+    first_host = hosts[0] if len(hosts) > 1 else "127.0.0.1"
+    address = f"{first_host}:{environment.get(PORT) or port}"
     return Launcher((name, tasks), ("SLURM_PROCID", index), address, group)
 
 
@@ -169,11 +172,14 @@ def _detect_open_mpi(environment: Mapping[str, str]) -> Launcher | None:
     # Version 4 sets "1531576320.0;tcp://10.96.0.1,10.148.0.1:34911" or "...;tcp6://[fe80::1,2620::2]:34911", version 5
     # "prterun-HOST-PID@1". All name mpirun's node, which runs process 0 unless it is a login node.
     job = environment.get("OMPI_MCA_orte_hnp_uri") or environment.get("PMIX_NAMESPACE", "")
-    port = environment.get(PORT) or _FIRST_PORT + zlib.crc32(job.partition(";")[0].encode()) % _PORTS
+    job_id = job.partition(";")[0]
+    port = environment.get(PORT) or _FIRST_PORT + zlib.crc32(job_id.encode()) % _PORTS
     host = "127.0.0.1" if local_size == size else _mpirun_host(job)
-    device = _local_device_ids(environment, _MPI[2], local_size > 1)
-    group = Group(source="Open MPI", name=f"Open MPI job {job.partition(';')[0]}", local_device_ids=device)
-    return Launcher((_MPI[0], size), (_MPI[1], rank), f"{host}:{port}" if job and host else None, group)
+    size_name, rank_name, local_rank_name, _ = _MPI
+    device = _local_device_ids(environment, local_rank_name, shared=local_size > 1)
+    group = Group(source="Open MPI", name=f"Open MPI job {job_id}", local_device_ids=device)
+    address = f"{host}:{port}" if job and host else None
+    return Launcher((size_name, size), (rank_name, rank), address, group)
 
 
 def _mpirun_host(job: str) -> str | None:
@@ -204,8 +210,11 @@ def _local_device_ids(environment: Mapping[str, str], local: str, shared: bool) 
         return None
     index, on_node = _int_from_env(local, environment), environment.get("SLURM_GPUS_ON_NODE", "")
     # With --gpus-per-task Slurm binds several GPUs to each task, which numbers them from 0.
-    bound = environment.get("SLURM_GPUS_PER_TASK") or (on_node.isdecimal() and int(on_node) > len(visible))
-    return None if visible and (bound or index >= len(visible)) else (index,)
+    sees_a_share = on_node.isdecimal() and int(on_node) > len(visible)
+    is_bound = bool(environment.get("SLURM_GPUS_PER_TASK")) or sees_a_share
+    if visible and (is_bound or index >= len(visible)):
+        return None
+    return (index,)
 
 
 def _int_from_env(name: str, environment: Mapping[str, str]) -> int:

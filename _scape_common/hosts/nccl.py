@@ -54,12 +54,13 @@ def bind_nccl(address: str, announce: bool) -> None:
 
 def _interface_addresses() -> list[tuple[str, ipaddress.IPv4Address | ipaddress.IPv6Address]]:
     """Lists this host's addresses with the names of their interfaces, for which Python has no function."""
-    libc, first, found = ctypes.CDLL(None), ctypes.c_void_p(), []
-    if libc.getifaddrs(ctypes.byref(first)):
+    libc, first = ctypes.CDLL(None), ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(first)) != 0:
         return []
-    pointer = first.value
+    found, pointer = [], first.value
     while pointer:
         entry = _Ifaddrs.from_address(pointer)
+        # A sockaddr begins with its family, which says where its address lies.
         if entry.address and (part := _ADDRESS_IN_SOCKADDR.get(entry.address[0])):
             packed = ctypes.string_at(entry.address, part.stop)[part]
             found.append((os.fsdecode(entry.name), ipaddress.ip_address(packed)))

@@ -69,15 +69,17 @@ def rendezvous(group: Group, facts: Mapping[str, str], timeout_secs: float) -> M
     else:
         verdict, links = _contact_coordinator(group, hello, timeout_secs)
         names = {0: str(group.coordinator)}
-    if (problem := verdict["problem"]) and f"\n  {GPU_MODELS}: " in problem:
-        raise UnlikeDevices(problem)
-    if problem:
-        raise (Missing if verdict.get("missing") else ValueError)(problem)
+    if problem := verdict["problem"]:
+        if f"\n  {GPU_MODELS}: " in problem:  # a line in the list of what differs
+            raise UnlikeDevices(problem)
+        raise Missing(problem) if verdict.get("missing") else ValueError(problem)
     # From here on they carry only signals, from several threads, which a connection of TLS does not allow.
     links = {index: socket.socket(fileno=link.detach()) for index, link in links.items()}
-    local = {link.getsockname()[0].removeprefix("::ffff:") for link in links.values()} or {"127.0.0.1"}
-    first = {links[0].getpeername()[0]} if group.index else local
-    return Meeting(links, names, local, first, verdict["certificate"])
+    own_addresses = {link.getsockname()[0].removeprefix("::ffff:") for link in links.values()} or {
+        "127.0.0.1"
+    }
+    coordinators = {links[0].getpeername()[0]} if group.index else own_addresses
+    return Meeting(links, names, own_addresses, coordinators, verdict["certificate"])
 
 
 class _RendezvousServer:
@@ -97,20 +99,10 @@ class _RendezvousServer:
 
     def wait(self, timeout_secs: float) -> dict[str, Any]:
         """Waits for all processes, and returns the verdict that they get."""
-        group, began = self._group, time.monotonic()
-        reminder, in_time = began + _REMIND_SECS, True
-        with listen(str(group.coordinator)) as listener, self._selector:
+        with listen(str(self._group.coordinator)) as listener, self._selector:
             self._selector.register(listener, selectors.EVENT_READ, self._accept_connection)
             try:
-                while len(self.present) < group.count and self._problem is None:
-                    now = time.monotonic()
-                    if now >= began + timeout_secs:
-                        self._problem, in_time = self._timeout_message(timeout_secs), False
-                        break
-                    if now >= reminder:
-                        reminder = now + _REMIND_SECS
-                        print(f"still waiting for {self._format_absent()} ...", flush=True)
-                    self._poll_sockets(min(began + timeout_secs, reminder) - now)
+                in_time = self._await_greetings(timeout_secs)
                 # Those that are there may differ, too, which can be why the others did not come.
                 different = self._mismatch_message()
                 self._problem = "\n".join(filter(None, (self._problem, different))) or None
@@ -214,6 +206,20 @@ class _RendezvousServer:
         self._buffers.pop(link)
         self._ranks.pop(link, None)
 
+    def _await_greetings(self, timeout_secs: float) -> bool:
+        """Serves the sockets until all are there or one is wrong. Returns False if the time ran out first."""
+        deadline, reminder = time.monotonic() + timeout_secs, time.monotonic() + _REMIND_SECS
+        while len(self.present) < self._group.count and self._problem is None:
+            now = time.monotonic()
+            if now >= deadline:
+                self._problem = self._timeout_message(timeout_secs)
+                return False
+            if now >= reminder:
+                reminder = now + _REMIND_SECS
+                print(f"still waiting for {self._format_absent()} ...", flush=True)
+            self._poll_sockets(min(deadline, reminder) - now)
+        return True
+
     def _mismatch_message(self) -> str | None:
         """Returns why the processes that are there cannot start together, or None."""
         for index, hello in sorted(self.present.items()):
@@ -221,10 +227,11 @@ class _RendezvousServer:
                 return f"process {index} on {hello['host']} cannot start: {hello['facts'][CANNOT_START]}"
         facts = {index: hello["facts"] for index, hello in self.present.items()}
         for index, own in facts.items():
-            if NO_SETTINGS in own:
+            if NO_SETTINGS in own:  # What it could not state counts as equal to process 0's.
                 facts[index] = {name: own.get(name, value) for name, value in facts[0].items()}
-        mismatches = describe_mismatches(facts)
-        return mismatches and (
+        if not (mismatches := describe_mismatches(facts)):
+            return None
+        return (
             f"the processes differ:\n{mismatches}\nProcesses: {self._format_present()}. Give all the same command, code and "
             "packages."
         )
@@ -246,6 +253,17 @@ class _RendezvousServer:
         )
 
 
+def _read_verdict(link: socket.socket, timeout_secs: float) -> dict[str, Any] | None:
+    """Waits for process 0's verdict, or returns None if it closes the connection first."""
+    with link.makefile("rb") as lines:
+        for answer in (json.loads(line) for line in lines if line.endswith(b"\n")):
+            if "wait" not in answer:
+                return answer
+            # Process 0 may have come just now, and waits for its own time.
+            link.settimeout(timeout_secs + _REMIND_SECS)
+    return None
+
+
 def _contact_coordinator(
     group: Group, hello: dict[str, Any], timeout_secs: float
 ) -> tuple[dict[str, Any], dict[int, socket.socket]]:
@@ -257,20 +275,15 @@ def _contact_coordinator(
     while (left := deadline - time.monotonic()) > 0:
         try:
             with contextlib.ExitStack() as stack:
-                link = stack.enter_context(
-                    tls.wrap_socket(socket.create_connection(address, min(left, _SEND_SECS)))
-                )
+                connection = socket.create_connection(address, min(left, _SEND_SECS))
+                link = stack.enter_context(tls.wrap_socket(connection))
                 _send(link, hello)
                 link.settimeout(max(0.01, deadline - time.monotonic()))
-                with link.makefile("rb") as lines:
-                    for answer in (json.loads(line) for line in lines if line.endswith(b"\n")):
-                        if "wait" in answer:  # process 0 may have come just now, and waits for its own time
-                            link.settimeout(timeout_secs + _REMIND_SECS)
-                        elif answer["problem"]:
-                            return answer, {}
-                        else:
-                            stack.pop_all()
-                            return answer, {0: link}
+                if verdict := _read_verdict(link, timeout_secs):
+                    if verdict["problem"]:
+                        return verdict, {}
+                    stack.pop_all()  # The link stays open for the run.
+                    return verdict, {0: link}
             failure = "it closed the connection"
         except TimeoutError:
             failure = "timed out; a firewall or another program may be there"

@@ -203,6 +203,7 @@ def state_specs(tree: PyTree, lead: tuple[Any, ...], own: tuple[Any, ...], repli
     def walk(node: PyTree, lead: tuple[Any, ...]) -> Any:
         if node is None:
             return None
+        # A tree like the parameters is sharded like them, unless each device has a row of its own.
         if replica is not None and replica.axes not in lead and _mirrors_params(node, params_treedef):
             return jax.tree.map(
                 lambda spec, x: _per_parameter_spec(x, spec, lead), replica.specs, node, is_leaf=is_spec
@@ -211,10 +212,12 @@ def state_specs(tree: PyTree, lead: tuple[Any, ...], own: tuple[Any, ...], repli
         if len(children) == 1 and children[0] is node:  # a leaf
             return PartitionSpec(*lead)
         per_worker = getattr(type(node), "per_worker", ())
-        names = node._fields if per_worker else [None] * len(children)
-        per_device = getattr(type(node), "per_device", ())
-        device_lead = own if replica is None else (*own, replica.axes)
-        leads = [device_lead if name in per_device else own if name in per_worker else lead for name in names]
+        leads = [lead] * len(children)
+        if per_worker:
+            per_device = getattr(type(node), "per_device", ())
+            device_lead = own if replica is None else (*own, replica.axes)
+            lead_of = dict.fromkeys(per_worker, own) | dict.fromkeys(per_device, device_lead)
+            leads = [lead_of.get(name, lead) for name in node._fields]
         return treedef.unflatten([walk(*pair) for pair in zip(children, leads, strict=True)])
 
     return walk(tree, lead)
@@ -234,9 +237,11 @@ def _per_parameter_spec(x: Any, spec: PartitionSpec, lead: tuple[Any, ...]) -> A
     if not jax.tree.leaves(x):
         return x
     rank = len(x.shape) - len(lead)
-    # A packed mask is flat, so its one axis is sharded over all of the parameter's mesh axes. A scalar has no axis.
-    trailing = spec if rank == len(spec) else [axes_in(spec) or None] if rank else []
-    entries = [*lead, *trailing]
+    entries = list(lead)
+    if rank == len(spec):
+        entries += spec
+    elif rank:  # A packed mask is flat, so its one axis is sharded over all of the parameter's mesh axes.
+        entries.append(axes_in(spec) or None)
     while entries and entries[-1] is None:
         entries.pop()
     return PartitionSpec(*entries)

@@ -97,7 +97,10 @@ def _vmap_over_axis(
 
     def all_workers(*args: Any) -> Any:
         leaves, in_tree = jax.tree.flatten(args)
-        in_dims, out_dims, out_tree = sharded_dims(in_specs, args), list[int | None](), in_tree
+        in_dims = sharded_dims(in_specs, args)
+        # These two are known only once `fn` is traced.
+        out_dims: list[int | None] = []
+        out_tree = in_tree
 
         def one_worker(*leaves: Any) -> tuple[list[Any], list[Any]]:
             nonlocal out_dims, out_tree
@@ -105,9 +108,9 @@ def _vmap_over_axis(
                 results = fn(*in_tree.unflatten(leaves))
             out_dims, out_tree = sharded_dims(out_specs, results), jax.tree.structure(results)
             pairs = list(zip(jax.tree.leaves(results), out_dims, strict=True))
-            return [x for x, d in pairs if d is not None], [
-                assume_replicated(x, (axis,)) for x, d in pairs if d is None
-            ]
+            sharded = [x for x, d in pairs if d is not None]
+            replicated = [assume_replicated(x, axis) for x, d in pairs if d is None]
+            return sharded, replicated
 
         shards = [
             x if d is None else _split_dimension(x, d, size) for x, d in zip(leaves, in_dims, strict=True)
@@ -214,6 +217,7 @@ def _sequential_vmap_rule(
     """
     mesh = context.workers.mesh
     devices = mesh.shape[context.axis]
+    # By the position of an argument, that of the result which takes its buffer.
     written_by = {
         alias: result for result, alias in enumerate(aliases) if alias is not None and batched[alias]
     }

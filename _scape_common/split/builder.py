@@ -108,7 +108,9 @@ class Builder:
         values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *arguments], strict=True))
 
         def read(atoms: Sequence[Any], twins: Sequence[Any]) -> list[Value]:
-            literals, others = ([x for x in xs if isinstance(x, Literal)] for xs in (atoms, twins))
+            """Returns the values of variables, and adds a constant for each literal."""
+            literals = [x for x in atoms if isinstance(x, Literal)]
+            others = [x for x in twins if isinstance(x, Literal)]
             if len(literals) != len(others):
                 raise SplitError(OTHER_OPERATIONS)
             constants = (self._constant(x, y, x.val, y.val) for x, y in zip(literals, others, strict=True))
@@ -129,12 +131,14 @@ class Builder:
         if len(shape) != len(twin_shape):
             raise SplitError(OTHER_OPERATIONS)
         value, sizes = Value(var.aval, **fields), self.graph.sizes
-        axes = [i for i in range(len(shape)) if shape[i] != twin_shape[i]]
-        if axes:
-            value.axis, length = axes[0], shape[axes[0]]
-            if len(axes) > 1:
+        growing_axes = [i for i in range(len(shape)) if shape[i] != twin_shape[i]]
+        if growing_axes:
+            value.axis = growing_axes[0]
+            is_proportional = value.length * sizes.twin == twin_shape[value.axis] * sizes.base
+            divides = value.length * sizes.part % sizes.base == 0
+            if len(growing_axes) > 1:
                 value.refusal = row_rules.PAIRS
-            elif length * sizes.twin != twin_shape[axes[0]] * sizes.base or length * sizes.part % sizes.base:
+            elif not (is_proportional and divides):
                 value.refusal = (
                     "shifts, pads or groups the rows, so that they no longer divide among the workers"
                 )
@@ -182,11 +186,13 @@ class Builder:
             self.graph.inputs.append(value)
             self.graph.consts.append(self.graph.sizes.of_whole(x, other))
             return value
-        x, other = value.constant = np.asarray(x, var.aval.dtype), np.asarray(other, var.aval.dtype)
+        x, other = np.asarray(x, var.aval.dtype), np.asarray(other, var.aval.dtype)
+        value.constant = x, other
         if value.axis is not None:
             is_arange = is_integer(value) and np.array_equal(x.ravel(), np.arange(value.length))
             value.layout = row_indices.arange_layout(value) if is_arange else Layout(Fraction(1), ORIGINAL)
-        elif x.size == 1 and x != other and np.isfinite(x * other) and x * other:
+        elif x.size == 1 and x != other and np.isfinite(x * other) and x * other != 0:
+            # A number such as len(batch) grows with some power of the batch size.
             sizes = self.graph.sizes
             value.degree = round(math.log(abs(other.item() / x.item()), sizes.twin / sizes.base))
         return value
@@ -195,16 +201,17 @@ class Builder:
         name = eqn.primitive.name
         if name == "optimization_barrier":
             return self.append(Barrier, eqn, [self.derive(x) for x in inputs]).outputs
-        if name in _TYPE_CASTS and (
-            self.worker_sizes is not None or set(named_axes(eqn)) <= set(self.graph.axes)
-        ):
-            return inputs
+        if name in _TYPE_CASTS:  # The evaluator types the values along the workers' axes itself.
+            is_over_workers = set(named_axes(eqn)) <= set(self.graph.axes)
+            if is_over_workers or self.worker_sizes is not None:
+                return inputs
         if name in _CALLS:
             return self._inline(eqn, twin, inputs)
         if name == "custom_linear_solve":  # Once it is differentiated, it only calls its solver.
-            counts, solvers = eqn.params["const_lengths"], [x.params["jaxprs"].solve for x in (eqn, twin)]
+            counts = eqn.params["const_lengths"]
             consts = inputs[counts.matvec + counts.vecmat :][: counts.solve]
-            return self.add_jaxpr(solvers[0], solvers[1], consts + inputs[sum(counts) :])
+            solver, twin_solver = (x.params["jaxprs"].solve for x in (eqn, twin))
+            return self.add_jaxpr(solver, twin_solver, consts + inputs[sum(counts) :])
         if name in self._nested:
             return self._nested[name](self, eqn, twin, inputs)
         if name not in _TYPE_CASTS and named_axes(eqn):
@@ -235,11 +242,15 @@ class Builder:
         has_rows = takes_rows or any(x.has_rows for x in outputs)
         rule = RULES.get(name, Rule())
         has_part_sizes = has_rows or (name == "pallas_call" and self.worker_sizes is None)
+        # Rows that come from no rows, and are not all alike, can only be made for the whole batch.
         is_whole = has_rows and not takes_rows and not rule.fills
         is_kernel = has_part_sizes and bool(outputs) and not _has_same_params(eqn, twin)
-        params = functools.partial(self._kernel_params if is_kernel else self._extrapolated_params, eqn, twin)
         if is_whole:
             params = functools.partial(self.graph.sizes.of_whole, eqn.params, twin.params)
+        else:
+            params = functools.partial(
+                self._kernel_params if is_kernel else self._extrapolated_params, eqn, twin
+            )
         draws = self._draws(inputs[0], outputs[0]) if rule.draws else None
         self.append(Bind, eqn, outputs + self._effects(eqn, inputs), params, draws, is_whole)
         if not has_rows:
@@ -329,18 +340,16 @@ class Builder:
 def _check_correspondence(jaxpr: Any, twin: Any) -> None:
     """Raises SplitError, with the line of the first difference, unless two jaxprs have the same operations.
 
-    Calls and loops may differ in their operands, since the body of a `shard_map` may keep other residuals at another size.
+    The body of a `shard_map` may keep other residuals at another size. So the operands that pass them on may differ.
     """
+    with_free_operands = (*_CALLS, "scan", "cond", "shard_map", "optimization_barrier")
 
     def skeleton(eqn: JaxprEqn | None) -> Any:
-        if eqn is None or eqn.primitive.name in (
-            *_CALLS,
-            "scan",
-            "cond",
-            "shard_map",
-            "optimization_barrier",
-        ):
-            return eqn and eqn.primitive
+        """Returns what must be equal. Most parameters hold sizes, but a product's axes must not change with them."""
+        if eqn is None:
+            return None
+        if eqn.primitive.name in with_free_operands:
+            return eqn.primitive
         return eqn.primitive, len(eqn.invars), len(eqn.outvars), eqn.params.get("dimension_numbers")
 
     for eqn, other in itertools.zip_longest(jaxpr.eqns, twin.eqns):

@@ -23,36 +23,43 @@ def chunk_of(x: Value, op: Bind, axis: int, loops: Mapping[Value, Scan], sizes: 
     if x.name in ("split", "unstack"):
         return op.outputs.index(x) if len({y.aval.shape for y in op.outputs}) == 1 else None
     size, loop = x.aval.shape[axis], None
+
     # Each pair has the value in the base trace and that on a part, since one of them may fit by chance.
-    scale = lambda n, grows: (n, n * sizes.part / sizes.base if grows else n)  # noqa: E731
+    def in_both(n: float, grows: bool) -> tuple[float, float]:
+        return n, n * sizes.part / sizes.base if grows else n
+
     if x.name == "slice":
         starts = [params["start_indices"][axis] for params in (op.eqn.params, op.params())]
     else:
-        sources = reachable([x.inputs[1 + axis]], lambda y: [] if y in loops else y.inputs)
+        start = x.inputs[1 + axis]
+        sources = reachable([start], lambda y: [] if y in loops else y.inputs)
         loop = next((loops[y] for y in sources if y in loops), None)
-        starts = [_evaluate(x.inputs[1 + axis], loop, sizes, on_part) for on_part in (False, True)]
-    numbers = [np.divide(start, n) for start, n in zip(starts, scale(size, x.axis == axis), strict=True)]
+        starts = [_evaluate(start, loop, sizes, on_part) for on_part in (False, True)]
+    numbers = [np.divide(first, n) for first, n in zip(starts, in_both(size, x.axis == axis), strict=True)]
     if loop:
-        counts = scale(length / size, x.is_per_device)
-        return loop if all(map(np.array_equal, numbers, map(np.arange, counts), strict=True)) else None
-    is_chunk = numbers[0] == numbers[1] and numbers[0] % 1 == 0 and not x.is_per_device
-    return int(numbers[0]) if is_chunk else None
+        counts = in_both(length / size, x.is_per_device)
+        takes_each_in_turn = all(map(np.array_equal, numbers, map(np.arange, counts), strict=True))
+        return loop if takes_each_in_turn else None
+    in_base, on_part = numbers
+    is_chunk = in_base == on_part and in_base % 1 == 0 and not x.is_per_device
+    return int(in_base) if is_chunk else None
 
 
 def _evaluate(x: Value, loop: Scan | None, sizes: Sizes, on_part: bool) -> Any:
     """Returns an integer's value in each iteration of a loop, or NaN if that takes more than sums and products."""
-    if (x := unwrapped(x)).constant is not None:
+    x = unwrapped(x)
+    if x.constant is not None:
         return sizes.of_part(*x.constant) if on_part and x.axis is None else x.constant[0]
-    iterations = np.arange((loop.length if on_part else loop.eqn.params["length"]) if loop else 0)
-    if loop and x.name == "iota" and x.aval.ndim == 1:
-        return iterations
-    if loop and x in loop.carries:
-        start, result = x.inputs
-        if result.name != "add" or result.inputs[0] is not x or loop.eqn.params["reverse"]:
-            return math.nan
-        return _evaluate(start, None, sizes, on_part) + iterations * _evaluate(
-            result.inputs[1], None, sizes, on_part
-        )
+    if loop:
+        iterations = np.arange(loop.length if on_part else loop.eqn.params["length"])
+        if x.name == "iota" and x.aval.ndim == 1:
+            return iterations
+        if x in loop.carries:  # Only a counter is understood, to which each iteration adds the same.
+            start, result = x.inputs
+            if result.name != "add" or result.inputs[0] is not x or loop.eqn.params["reverse"]:
+                return math.nan
+            increment = _evaluate(result.inputs[1], None, sizes, on_part)
+            return _evaluate(start, None, sizes, on_part) + iterations * increment
     if x.name in _ARITHMETIC:
         return _ARITHMETIC[x.name](*(_evaluate(y, loop, sizes, on_part) for y in x.inputs))
     is_copy = x.name in (*COPIES, "broadcast_in_dim") and len(x.inputs) == 1

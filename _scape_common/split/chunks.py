@@ -58,34 +58,41 @@ class _Chunks:
         scans = {op for op in self._ops.values() if isinstance(op, Scan)}
         self._loops = {x: op for op in scans for x in (*op.carries, *op.slices)}
         self._chunked = {self._loops[x] for x in needed if x.is_cut and x in self._loops}
+        # Values that come from the same operations get the same number, whichever chunk they have.
         self._numbering: dict[Hashable, int] = {}
         self._operations: dict[Value, int] = {}
         self.shares: dict[Value, Share] = {}
-        before = None
-        while before != len(self.shares):  # again for what the loops carry
-            before = len(self.shares)
-            for x in (x for x in self._graph.values if x in needed):
-                self._operations[x] = self._numbering.setdefault(self._describe(x), len(self._numbering))
-                if (share := self._follow(x)) and share.terms:
-                    self.shares[x] = share
+        self._find_shares()
         for loop in self._chunked:
             self._check_loop(loop, liveness)
         self._check_backward(liveness)
+
+    def _find_shares(self) -> None:
+        """Goes through the graph until it finds no more, since a loop carries them back to earlier values."""
+        num_found = None
+        while num_found != len(self.shares):
+            num_found = len(self.shares)
+            for x in (x for x in self._graph.values if x in self._needed):
+                self._operations[x] = self._numbering.setdefault(self._describe(x), len(self._numbering))
+                if (share := self._follow(x)) and share.terms:
+                    self.shares[x] = share
 
     def _describe(self, x: Value) -> Hashable:
         """Returns what is equal for two values only if they come from the same operations, on whichever chunk."""
         op = self._ops.get(x)
         if x.constant is not None:
             return str(x.aval), *(c.tobytes() for c in x.constant)
-        if isinstance(op, While) or not (op or x.inputs):
+        if isinstance(op, While) or not (op or x.inputs):  # An argument or a while loop equals only itself.
             return x.id
         if self._draws(x):  # Each chunk may have its own key.
             return x.name, str(x.aval), *(self._operations[y] for y in x.inputs[1:])
         if (axis := self._cut_axis(x)) is not None and op:
             starts = op.eqn.params.get("start_indices", ())
-            others = [self._operations[y] for i, y in enumerate(x.inputs, -1) if i != axis]
+            # After the operand comes a start for each axis. That along the cut only says which chunk it is.
+            others = [self._operations[y] for i, y in enumerate(x.inputs) if i != 1 + axis]
             return "chunk", str(x.aval), starts[:axis], starts[axis + 1 :], *others
-        inputs = [y for y in (op.inner if isinstance(op, Nested) else x.inputs) if y.id < x.id]
+        sources = op.inner if isinstance(op, Nested) else x.inputs
+        inputs = [y for y in sources if y.id < x.id]  # A carry also has a later value as an input.
         place = (op.outputs.index(x), str(op.eqn.params)) if isinstance(op, Bind | Nested) else ()
         return x.name, *place, *map(self._operations.get, inputs)
 
@@ -111,22 +118,24 @@ class _Chunks:
         """Returns the share of a value, from those of its inputs. Raises SplitError if it tells the chunks apart."""
         loop, op = self._loops.get(x), self._ops.get(x)
         is_last_carry = isinstance(op, Scan) and x.inputs[0] in op.carries
-        marked = [y for y in (x.inputs[0] if is_last_carry else x).inputs if y in self.shares]
+        inputs = x.inputs[0].inputs if is_last_carry else x.inputs
+        marked = [y for y in inputs if y in self.shares]
         if (axis := self._cut_axis(x)) is not None:
             return self._take_chunk(x, axis)
         if x.is_cut and not loop:
-            if x.name == "reshape" and not marked and x.axis == 1 and not x.inputs[0].axis:
+            stacks_chunks = x.name == "reshape" and x.axis == 1 and not x.inputs[0].axis
+            if stacks_chunks and not marked:
                 return Share((Term(self._operations[x], _STACKED, x.aval.shape[0]),))
             raise refusal(x, _why_cut(x))
         if not marked:
             return None
         share, chunks = self.shares[marked[0]], self._chunks_of(marked[0])
-        # It may only add up, which nothing in the loop sees.
+        # A carry without rows may only add up the chunks' results, which nothing in the loop sees.
         if loop and x in loop.carries and not x.has_rows:
             if marked != x.inputs[1:] or loop.kinds[loop.carries.index(x)] != share.kind:
                 raise refusal(x, GROUPS)
             return None
-        if is_last_carry and not x.has_rows:
+        if is_last_carry and not x.has_rows:  # The loop has now added all of its chunks.
             return share._replace(terms=tuple(term for term in share.terms if term.chunk is not op))
         if loop and x in loop.slices and chunks == {_STACKED}:
             self._chunked.add(loop)
@@ -150,9 +159,11 @@ class _Chunks:
         if isinstance(chunk, Scan):
             self._chunked.add(chunk)
         if not x.is_per_device:
-            return Share((Term(self._operations[x], chunk, count),), self.shares.get(operand, Share(())).kind)
+            kind = self.shares[operand].kind if operand in self.shares else None
+            return Share((Term(self._operations[x], chunk, count),), kind)
         # A loop over the rows takes the batch's own chunks, if a part has whole ones and has not sorted its rows.
-        if count * sizes.part / (operand.layout.cycles or 1) % sizes.base or operand.layout.is_sorted:
+        has_whole_chunks = count * sizes.part / (operand.layout.cycles or 1) % sizes.base == 0
+        if not has_whole_chunks or operand.layout.is_sorted:
             raise refusal(x, GROUPS)
         return None
 
@@ -160,40 +171,48 @@ class _Chunks:
         """Follows a concatenation or a stack, which must have all chunks in their order."""
         params, count = self._ops[x].eqn.params, len(x.inputs)
         first = self.shares.get(x.inputs[0])
-        wanted = [first and _moved(first, i, count) for i in range(count)]
         axis = params.get("dimension", params.get("axis"))
-        is_placed = axis == x.axis or (axis, x.aval.shape[0]) == (0, count)
-        if not first or not is_placed or list(map(self.shares.get, x.inputs)) != wanted:
+        is_along_rows_or_stacked = axis == x.axis or (axis, x.aval.shape[0]) == (0, count)
+        shares = [self.shares.get(y) for y in x.inputs]
+        if (
+            not first
+            or not is_along_rows_or_stacked
+            or shares != [_moved(first, i, count) for i in range(count)]
+        ):
             raise refusal(x, GROUPS)
         return None if axis == x.axis else _moved(first, _STACKED)
 
     def _merges_stack(self, x: Value, marked: Sequence[Value]) -> bool:
         """Returns whether a primitive undoes a stack of chunks. Raises SplitError unless it treats them alike."""
-        stack, params = marked[0], self._ops[x].eqn.params if x in self._ops else {}
+        stack = marked[0]
+        params = self._ops[x].eqn.params if x in self._ops else {}
         kind, count = self.shares[stack].kind, stack.aval.shape[0]
         if x.name == "reshape" and x.axis is not None and math.prod(x.aval.shape[: x.axis]) == 1:
-            return True
+            return True  # The chunks follow each other along the rows again.
         if x.name.startswith("reduce_") and 0 in params.get("axes", ()):
             if x.axis is None and kind in (None, RULES[x.name].reduces):
-                return True
+                return True  # It reduces over all chunks.
         elif x.name == "dot_general":
             (contracted, _), (batch, _) = params["dimension_numbers"]
             if marked == x.inputs[:1] and 0 not in contracted and not batch:
-                return False
+                return False  # Each chunk is multiplied by the same matrix.
         elif x.aval.shape[:1] == (count,) and x.name not in ("rev", "gather", "pad", "sort", "concatenate"):
             others = [y for y in x.inputs if y not in marked and y.scalar is None]
-            is_first = params.get("permutation", params.get("broadcast_dimensions", [0]))[0] == 0
+            stays_first = params.get("permutation", params.get("broadcast_dimensions", [0]))[0] == 0
             is_along = x.name in RULES and 0 in RULES[x.name].along(params, 0, stack.aval.ndim)
-            if is_first and not is_along and all(y.aval.shape[:1] in ((), (1,)) for y in others):
+            others_are_broadcast = all(y.aval.shape[:1] in ((), (1,)) for y in others)
+            if stays_first and not is_along and others_are_broadcast:
                 return False
         raise refusal(x, GROUPS)
 
     def _follow_rows(self, x: Value, marked: Sequence[Value]) -> Share:
         """Follows an operation on one chunk, which may meet only that chunk, broadcasts, and indices into it."""
-        places = {(share.kind, *share.terms[0][1:]) for share in map(self.shares.__getitem__, marked)}
+        shares = [self.shares[y] for y in marked]
+        if len({(share.kind, share.terms[0].chunk, share.terms[0].num_chunks) for share in shares}) > 1:
+            raise refusal(x, SLICES)
         others = [y for y in x.inputs if y not in marked and y.axis is not None]
-        if len(places) > 1 or any(y.layout.cycles and y.layout.points_to != OWN_ROW for y in others):
-            raise refusal(x, SLICES if len(places) > 1 else GROUPS)
+        if any(y.layout.cycles and y.layout.points_to != OWN_ROW for y in others):
+            raise refusal(x, GROUPS)
         term = self.shares[marked[0]].terms[0]._replace(operations=self._operations[x])
         return Share((term,), self._graph.reductions[x].kind if x in self._graph.reductions else None)
 
@@ -205,17 +224,21 @@ class _Chunks:
         is_linear = x.name in (*MOVES, "concatenate", "stack") or (
             kind == "sum" and (is_scaled or x.name in ("neg", "reduce_sum"))
         )
-        if x.has_rows or len({(self.shares[y].kind, _STACKED in self._chunks_of(y)) for y in marked}) > 1:
+        are_alike = len({(self.shares[y].kind, _STACKED in self._chunks_of(y)) for y in marked}) == 1
+        if x.has_rows or not are_alike:
             raise refusal(x, GROUPS)
-        if x.name == "sub" and kind == "sum":
-            first = len(self.shares[marked[0]].terms) * (marked[0] is x.inputs[0])
+        if x.name == "sub" and kind == "sum":  # The terms of the second operand change their sign.
+            first = len(self.shares[marked[0]].terms) if marked[0] is x.inputs[0] else 0
             terms[first:] = [t._replace(operations=(t.operations, "neg")) for t in terms[first:]]
         elif is_linear and len({t.chunk for t in terms}) == 1:
             terms = [terms[0]._replace(operations=self._operations[x])]
         elif ACCUMULATING.get(x.name) != kind and x.name not in COPIES:
             raise refusal(x, GROUPS)
         found = collections.Counter(terms)
-        is_complete = lambda t: all(found[t._replace(chunk=i)] == found[t] for i in range(t.num_chunks))  # noqa: E731
+
+        def is_complete(term: Term) -> bool:
+            return all(found[term._replace(chunk=i)] == found[term] for i in range(term.num_chunks))
+
         return Share(tuple(t for t in terms if not is_complete(t)), kind)
 
     def _check_loop(self, loop: Scan, liveness: Liveness) -> None:
@@ -236,25 +259,31 @@ class _Chunks:
     def _check_backward(self, liveness: Liveness) -> None:
         """Refuses custom gradients that take statistics of a chunk, or that only some of the chunks have."""
 
-        def rows_after(chunks: list[Value]) -> set[Value]:
-            is_chunk = lambda y: y.axis is not None and (y.layout.cycles or 1) % 1  # noqa: E731
-            return reachable(chunks, lambda x: filter(is_chunk, liveness.readers[x]))
+        def has_one_chunk(x: Value) -> bool:
+            return x.axis is not None and (x.layout.cycles or 1) % 1 != 0
 
+        def rows_after(chunks: list[Value]) -> set[Value]:
+            return reachable(chunks, lambda x: filter(has_one_chunk, liveness.readers[x]))
+
+        # What the results do not need belongs to the backward pass. A total over a chunk must not flow into rows there.
         rows = [x for x in self.shares if x.axis is not None]
         sums = {y for x in rows_after(rows) for y in liveness.readers[x] if y.axis is None} - self._needed
-        totals = liveness.followers(
-            y for x in sums for y in liveness.readers[x] if y in self._graph.reductions
-        )
-        for x in (y for total in totals for y in liveness.readers[total] if y.axis is not None):
-            raise refusal(x, GROUPS)
+        reductions = [y for x in sums for y in liveness.readers[x] if y in self._graph.reductions]
+        for total in liveness.followers(reductions):
+            for reader in liveness.readers[total]:
+                if reader.axis is not None:
+                    raise refusal(reader, GROUPS)
+        # An operation that every chunk has occurs a multiple of the number of chunks times.
         numbered = [x for x in rows if isinstance(self.shares[x].terms[0].chunk, int)]
         counts = {self.shares[x].terms[0].num_chunks for x in numbered}
-        found = collections.defaultdict(list)
+        occurrences = collections.defaultdict(list)
         for x in rows_after(numbered) - self._needed:
-            if not (x.axis and x.aval.shape[0] in counts):  # a stack of them
-                found[x.name, x.aval.shape].append(x)
-        for alike in (xs for xs in found.values() if len(xs) % math.gcd(*counts)):
-            raise refusal(alike[0], GROUPS)
+            is_stack = x.axis and x.aval.shape[0] in counts
+            if not is_stack:
+                occurrences[x.name, x.aval.shape].append(x)
+        for alike in occurrences.values():
+            if len(alike) % math.gcd(*counts):
+                raise refusal(alike[0], GROUPS)
 
 
 def _moved(share: Share, chunk: Any, count: int | None = None) -> Share:

@@ -57,8 +57,9 @@ def fill_graph(graph: Graph, base: Any, twin: Any, part_traces: Callable[[], Any
 
 
 def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
-    """Add a scan. One whose length grows with the batch runs over rows, and each worker runs its part."""
-    graph, (num_consts, num_carry) = builder.graph, scan_counts(eqn)
+    """Adds a scan. One whose length grows with the batch runs over rows, and each worker runs its part."""
+    graph = builder.graph
+    num_consts, num_carry = scan_counts(eqn)
     consts = inputs[:num_consts]
     starts = inputs[num_consts:][:num_carry]
     xs = inputs[num_consts + num_carry :]
@@ -125,21 +126,23 @@ def _stacked_fields(y: Value, xs: list[Value], over_rows: bool) -> dict[str, Any
 
 def _carry_kind(carry: Value, result: Value, in_body: list[Value], results: list[Value]) -> str | None:
     """Returns "constant" if a body returns a carry unchanged, or "sum", "max" or "min" if it only accumulates in it."""
-    x = result
-    while x is not carry and x.name in COPIES and len(x.inputs) == 1:
-        x = x.inputs[0]
-    if x is carry:
+    origin = result
+    while origin is not carry and origin.name in COPIES and len(origin.inputs) == 1:
+        origin = origin.inputs[0]
+    if origin is carry:
         return "constant"
+    # It accumulates if a single chain of copies and of one kind of reduction leads from the carry to the result.
     x, kinds = carry, set[str | None]()
     while len(readers := [y for y in in_body for z in y.inputs if z is x]) == 1 and x not in results:
         x = readers[0]
-        kinds |= set() if x.name in COPIES else {ACCUMULATING.get(x.name)}
+        if x.name not in COPIES:
+            kinds.add(ACCUMULATING.get(x.name))
     is_only_returned = x is result and not readers and results.count(x) == 1
     return kinds.pop() if is_only_returned and len(kinds) == 1 and carry.axis is None else None
 
 
 def _while(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
-    """Add a while loop. Its predicate is the global batch's, so all workers run the same iterations."""
+    """Adds a while loop. Its predicate is the global batch's, so all workers run the same iterations."""
     num_cond, num_body = eqn.params["cond_nconsts"], eqn.params["body_nconsts"]
     first_inner, num_reductions = len(builder.graph.values), len(builder.graph.reductions)
     starts = inputs[num_cond + num_body :]
@@ -163,7 +166,7 @@ def _while(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value])
         predicate = any_row
     for carry, result in zip(carries, results, strict=True):
         carry.inputs += [result, predicate]
-        carry.forms = {2: Form.GLOBAL}
+        carry.forms = {2: Form.GLOBAL}  # the predicate's
     _guard_effects(builder.graph, first_inner, predicate)
     builder.append(While, eqn, carries, [cond.ops, body.ops], builder.graph.values[first_inner:], predicate)
     if len(builder.graph.reductions) == num_reductions:
@@ -188,11 +191,12 @@ def _keep_finished(_: Any, goes_on: Any, new: Any, old: Any) -> Any:
 
 
 def _cond(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
-    """Add a conditional. Its index is the global batch's, so all workers take the same branch."""
+    """Adds a conditional. Its index is the global batch's, so all workers take the same branch."""
     index, first_inner = inputs[0], len(builder.graph.values)
     bodies = [builder.enter(ops=[], predicates=(*builder.predicates, index)) for _ in eqn.params["branches"]]
     branches = zip(bodies, eqn.params["branches"], twin.params["branches"], strict=True)
     results = [body.add_jaxpr(branch, other, inputs[1:]) for body, branch, other in branches]
+    # An output is like that branch's result which says the most, since another may be a mere zero.
     outputs = [
         builder.derive(
             max(choices, key=lambda x: (x.has_rows, x.scalar != 0, x.degree)),

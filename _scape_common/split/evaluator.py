@@ -136,19 +136,22 @@ class Evaluator:
 
     def _bind(self, op: Bind) -> None:
         params = {key: localize_param(x, self.liveness.graph.axes) for key, x in op.params().items()}
+        # The primitive runs once for each form in which any of its outputs is needed.
         for form, key in {form: (x, form) for x, form in self._live_keys(op.outputs)}.items():
             operands = self._read_all(self.liveness.input_keys(key))
-            if op.draws if self.own_draws is None else op.outputs[0] in self.own_draws:
+            draws_anew = op.draws if self.own_draws is None else op.outputs[0] in self.own_draws
+            if draws_anew:
                 part = on_context_mesh(self.part)
-                operands[0] = per_worker_keys(
-                    operands[0], part % self.accumulate if op.draws == "micro-batch" else part
-                )
+                stream = part % self.accumulate if op.draws == "micro-batch" else part
+                operands[0] = per_worker_keys(operands[0], stream)
             first, count = op.outputs[0], len(op.eqn.invars)
             results = bind_equation(op.eqn, operands[:count], params)
-            if choices := operands[count:]:  # of a bound
+            # A bound such as `max` chooses by its first operands, and takes the further one in the winner's place.
+            if choices := operands[count:]:
                 results = [jnp.select([results[0] == x for x in operands[:count]], choices, results[0])]
             if op.is_whole:
                 results = [self._own_rows(x, y, self.part) for x, y in zip(op.outputs, results, strict=False)]
+            # Positions in the batch go on from those of the parts before.
             if first.name == "iota" and first.layout.points_to == OWN_ROW and form == Form.GLOBAL:
                 start = on_context_mesh(self.part) * params["shape"][params["dimension"]]
                 results = [results[0] + jnp.asarray(start, results[0].dtype)]
@@ -172,16 +175,16 @@ class Evaluator:
 
     def _reduction(self, op: Reduction) -> ById:
         (total,) = op.outputs
-        for key in self._live_keys(op.outputs):
+        for _, form in self._live_keys(op.outputs):
             known = on_context_mesh(self.totals[total.id]) if total.id in self.totals else None
-            if key[1] == Form.GLOBAL and known is not None:
+            if form == Form.GLOBAL and known is not None:
                 x = known
             else:
-                (x,) = self._inputs([key], 0)
-                x = x if key[1] == Form.LOCAL else self.estimate(op, x)
-            if key[1] == Form.ESTIMATED and known is not None and not total.aval.shape:
+                (own,) = self._inputs([(total, form)], 0)
+                x = own if form == Form.LOCAL else self.estimate(op, own)
+            if form == Form.ESTIMATED and known is not None and not total.aval.shape:
                 x = jnp.where(x == 0, known, x)  # so that a part without targets does not divide by zero
-            self._write([key], [x])
+            self._write([(total, form)], [x])
         return {total.id: self._read((total.inputs[0], Form.GLOBAL))} if total in self.task.collected else {}
 
     def _scan(self, op: Scan) -> ById:
@@ -223,10 +226,10 @@ class Evaluator:
 
         # All branches must return the same, so each has zeros for the others' reductions.
         zeros: ById = {}
-        for i in range(len(op.bodies)) if set(op.inner) & set(self.task.collected) else ():
-            zeros |= jax.tree.map(
-                lambda x: self.mark(jnp.zeros_like(x)), jax.eval_shape(lambda i=i: run(i)[1])
-            )
+        if set(op.inner) & set(self.task.collected):
+            for i in range(len(op.bodies)):
+                collected_like = jax.eval_shape(lambda i=i: run(i)[1])
+                zeros |= jax.tree.map(lambda x: self.mark(jnp.zeros_like(x)), collected_like)
 
         def branch(i: int) -> tuple[list[Any], ById]:
             results, collected = run(i)

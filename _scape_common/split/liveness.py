@@ -79,7 +79,9 @@ class Liveness:
         """
 
         def inputs(key: Key) -> list[Key]:
-            is_given = key[0] in given and key[1] == Form.GLOBAL
+            """Leaves out a reduction's operand, its first input, if the total is known."""
+            value, form = key
+            is_given = value in given and form == Form.GLOBAL
             return self.input_keys(key)[1:] if is_given else self.input_keys(key)
 
         outputs, collected = list(outputs), set(collected)

@@ -52,11 +52,12 @@ def split_loss(
     Raises:
       ValueError: no part can compute its share of the results without the other parts' rows.
     """
+    # A single part needs no analysis, and nor does a loss that states its weight and has no other results.
     is_declared = split.parts == 1 or (weight is not None and not has_results)
     if is_declared and not is_outside:
         return _MeanOfParts(split, model, None, weight, fn=fn)
-    leaves = [jax.tree.leaves(x) for x in (model, batch)]
-    tracing = Tracing(fn, (model, batch), [None] * len(leaves[0]) + [0] * len(leaves[1]), split.workers, mesh)
+    row_axes = [None] * len(jax.tree.leaves(model)) + [0] * len(jax.tree.leaves(batch))
+    tracing = Tracing(fn, (model, batch), row_axes, split.workers, mesh)
     whole = tracing.rows * (1 if is_outside else split.num_workers)
     is_local = local_statistics or is_per_worker
     mean_of_parts = functools.partial(_mean_of_parts, tracing, whole // split.parts, split, model, weight)
@@ -257,20 +258,20 @@ def _mean_of_parts(
         program = tracing.part_program(rows)
     except Exception:
         return None
-    first = len(jax.tree.leaves(program.trace.like[:2]))
-    num_aux = len(jax.tree.leaves(program.trace.like[2][0]))
-    if split.parts == 1 or first == len(program.graph.outputs):
-        how: list[Combination] = ["first"] * (len(program.graph.outputs) - first)
+    loss_like, grads_like, (aux_like, _) = program.trace.like
+    first = len(jax.tree.leaves((loss_like, grads_like)))  # of the other results
+    others = program.graph.outputs[first:]
+    if split.parts == 1 or not others:
+        return _MeanOfParts(split, model, program, weight, ["first"] * len(others))
+    if whole:
+        # If the loss is a sum too, as with a fixed divisor for each device, floats are averaged like the loss.
+        how = classify_results(whole, averages_floats=whole.graph.outputs[0].degree > 0)[first:]
     else:
-        if whole:
-            # If the loss is a sum too, as with a fixed divisor for each device, floats are averaged like the loss.
-            how = classify_results(whole, averages_floats=whole.graph.outputs[0].degree > 0)
-        else:
-            how = _guess_combinations(tracing, program, rows)
-        # Adding the parts' states would add their old values too.
-        keep = lambda x: "mean" if is_float(x) else "first"  # noqa: E731
-        pairs = list(zip(how, program.graph.outputs, strict=True))[first:]
-        how = [keep(x) if kind == "sum" and i >= num_aux else kind for i, (kind, x) in enumerate(pairs)]
+        how = _guess_combinations(tracing, program, rows)[first:]
+    # The states follow the auxiliary values. Adding the parts' states would add their old values too.
+    for i in range(len(jax.tree.leaves(aux_like)), len(others)):
+        if how[i] == "sum":
+            how[i] = "mean" if is_float(others[i]) else "first"
     return _MeanOfParts(split, model, program, weight, how)
 
 
@@ -309,6 +310,8 @@ def _guess_combinations(tracing: Tracing, program: Program, rows: int) -> list[C
         shape = twins[i].shape if i < len(twins) else x.aval.shape
         if shape != x.aval.shape:
             return next(d for d, (n, m) in enumerate(zip(x.aval.shape, shape, strict=True)) if n != m)
-        return "mean" if is_float(x) else "sum" if is_integer(x) and x in from_batch else "first"
+        if is_integer(x) and x in from_batch:
+            return "sum"
+        return "mean" if is_float(x) else "first"
 
     return [guess(i, x) for i, x in enumerate(graph.outputs)]

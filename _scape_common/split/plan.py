@@ -63,20 +63,14 @@ class Plan:
         # If the forward pass has no chunks, a custom gradient may have.
         if not check_chunks(self._liveness, [linear[0], *results]):
             check_chunks(self._liveness, linear)
+        # These are needed only by results without rows, which can be computed after the main pass.
         late = self._reductions_in(self._liveness.make_pass(without_rows, given=graph.reductions).live)
         self.exact = self._exact_reductions(linear, [*with_rows, *(y for x in late for y in x.inputs)])
         of_loss = self._reductions_in(self._liveness.make_pass(linear[:1]).live)
         for x in [*of_loss, *self.exact, *late]:
             if graph.reductions[x].is_assumed:
                 raise refusal(x, f"reduces the rows by {x.inputs[0].name}")
-        costly = self._from_model
-        if accumulates or is_local:
-            costly = reachable(
-                model, lambda x: [y for y in self._liveness.readers[x] if not _tests_finite(y)]
-            )
-        if accumulates and not is_local:
-            costly &= set(self._exact_reductions(linear, []))
-        early = [x for x in self.exact if x not in costly and not (is_local and self._centers_rows(x))]
+        early = self._early_reductions(linear, model, accumulates, is_local)
         self.counting = self._plan_counts(early)
         counts = {x for counting in self.counting for x in counting.collected}
         statistics = set(self.exact) - counts
@@ -88,11 +82,13 @@ class Plan:
         collected = [x for x in self._reductions_in(self.final.live) if x not in counts]
         liveness = self._liveness
         if is_local or accumulates:
-            liveness, differing = self._with_estimates(statistics, counts), liveness.followers(statistics)
-            for x in (x for x in collected if differing & set(x.inputs[1:])):
-                raise refusal(
-                    x, "chooses a branch by a statistic that differs between the parts of the batch"
-                )
+            liveness = self._with_estimates(statistics, counts)
+            differing = self._liveness.followers(statistics)
+            for x in collected:
+                if differing & set(x.inputs[1:]):  # the predicates of the branches around it
+                    raise refusal(
+                        x, "chooses a branch by a statistic that differs between the parts of the batch"
+                    )
         self.main = liveness.make_pass([*linear, *with_rows, *averaged], counts, collected)
         for i, x in enumerate(graph.outputs):
             _check_result(x, may_have_rows=i >= num_linear, accumulates=accumulates)
@@ -101,20 +97,34 @@ class Plan:
         found = {x for x, form in keys if x in self._graph.reductions and form == Form.GLOBAL}
         return sorted(found, key=lambda x: x.id)
 
+    def _early_reductions(
+        self, linear: Sequence[Value], model: Collection[Value], accumulates: bool, is_local: bool
+    ) -> list[Value]:
+        """Returns the exact reductions that passes before the main one complete, such as counts of targets."""
+        costly = self._from_model  # An earlier pass would have to run the model for these.
+        if accumulates or is_local:
+            readers = self._liveness.readers
+            costly = reachable(model, lambda x: [y for y in readers[x] if not _tests_finite(y)])
+        if accumulates and not is_local:  # What only auxiliary values need is worth another forward pass.
+            costly &= set(self._exact_reductions(linear, []))
+        return [x for x in self.exact if x not in costly and not (is_local and self._centers_rows(x))]
+
     def _exact_reductions(self, linear: Sequence[Value], exact: Sequence[Value]) -> list[Value]:
         """Returns the reductions for which an estimate does not do, given the values that need only be right on average."""
 
         def inputs(node: tuple[Key, bool]) -> list[tuple[Key, bool]]:
-            key, is_exact = node
-            positions = () if is_exact or key[0].has_rows else self._linear_positions(key[0])
-            return [(x, i not in positions) for i, x in enumerate(self._liveness.input_keys(key))]
+            """Returns each input, and whether it must be exact. It need not where an inexact value is linear in it."""
+            (value, form), is_exact = node
+            positions = () if is_exact or value.has_rows else self._linear_positions(value)
+            return [(x, i not in positions) for i, x in enumerate(self._liveness.input_keys((value, form)))]
 
-        roots = [
-            ((x, Form.GLOBAL), is_exact) for xs, is_exact in ((linear, False), (exact, True)) for x in xs
-        ]
+        def is_extreme(x: Value) -> bool:
+            """Unlike a sum, a maximum or minimum is not the mean of the parts' estimates."""
+            return x in self._graph.reductions and self._graph.reductions[x].kind != "sum"
+
+        roots = [((x, Form.GLOBAL), False) for x in linear] + [((x, Form.GLOBAL), True) for x in exact]
         nodes = reachable(roots, inputs)
-        is_sum = lambda x: x not in self._graph.reductions or self._graph.reductions[x].kind == "sum"  # noqa: E731
-        return self._reductions_in(key for key, is_exact in nodes if is_exact or not is_sum(key[0]))
+        return self._reductions_in(key for key, is_exact in nodes if is_exact or is_extreme(key[0]))
 
     def _linear_positions(self, value: Value) -> Collection[int]:
         """Returns the positions of the inputs in which a value is linear, if the others are exact."""

@@ -63,50 +63,61 @@ def follow_arithmetic(
     name: str, params: Params, inputs: Sequence[Value], out: Value, position: int, sizes: Sizes
 ) -> None:
     """Lets the result at `position` be indices of rows if its inputs are, and it cannot name a row of another part."""
-    if (
-        name in ("slice", "unstack")
-        and inputs[0].name == "stack"
-        and out.aval.size == inputs[0].inputs[0].aval.size
-    ):
-        axis = inputs[0].source[-1].params["axis"]  # of the arrays of `jnp.indices`
-        inputs = [inputs[0].inputs[params["start_indices"][axis] if name == "slice" else position]]
+    takes_from_stack = name in ("slice", "unstack") and inputs[0].name == "stack"
+    if takes_from_stack and out.aval.size == inputs[0].inputs[0].aval.size:
+        # It is one of the stacked arrays again, as with those of `jnp.indices`.
+        stack = inputs[0]
+        axis = stack.source[-1].params["axis"]
+        inputs = [stack.inputs[params["start_indices"][axis] if name == "slice" else position]]
     indices = [x for x in inputs if x.layout.points_to is not None and x.layout.span]
     if not indices or not is_integer(out):
         return
-    index, others = indices[0], [x for x in inputs if x is not indices[0]]
+    index = indices[0]
+    others = [x for x in inputs if x is not index]
     span, column = index.layout.span or Fraction(0), index.layout.column
-    is_alike = lambda x: (x.layout.points_to, x.layout.span) == (index.layout.points_to, span)  # noqa: E731
     if name == "concatenate" and params["dimension"] == out.aval.ndim - 1 != out.axis:
         column = sum(x.aval.shape[-1] for x in inputs[: inputs.index(index)])
     elif name == "mul" and others and (factor := others[0].scalar):
         span *= factor
-    elif name == "div" and (factor := inputs[1].scalar):
-        span /= factor
-    elif name in ("add", "sub") and others and len(indices) == 1:
-        span *= _stays_in_row(name, index, others[0]) and (name == "add" or inputs[0] is index)
-    elif name in ("max", "min") and others:  # which clip to the bounds
-        span *= others[0].scalar == (0 if name == "max" else span - 1)
-    elif name == "select_n":
-        span *= all(map(is_alike, inputs[1:])) or unwrapped(out) is index
-    else:
-        span *= name in MOVES or (name in _JOINS and all(map(is_alike, inputs)))
-    if span and span * sizes.part % sizes.base == 0:
+    elif name == "div" and (divisor := inputs[1].scalar):
+        span /= divisor
+    elif not _keeps_span(name, inputs, indices, out):
+        return
+    if span * sizes.part % sizes.base == 0:
         out.layout = out.layout._replace(points_to=index.layout.points_to, span=span, column=column)
+
+
+def _keeps_span(name: str, inputs: Sequence[Value], indices: Sequence[Value], out: Value) -> bool:
+    """Returns whether `out` indexes the same rows as the first of `indices`, which are among its `inputs`."""
+    index = indices[0]
+    others = [x for x in inputs if x is not index]
+
+    def is_alike(x: Value) -> bool:
+        return (x.layout.points_to, x.layout.span) == (index.layout.points_to, index.layout.span)
+
+    if name in ("add", "sub") and others and len(indices) == 1:
+        return _stays_in_row(name, index, others[0]) and (name == "add" or inputs[0] is index)
+    if name in ("max", "min") and others:  # which may only clip to the bounds
+        return others[0].scalar == (0 if name == "max" else (index.layout.span or 0) - 1)
+    if name == "select_n":
+        return all(map(is_alike, inputs[1:])) or unwrapped(out) is index
+    return name in MOVES or (name in _JOINS and all(map(is_alike, inputs)))
 
 
 def _stays_in_row(name: str, index: Value, offset: Value) -> bool:
     """Returns whether `arange(n) * width + i - 1` is a flat index. An i from the batch is trusted to be in bounds."""
-    width = (index.layout.span or 0) / index.length
+    width = (index.layout.span or 0) / index.length  # entries in a row
     if offset.degree or width <= 1:
         return False
-    if offset.scalar is None:
+    if offset.scalar is None:  # It is `i`, which comes from the batch.
         return name == "add" and offset.layout.order is not None
+    # A constant may be subtracted only after `i` was added.
     has_offset = index.name == "add" and all(x.scalar is None for x in index.inputs)
     return 0 <= offset.scalar < width and (name == "add" or has_offset)
 
 
 def unwrapped(x: Value) -> Value:
-    """Returns the integers that JAX corrects by `x` where they are negative, which no index of ours is. Or else `x`."""
+    """Looks through JAX's corrections of negative indices and quotients, since no index of a row is negative."""
     if x.name != "select_n":
         return x
     test, first = x.inputs[:2]
@@ -119,12 +130,14 @@ def unwrapped(x: Value) -> Value:
 def follow_sort(inputs: Sequence[Value], outputs: Sequence[Value]) -> None:
     """Follows a sort along the rows. Each part sorts alone, which is right if its rows are restored afterwards."""
     key = inputs[0].layout
-    sort = Sort(tuple(eqn.source_info.traceback for eqn in outputs[0].source), not is_float(inputs[0]))
+    place = tuple(eqn.source_info.traceback for eqn in outputs[0].source)
+    sort = Sort(place, makes_groups=not is_float(inputs[0]))
     # Sorting a permutation restores the order that it indexes.
     order = sort if key.points_to in (None, OWN_ROW) else key.points_to
     for x, out in zip(inputs, outputs, strict=True):
         is_argsort = x.layout.points_to == OWN_ROW
-        out.layout = Layout(key.cycles, order, key.order if is_argsort else x.layout.points_to, x.layout.span)
+        points_to = key.order if is_argsort else x.layout.points_to
+        out.layout = Layout(cycles=key.cycles, order=order, points_to=points_to, span=x.layout.span)
         if x.aval.size > x.length:
             out.refusal = "sorts several columns along the rows"
         if is_argsort:
@@ -135,7 +148,8 @@ def follow_indexing(inputs: Sequence[Value], out: Value, column: int) -> None:
     """Follows a gather or a scatter whose indices are rows, and so must come from `arange` or `argsort`."""
     operand, index = inputs[0].layout, inputs[1].layout
     is_identity = index.points_to == OWN_ROW
-    if len(inputs) == 2:
+    # It fits if the operand's rows are in the order to which the indices refer.
+    if len(inputs) == 2:  # a gather
         fits = is_identity or operand.order in (None, index.points_to)
         cycles = operand.cycles if is_identity and index.cycles == 1 else index.cycles
         out.layout = operand._replace(cycles=cycles, order=operand.order if is_identity else index.order)
@@ -146,7 +160,8 @@ def follow_indexing(inputs: Sequence[Value], out: Value, column: int) -> None:
         updates_fit = is_identity or is_inverse or updates.order in (None, BY_GROUP, index.order)
         fits = updates_fit and operand.order in (None, order)
         cycles = operand.cycles or (updates.cycles if is_identity else None)
-        out.layout = Layout(cycles, order, index.order if is_inverse else updates.points_to, updates.span)
+        points_to = index.order if is_inverse else updates.points_to
+        out.layout = Layout(cycles=cycles, order=order, points_to=points_to, span=updates.span)
     if index.span != inputs[0].length or index.column != column or not fits:
         out.refusal = _PICKS
 
@@ -156,17 +171,18 @@ def follow_bounds(name: str, inputs: Sequence[Value], out: Value) -> bool:
 
     A part has sorted its own rows, so it takes its own sizes. These are trusted to count the keys of that sort.
     """
+    # `jnp.repeat` marks where groups begin by adding ones to zeros. Only its cumsum may read these marks.
     if name == "scatter-add" and inputs[0].scalar == 0 and inputs[2].scalar == 1 and is_count(inputs[1]):
-        out.forms, out.global_refusal = (
-            {},
-            _PICKS,
-        )  # `jnp.repeat` marks where groups begin, for its cumsum alone.
+        out.forms, out.global_refusal = {}, _PICKS
         return True
-    if name in ("lt", "ge", "lt_to", "gt", "le", "le_to"):
+    if name in ("lt", "ge", "lt_to", "gt", "le", "le_to"):  # Positions are compared with the groups' ends.
         position, bound = inputs if name in ("lt", "ge", "lt_to") else inputs[::-1]
-        if position.layout.points_to != OWN_ROW or position.layout.span != out.length or not is_count(bound):
-            return False
-    elif name != "cumsum" or inputs[0].global_refusal != _PICKS:
+        finds_groups = (
+            position.layout.points_to == OWN_ROW and position.layout.span == out.length and is_count(bound)
+        )
+    else:
+        finds_groups = name == "cumsum" and inputs[0].global_refusal == _PICKS
+    if not finds_groups:
         return False
     out.forms, out.layout = dict.fromkeys(range(len(inputs)), Form.LOCAL), Layout(order=BY_GROUP)
     return True

@@ -82,12 +82,10 @@ def follow_rows(
         if rows and out.axis is None and not (rule.reduces or rule.is_kernel):
             out.refusal = out.refusal or (SLICES if rule.resizes else f"reduces the rows by {name}")
         # Neighbours may be grouped only if each group stays inside one part, and inside one cycle through the batch.
-        if (
-            out.axis is not None
-            and out.layout.cycles
-            and out.length / out.layout.cycles * sizes.part % sizes.base
-        ):
-            out.refusal = out.refusal or GROUPS
+        if out.axis is not None and out.layout.cycles:
+            cycle_length = out.length / out.layout.cycles
+            if cycle_length * sizes.part % sizes.base:
+                out.refusal = out.refusal or GROUPS
 
 
 def join_layouts(values: Sequence[Value]) -> Layout:
@@ -106,14 +104,18 @@ def _follow_aligned(name: str, params: Params, inputs: Sequence[Value], out: Val
     """Follows a primitive whose inputs meet row by row, after it may have reshaped, cut or joined them."""
     rule, rows = RULES[name], [x for x in inputs if x.axis is not None]
     out.layout = join_layouts(rows)
-    orders, cycles = ({getattr(x.layout, field) for x in rows} - {None} for field in ("order", "cycles"))
+    orders = {x.layout.order for x in rows} - {None}
+    cycles = {x.layout.cycles for x in rows} - {None}
     if name == "ragged_dot_general" and inputs[2].axis is None:
         orders.add(BY_GROUP)
         if not row_indices.is_count(inputs[2], may_be_scalar=True):
             out.refusal = "gives ragged_dot sizes of groups that it has not counted from the rows"
     is_resized = out.axis is not None and any(x.length != out.length for x in rows)
-    if any(isinstance(order, Sort) and order.makes_groups for order in orders):
+    if any(
+        isinstance(order, Sort) and order.makes_groups for order in orders
+    ):  # BY_GROUP is then that order.
         orders.discard(BY_GROUP)
+    # Rows that lie differently would meet other rows than their own.
     if len(orders) > 1 or (len(cycles) > 1 and not is_resized):
         out.global_refusal = PAIRS
     if name == "dynamic_update_slice" and len(rows) == 1:
@@ -140,9 +142,8 @@ def _follow_resizing(name: str, params: Params, rows: Sequence[Value], out: Valu
         out.is_cut = new_cycles.denominator > cycles.denominator
     else:
         new_cycles = cycles if keeps_neighbours else cycles * out.length / x.length
-        out.is_cut = name.startswith("dynamic") or not (
-            keeps_neighbours or _keeps_cycles(name, params, x, out)
-        )
+        is_dynamic = name.startswith("dynamic")
+        out.is_cut = is_dynamic or not (keeps_neighbours or _keeps_cycles(name, params, x, out))
     # A part's sorted rows have other neighbours than the batch's.
     out.is_cut |= is_forward and out.length < x.length and x.layout.is_sorted
     out.layout = out.layout._replace(cycles=new_cycles, order=out.layout.order or ORIGINAL)

@@ -23,15 +23,16 @@ _COLLECTIVES: dict[Kind, Any] = {"sum": lax.psum, "max": lax.pmax, "min": lax.pm
 
 
 def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
-    """Add a model's ``shard_map``, which then maps only the axes inside a worker."""
+    """Adds a model's `shard_map`, which then maps only the axes inside a worker."""
     params, graph = eqn.params, builder.graph
     manual = params.get("newly_manual_axes", params.get("manual_axes", ()))
     workers = {a: params["mesh"].shape[a] for a in graph.axes if a in manual}
-    in_dims, out_dims = (
-        [_worker_dimension(x, workers) for x in params[key]] for key in ("in_specs", "out_specs")
-    )
+    in_dims = [_worker_dimension(x, workers) for x in params["in_specs"]]
+    out_dims = [_worker_dimension(x, workers) for x in params["out_specs"]]
     is_split = _is_split(builder, eqn, twin, inputs, in_dims, math.prod(workers.values()))
-    jaxpr, twin_jaxpr = params["jaxpr"], params["jaxpr"] if is_split else twin.params["jaxpr"]
+    # A split body already has a part's rows. It is its own twin, so that no size in it changes.
+    jaxpr = params["jaxpr"]
+    twin_jaxpr = jaxpr if is_split else twin.params["jaxpr"]
 
     first_inner = len(graph.values)
     body = builder.enter(ops=[], worker_sizes=workers, is_per_device=builder.is_per_device or is_split)
@@ -42,6 +43,7 @@ def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[
     results = body.add_jaxpr(jaxpr, twin_jaxpr, [_cut_to_part(body, eqn, x) for x in arguments])
 
     layout = row_rules.join_layouts(inputs)
+    # At another size the body may keep other residuals, which then have no twins.
     twins = twin.outvars if len(twin.outvars) == len(eqn.outvars) else [None] * len(eqn.outvars)
     outputs = [
         _output(builder, eqn, layout, *match)
@@ -125,9 +127,8 @@ def _is_split(
             raise SplitError("takes a mean over rows inside a shard_map, which micro-batches cannot share")
         return True
     # JAX moves a body's constants out of a loop, into a map of their own. They keep the sizes that they have.
-    if num_shards > 1 and all(
-        not x.has_rows or (x.layout.is_repeated and x.layout.order is None) for x in inputs
-    ):
+    are_constants = all(not x.has_rows or (x.layout.is_repeated and x.layout.order is None) for x in inputs)
+    if num_shards > 1 and are_constants:
         return True
     if len(body.invars) != len(twin_body.invars):
         raise SplitError(OTHER_OPERATIONS)
@@ -160,7 +161,8 @@ def add_collective(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list
     name, workers = eqn.primitive.name, builder.worker_sizes
     crossed = [a for a in named_axes(eqn) if a in builder.graph.axes]
     kind = RULES[name].reduces if name in RULES else None
-    if workers is None or not set(crossed) <= set(workers) or not (crossed or kind):
+    is_in_shard_map = workers is not None and set(crossed) <= set(workers)
+    if workers is None or not is_in_shard_map or not (crossed or kind):
         builder.graph.communicates |= bool(crossed)
         return builder.add_primitive(eqn, twin, inputs)
     if name == "axis_index":
@@ -174,6 +176,7 @@ def add_collective(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list
         x = builder.apply(eqn, lambda _, x: _COLLECTIVES[kind](x, inner_axes), x, name=name)
         if size > 1 and x.is_per_device:
             return builder.reduce(eqn, x, kind)
+        # What is equal on all workers needs no message.
         return builder.apply(eqn, lambda _, x: x * size, x) if size > 1 and kind == "sum" else x
 
     return [reduce(x) for x in inputs]

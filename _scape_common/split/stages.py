@@ -190,17 +190,12 @@ class SplitLoss(abc.ABC):
             )
             return jax.tree.map(jnp.add, total, terms), pending
 
-        mark = varying_marker(self.split.axes)
-        zeros = (
-            jnp.zeros((), jnp.float32),
-            jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), self.trained(inputs)),
-        )
+        zero_grads = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), self.trained(inputs))
+        zeros = jax.tree.map(varying_marker(self.split.axes), (jnp.zeros((), jnp.float32), zero_grads))
         middle = count // 2 if halves else count
-        total, pending = lax.scan(
-            add_part, jax.tree.map(mark, zeros), jax.tree.map(lambda x: x[:middle], micro)
-        )
-        halfway = total[0]
+        total, pending = lax.scan(add_part, zeros, jax.tree.map(lambda x: x[:middle], micro))
+        halfway, _ = total
         if halves:
             total, later = lax.scan(add_part, total, jax.tree.map(lambda x: x[middle:], micro))
             pending = jax.tree.map(lambda *both: jnp.concatenate(both), pending, later)
-        return Passes(total[0], total[1], pending, halfway)
+        return Passes(*total, pending, halfway)

@@ -113,16 +113,12 @@ class Tracing:
                 trace = self.trace(rows, mesh)
             except Exception as error:
                 errors.append(error)
-            else:
-                # Pallas' interpreter runs a kernel only on a mesh of the sizes that it was traced with.
-                is_interpreted = any(eqn.params.get("interpret") for eqn in all_equations(trace.closed))
-                if not (
-                    is_interpreted
-                    and mesh is not None
-                    and self._mesh is not None
-                    and mesh.size != self._mesh.size
-                ):
-                    yield trace
+                continue
+            # Pallas' interpreter runs a kernel only on a mesh of the sizes that it was traced with.
+            is_interpreted = any(eqn.params.get("interpret") for eqn in all_equations(trace.closed))
+            has_other_size = mesh is not None and self._mesh is not None and mesh.size != self._mesh.size
+            if not (is_interpreted and has_other_size):
+                yield trace
         if len(errors) == len(meshes):
             raise errors[0]
 
@@ -176,6 +172,7 @@ class Tracing:
             ) from error
 
     def _struct(self, x: Any, axis: int | None, rows: int, mesh: AbstractMesh | None) -> jax.ShapeDtypeStruct:
+        """Returns the type that `x` has on `mesh` in a batch of so many rows, which lie along its `axis`."""
         aval, shape = jax.typeof(x), list(x.shape)
         if axis is not None:
             shape[axis] = shape[axis] * rows // self.rows
@@ -185,13 +182,12 @@ class Tracing:
             return jax.ShapeDtypeStruct(
                 shape, x.dtype, sharding=sharding, weak_type=aval.weak_type, manual_axis_type=varying
             )
-        spec = typed_spec(x)
-        shards = (
-            1
-            if axis is None
-            else math.prod(mesh.shape[a] for a in axes_in(PartitionSpec(*spec[axis : axis + 1])))
-        )
-        if set(self._workers) & set(mesh.manual_axes) or (axis is not None and shape[axis] % shards):
+        spec, divides = typed_spec(x), True
+        if axis is not None:
+            row_axes = axes_in(PartitionSpec(*spec[axis : axis + 1]))
+            divides = shape[axis] % math.prod(mesh.shape[a] for a in row_axes) == 0
+        is_inside_worker = bool(set(self._workers) & set(mesh.manual_axes))
+        if is_inside_worker or not divides:
             spec = drop_axes(spec, self._workers)
         return jax.ShapeDtypeStruct(
             shape, x.dtype, sharding=NamedSharding(mesh, spec), weak_type=aval.weak_type

@@ -101,6 +101,7 @@ class Stacking:
 def pack(tree: PyTree) -> tuple[list[jax.Array], Callable[[list[jax.Array]], Any]]:
     """Concatenates the arrays of each type into as few vectors as possible, and returns these with the inverse."""
     leaves, treedef = jax.tree.flatten(tree)
+    # A group has the sizes of one vector's leaves, by their positions.
     by_type: dict[Any, list[dict[int, int]]] = {}
     for i, x in enumerate(leaves):
         groups_of_type = by_type.setdefault((x.dtype, jax.typeof(x).manual_axis_type.varying), [])

@@ -307,6 +307,7 @@ class Mixer:
                 mixed = [x + weight * decode(m) for x, m in zip(mixed, messages, strict=True)]
             return mixed, None
 
+        # A worker moves by the difference of the two decoded messages, so that their errors leave the mean as it is.
         with_residual = [x + e[0] for x, e in zip(buckets, residual, strict=True)]
         sent = [self.payload.encode(x) for x in with_residual]
         received, decoded = self._send(sent, pool.graphs, index), [decode(m) for m in sent]

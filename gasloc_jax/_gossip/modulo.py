@@ -113,7 +113,8 @@ def _bundles(leaves: Sequence[Any]) -> list[list[int]]:
 
 def rotate(tree: PyTree, round: Scalar) -> Rotated:
     """Splits each leaf into chunks and rotates them, so that the difference between two workers is nearly Gaussian."""
-    leaves, signs = [x.astype(jnp.float32).reshape(-1) for x in jax.tree.leaves(tree)], random_signs(round)
+    leaves = [x.astype(jnp.float32).reshape(-1) for x in jax.tree.leaves(tree)]
+    signs = random_signs(round)
 
     def chunks_of(x: jax.Array) -> jax.Array:
         shape = chunk_shape(x.size)

@@ -31,11 +31,14 @@ def send(messages: Any, graphs: Sequence[Graph], index: jax.Array, axis: str | N
     if is_simulated(axis):
         return _read_peer_messages(messages, graphs, index, axis)
 
-    def branch(graph: Graph):
-        permuted = lambda x: tuple(lax.ppermute(x, axis, pairs) for pairs in graph.messages)  # noqa: E731
+    def branch(graph: Graph) -> Callable[[Any], tuple[Any, ...]]:
+        def permute(x: Any) -> tuple[Any, ...]:
+            return tuple(lax.ppermute(x, axis, pairs) for pairs in graph.messages)
+
+        # gloo's faster form sums within pairs, for which check_vma has no types.
         if checks_vma or not graph.messages or not jax.tree.leaves(messages):
-            return permuted
-        return lambda x: lax.platform_dependent(x, cpu=_make_gloo_sender(graph, axis), default=permuted)
+            return permute
+        return lambda x: lax.platform_dependent(x, cpu=_make_gloo_sender(graph, axis), default=permute)
 
     if len(graphs) == 1:
         return branch(graphs[0])(messages)

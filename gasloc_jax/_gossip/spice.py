@@ -114,7 +114,8 @@ def make_sparse_payload(values: Payload, density: float | None, decay: float | N
     Raises:
       ValueError: a setting is outside its range, or the values have too few bits for parameters.
     """
-    density, decay = 1.0 if density is None else density, 0.95 if decay is None else decay
+    density = 1.0 if density is None else density
+    decay = 0.95 if decay is None else decay
     if isinstance(density, jax.Array):
         raise ValueError(
             "payload_density must be a plain number, since it decides the size of the messages, got an array. With "

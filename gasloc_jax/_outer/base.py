@@ -96,10 +96,12 @@ class OuterOptimizer(optax.GradientTransformationExtraArgs):
         pool, growth = self.pool(num_workers), self.growth(num_workers)
         if num_workers == 1:
             return f"{pool.name}, 1 worker: nobody to exchange with"
-        squared, mixing = "squared", f"disagreement halves in {pool.rounds_to_halve():.1f} rounds"
-        if (rounds := pool.rounds_to_agree()) is not None:
-            squared = "disagreement squared"
+        if (rounds := pool.rounds_to_agree()) is None:
+            mixing = f"disagreement halves in {pool.rounds_to_halve():.1f} rounds"
+            squared = "squared"  # The line has named the disagreement already.
+        else:
             mixing = "all agree after a round" if rounds == 1 else f"all agree after {rounds} rounds"
+            squared = "disagreement squared"
         if isinstance(payload := self.mixer.payload, Sparse):
             mixing = f"SPICE with {payload.keep} of every {CHUNK} entries"
         if growth is not None:
@@ -172,6 +174,7 @@ def make_outer(
                 "the outer step needs the round's anchor: call update(anchor - local, state, anchor)."
             )
         count, memory, residual, skipped = state
+        # A worker whose steps were not finite takes part as if it had not moved.
         is_bad = any_nonfinite(updates) if nonfinite is None else jnp.asarray(nonfinite).astype(jnp.int32)
         delta = jax.tree.map(lambda d: jnp.where(is_bad == 0, d.astype(jnp.float32), 0.0), updates)
         anchor = jax.tree.map(lambda p: p.astype(jnp.float32), params)

@@ -236,9 +236,8 @@ def noloco(
         # (theta, m) without local steps: m <- mu m - k (theta - mix(theta)), theta <- theta + m. The rate plays no part.
         return [[1.0, mu], [0.0, mu]], [[-k, 0.0], [-k, 0.0]]
 
-    mu_of = momentum_by_workers(
-        mixer, momentum, lambda x: recursion(x, pull if isinstance(pull, Real) else 0.7), 0.5
-    )
+    typical_pull = pull if isinstance(pull, Real) else 0.7  # A schedule has no one value.
+    mu_of = momentum_by_workers(mixer, momentum, lambda mu: recursion(mu, typical_pull), wanted=0.5)
 
     def init_velocity(params):
         return jax.tree.map(lambda p: jnp.zeros(jnp.shape(p), jnp.float32), params)
@@ -252,6 +251,7 @@ def noloco(
         velocity = materialize_on_cpu(velocity)
         return step.cast(velocity), velocity, residual
 
+    # The stability of a scheduled pull is not analysed.
     of_workers = None if callable(pull) else lambda workers: recursion(mu_of(workers), pull)
     stability = StabilityCheck(
         mixer,

@@ -38,18 +38,20 @@ def complete_step(
     if momentum is None:
 
         def recursion(momentum: float) -> Recursion:
-            return nesterov_recursion(
-                float(rate) if isinstance(rate, Real) else rate_for(momentum, topology), momentum
-            )
+            its_rate = float(rate) if isinstance(rate, Real) else rate_for(momentum, topology)
+            return nesterov_recursion(its_rate, momentum)
 
         momentum = stable_momentum(mixer, pool, recursion, wanted)
     if rate is None:
         rate = rate_for(momentum, topology)
         if isinstance(momentum, Real):
-            lower = [rate, *(x / 20 for x in range(19, 0, -1) if x / 20 < rate)]
-            rate = next(
-                (x for x in lower if is_stable(mixer, pool, nesterov_recursion(x, float(momentum)))), rate
+            lower_rates = [x / 20 for x in range(19, 0, -1) if x / 20 < rate]  # in steps of 0.05
+            stable = (
+                x
+                for x in (rate, *lower_rates)
+                if is_stable(mixer, pool, nesterov_recursion(x, float(momentum)))
             )
+            rate = next(stable, rate)
     return rate, momentum
 
 
@@ -70,6 +72,7 @@ def nesterov_sgd(mixer: Mixer, rate: Any = None, momentum: Any = None) -> optax.
         return optax.sgd(rate, momentum, nesterov=True)
     wanted = _SPICE_MOMENTUM if isinstance(mixer.payload, Sparse) else MOMENTUM
     step = functools.cache(lambda workers: complete_step(mixer, workers, rate, momentum, wanted))
+    # The state depends only on whether the rate is a schedule.
     return optax.GradientTransformation(
         optax.sgd(1.0 if rate is None else rate, MOMENTUM, nesterov=True).init,
         lambda *args: optax.sgd(*step(mixer.num_workers), nesterov=True).update(*args),

@@ -116,9 +116,12 @@ class Fragments:
         per_fragment = -(-size // self.count)
         if self.stacked(name) and size:
             grouped = 0 if name in stack else size // self.count
-            firsts, length = [number + self.count * j for j in range(grouped, per_fragment)], 1
+            firsts = [number + self.count * j for j in range(grouped, per_fragment)]  # every F-th layer
+            length = 1
         else:
-            grouped, firsts, length = 0, [number * per_fragment], per_fragment
+            grouped = 0
+            firsts = [number * per_fragment]
+            length = per_fragment
         return grouped, [(jnp.minimum(first, size - length), first, length) for first in firsts]
 
 

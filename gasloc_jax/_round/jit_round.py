@@ -65,6 +65,7 @@ class RoundBuilder:
         """
         layout, worker, specs = self._layout, self._worker, self._layout.state(state)
         fn: Callable
+        # Otherwise the two halves fit into one shard_map.
         halves_differ = layout.replica is not None or worker.offload or isinstance(layout.mesh, SharedMesh)
         if name == "round" and not halves_differ:
             arguments = (specs, layout.batches, layout.per_worker)

@@ -29,9 +29,11 @@ class PayloadCheck:
     """
 
     def __init__(self, worker: WorkerRound, num_workers: int, in_swarm: bool = False):
-        self.rounds, self._fragments, self._is_done = range(16, sys.maxsize), worker.fragments.count, True
-        self._before: list[np.ndarray] | None = None
-        self._wait = 0
+        self.rounds = range(16, sys.maxsize)  # in which it may sample
+        self._fragments = worker.fragments.count
+        self._is_done = True
+        self._before: list[np.ndarray] | None = None  # the first sample
+        self._wait = 0  # exchanges until the next
         if not isinstance(worker.outer, OuterOptimizer):
             return
         mixer, payload = worker.outer.mixer, worker.outer.mixer.payload
@@ -59,9 +61,12 @@ class PayloadCheck:
             local = jax.tree.map(lambda x: x.addressable_data(0), (leaves, state.round))
             blocks, (count,) = jax.device_get(_middle_blocks(local, entries))
         if (round := int(count)) < self.rounds.start:
-            self._before, self._wait = None, self.rounds.start - round
+            self._before = None
+            self._wait = self.rounds.start - round
         elif self._before is None:
-            self._before, self._wait, self._is_done = blocks, self._fragments, round not in self.rounds
+            self._before = blocks
+            self._wait = self._fragments  # until each parameter has been exchanged once
+            self._is_done = round not in self.rounds
         else:
             self._is_done = True
             moved = self._median_movement(self._before, blocks, [x.size for x in leaves])

@@ -23,6 +23,7 @@ def check_collectives(jaxpr: Jaxpr, axis_name: str, inner_axes: tuple[str, ...],
     Raises:
       ValueError: names the one that does not hold.
     """
+    # The local steps are a loop, and the exchange stands outside of it.
     collectives = list(_collectives(jaxpr))
     inside = {x.axis for x in collectives if x.is_in_loop and not x.is_of_loss}
     outside = {x.axis for x in collectives if not x.is_in_loop}
@@ -59,7 +60,8 @@ class _Collective(NamedTuple):
 def _collectives(jaxpr: Jaxpr, is_in_loop: bool = False, is_of_loss: bool = False) -> Iterator[_Collective]:
     """Yields each axis of each collective in a jaxpr and in those that it calls."""
     for eqn in jaxpr.eqns:
-        name, in_scope = eqn.primitive.name, is_of_loss or NO_GRADIENTS in str(eqn.source_info.name_stack)
+        name = eqn.primitive.name
+        in_scope = is_of_loss or NO_GRADIENTS in str(eqn.source_info.name_stack)
         if name.startswith(
             ("psum", "pmax", "pmin", "ppermute", "all_gather", "all_to_all", "reduce_scatter")
         ):

@@ -35,9 +35,14 @@ class EditTracker:
 
     def rebase(self, state: RoundState) -> RoundState:
         """Returns the state, rebased if only its parameters were replaced."""
-        if not self._returned or self._returned[0]() is not _first_remembered_weight(state):
+        if not self._returned:
             return state
-        old, (new, treedef) = self._returned[1], jax.tree.flatten(state.params)
+        remembered_weight, old = self._returned
+        if remembered_weight() is not _first_remembered_weight(
+            state
+        ):  # It is not the state that was returned.
+            return state
+        new, treedef = jax.tree.flatten(state.params)
         if all(x is y for x, y in zip(old, new, strict=True)):
             return state
         params = treedef.unflatten(place_param(y, x.sharding) for x, y in zip(old, new, strict=True))

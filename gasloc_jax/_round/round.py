@@ -303,7 +303,8 @@ class Round:
         self._state_checker.check(state)
         worker = self.worker
         is_after = state.arrival is not None or (state.anchor is not None and not worker.keeps_anchor)
-        if is_after != after_first and (worker.delay or not worker.keeps_anchor):
+        can_tell = worker.delay or not worker.keeps_anchor
+        if can_tell and is_after != after_first:
             first, second = ("exchange", "local") if worker.delay else ("local", "exchange")
             raise ValueError(
                 f"the halves of this round are {first} and then {second}, but this state is from "

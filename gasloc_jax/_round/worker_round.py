@@ -144,15 +144,7 @@ class WorkerRound:
             weight = steps.astype(jnp.float32) / self.reference_steps
             params = jax.tree.map(lambda a, p: (a + weight * (p - a)).astype(p.dtype), anchor, params)
 
-        metrics = jax.tree.map(lambda total: total / steps, sums)
-        if weights is not None:  # the loss is then a sum over targets, of the steps that were taken
-            total = jnp.sum(jnp.where(jnp.arange(weights.total.size) < steps, weights.total, 0.0))
-            metrics |= jax.tree.map(lambda x: relative_weight(x, total), _target_weighted_metrics(sums))
-            metrics["weight"] = total
-        metrics |= metrics.pop("aux", {})
-        if self.inner_axes:
-            metrics = lax.pmean(metrics, self.inner_axes)
-
+        metrics = self._mean_metrics(sums, steps, weights)
         state = state._replace(
             params=params,
             anchor=anchor,
@@ -232,6 +224,18 @@ class WorkerRound:
             return params, inner, jax.tree.map(lambda a, x: a + x.astype(jnp.float32), sums, metrics)
 
         return lax.fori_loop(start, stop, step, carry)
+
+    def _mean_metrics(self, sums: dict[str, Any], steps: jax.Array, weights: Any) -> dict[str, Any]:
+        """Turns the sums of the steps' metrics into means over the steps and the island."""
+        metrics = jax.tree.map(lambda total: total / steps, sums)
+        if weights is not None:  # the loss is then a sum over targets, of the steps that were taken
+            total = jnp.sum(jnp.where(jnp.arange(weights.total.size) < steps, weights.total, 0.0))
+            metrics |= jax.tree.map(lambda x: relative_weight(x, total), _target_weighted_metrics(sums))
+            metrics["weight"] = total
+        metrics |= metrics.pop("aux", {})
+        if self.inner_axes:
+            metrics = lax.pmean(metrics, self.inner_axes)
+        return metrics
 
     def _zero_metrics(self, state: RoundState, batches: Batch) -> dict[str, Any]:
         """Returns a zero for each metric, after checking the step's results more clearly than JAX's loop would."""

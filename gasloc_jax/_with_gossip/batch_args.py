@@ -137,11 +137,10 @@ def _shard_rows(x: Any, name: str, spec: PartitionSpec, mesh: Mesh, axes: Sequen
     """Returns `spec` with the batch dimension of `x` sharded over the workers. Raises ValueError unless it divides."""
     entries = [axes_in(PartitionSpec(entry)) for entry in spec] or [()]
     dim = batch_axis(spec, axes[0])
+    # A user's sharding inside a worker stays. Without one, the rows are spread over its devices.
     inner_axes = [a for a in entries[dim] if a != axes[0]] if axes_in(spec) else axes[1:]
-    entries[dim] = (
-        axes[0],
-        *inner_axes,
-    )  # The workers' axis comes first, so that a worker's rows are consecutive.
+    # The workers' axis comes first, so that a worker's rows are consecutive.
+    entries[dim] = (axes[0], *inner_axes)
     num_shards = math.prod(mesh.shape[a] for a in entries[dim])
     if x.shape[dim] % num_shards:
         raise ValueError(

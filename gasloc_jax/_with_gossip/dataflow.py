@@ -108,7 +108,7 @@ class _Flow:
         if "jvp(" in scope or "transpose(" in scope:
             self.reads += [x for x in operands if x.origin not in self.gradients]
             origins = [next(self._origins) for _ in eqn.outvars]
-            if "transpose(" not in scope:
+            if "transpose(" not in scope:  # the forward pass
                 return [_Value(x, frozenset([_DATA])) for x in origins]
             self.gradients.update(origins)
             return [_Value(x, trains=frozenset([_ANY])) for x in origins]
@@ -149,9 +149,10 @@ class _Flow:
             relevant = [x for x, v in zip(operands, eqn.invars, strict=True) if getattr(v.aval, "shape", ())]
         result = self._combine(*relevant)
         is_square = name in ("mul", "dot_general") and operands[0].origin == operands[1].origin
-        is_norm = (
-            name == "dot_general" if is_square else name.startswith("reduce_") and operands[0].is_magnitude
-        )
+        if is_square:
+            is_norm = name == "dot_general"
+        else:
+            is_norm = name.startswith("reduce_") and operands[0].is_magnitude
         if is_norm and result.trains:  # a gradient's norm is a statistic, and no update
             return _Value(result.origin, result.sources | {_DATA})
         is_sum = name == "add" and all(x.is_magnitude for x in operands)

@@ -57,6 +57,7 @@ class FlatStep:
                 "first, as in with_gossip(functools.partial(step, config=config), ...) or by a lambda."
             ) from error
         state, result = _extract_state(state, result, self.holder)
+        # Arguments of one structure may be returned in another order.
         state = [state[position] for position in self.order]
         result = jax.tree.map(
             lambda x: StatePlaceholder(self.order.index(x.position)) if _is_placeholder(x) else x,
@@ -149,9 +150,10 @@ def _extract_state(state: list[Any], result: PyTree, holder: int) -> tuple[list[
         match = _find_match(old, position, parts, state[position:])
         if match is not None:
             new[position], parts[match] = parts[match], StatePlaceholder(position)
-        elif not is_changed_in_place(old) and (
-            position == holder or is_exact[position] or _may_contain(parts, old)
-        ):
+            continue
+        # An argument that is not returned stays as it is, unless it holds the gossip state or seems to be in the result.
+        must_be_returned = position == holder or is_exact[position] or _may_contain(parts, old)
+        if must_be_returned and not is_changed_in_place(old):
             raise TypeError(
                 f"the step must return each argument that was given to step.init, but no part of its result has the "
                 f"structure of argument {position}, a {type(old).__name__}. Return it, as in `return state, loss`."

@@ -90,7 +90,8 @@ class LocalProgram:
 
     def _run(self, *args: Any) -> Any:
         """Runs the step on each worker, and takes what it can from the global batch's graph if a statistic needs that."""
-        rows = self._rows = self._rows or self._analyze(args[0], args[2])
+        leaves, _, values = args
+        rows = self._rows = self._rows or self._analyze(leaves, values)
         check_split_axis(rows, self._axis_name)
         local, consts, estimates_totals = self._choose_local(rows, args)
         if isinstance(rows.whole, SplitError) and rows.divides_by_count:
@@ -107,10 +108,8 @@ class LocalProgram:
             inputs = jax.tree.leaves((consts[:count], args))
             outputs, terms = totals.run(inputs, lax.axis_index(self._axis_name))
             own = jax.tree.leaves(local(consts[count:], *args)) if totals.local else []
-            # The pooled ones are filled in later.
-            outputs = [
-                own[i] if i in totals.local else 0.0 if x is None else x for i, x in enumerate(outputs)
-            ]
+            outputs = [0.0 if x is None else x for x in outputs]  # The pooled ones are filled in later.
+            outputs = [own[i] if i in totals.local else x for i, x in enumerate(outputs)]
             return *treedef.unflatten(outputs), terms
 
         return self._map(take, rows.whole.consts() + consts, args, estimates_totals, totals)
@@ -120,7 +119,10 @@ class LocalProgram:
 
         That is the step as it is, or else its trace without the workers' axis, with each worker's random numbers and counts.
         """
-        as_it_is = lambda _, *args: self._step(*args)  # noqa: E731
+
+        def as_it_is(consts: list[Any], *args: Any) -> Any:
+            return self._step(*args)
+
         direct = jax.jit(lambda: self._map(as_it_is, [], args), inline=True)
         try:
             _check_annotations(direct.trace().jaxpr, self._axis_name)
@@ -146,9 +148,11 @@ class LocalProgram:
                 ) from error
             return results.unflatten(outputs)
 
-        return take, program.consts(), program is not rows.part
+        estimates_totals = program is not rows.part
+        return take, program.consts(), estimates_totals
 
     def _analyze(self, leaves: Sequence[Any], values: Sequence[Any]) -> Rows:
+        """Traces the step on one worker's state and the global batch, to find where its rows go."""
         name, workers = self._axis_name, self._mesh.shape[self._axis_name]
         state = [_struct_like(x, x.shape[1:], s[1:]) for x, s in zip(leaves, self._state_specs, strict=True)]
         of_values = [batch_axis(s, name) if name in axes_in(s) else None for s in self._value_specs]
@@ -180,7 +184,8 @@ class LocalProgram:
 
         def on_worker(consts: list[Any], leaves: Any, steps: jax.Array, values: Any) -> Any:
             # A CPU would not update the state in place if these reshapes were fused into the optimizer.
-            worker, leaves = lax.axis_index(name), materialize_on_cpu(drop_leading_axis(leaves))
+            leaves = materialize_on_cpu(drop_leading_axis(leaves))
+            worker = lax.axis_index(name)
             values = [
                 x if spec else per_worker_key(x, worker)
                 for x, spec in zip(values, self._value_specs, strict=True)
@@ -188,15 +193,10 @@ class LocalProgram:
             self.jaxpr = _trace_alone(traced_once, name, consts, leaves, values), len(consts)
             new, result, *terms = traced_once(consts, leaves, values)
             results, treedef = jax.tree.flatten(result)
-            assert self._rows is not None
-            self.how = self._rows.combinations(results)
-            if estimates_totals:
-                results = [
-                    _share(x, lax.axis_size(name)) if kind == "sum" else x
-                    for x, kind in zip(results, self.how, strict=True)
-                ]
-            results, kept, self.pooled = combine(results, self.how, name, groups), list[Any](), []
-            if totals:
+            results = self._combine_statistics(results, groups, estimates_totals)
+            kept: list[Any] = []
+            self.pooled = []
+            if totals:  # Statistics that are no sums of the workers' own are finished from the pooled terms.
                 self.pooled = [i - len(leaves) for i in totals.pooled]
                 inputs = [*consts[: len(totals.final.liveness.graph.consts)], *leaves, *values]
                 finish = functools.partial(totals.finish, inputs, worker)
@@ -211,9 +211,21 @@ class LocalProgram:
             on_worker, (name,), in_specs, (per_worker, per_worker, (PartitionSpec(), per_worker), per_worker)
         )
         leaves, steps, (statistics, others), kept = mapped(consts, *args)
+        # The workers' rows are concatenated along the first axis, and go back to the axis that they had.
         axes = iter(x for x in self.how if isinstance(x, int))
         others = jax.tree.map(lambda x: jnp.moveaxis(x, 0, next(axes)), others)
         return leaves, steps, (statistics, others), kept
+
+    def _combine_statistics(self, results: list[Any], groups: Any, estimates_totals: bool) -> list[Any]:
+        """Notes `how` each of a worker's results is combined, and combines them over the workers of its process."""
+        assert self._rows is not None
+        self.how = self._rows.combinations(results)
+        if estimates_totals:
+            workers = lax.axis_size(self._axis_name)
+            results = [
+                _share(x, workers) if kind == "sum" else x for x, kind in zip(results, self.how, strict=True)
+            ]
+        return combine(results, self.how, self._axis_name, groups)
 
 
 def _separate(treedef: Any, results: list[Any], how: list[Combination]) -> tuple[Any, Any]:

@@ -39,7 +39,7 @@ def combine(xs: Sequence[Any], how: Sequence[Combination], axis_name: str, group
     size = len(groups[0]) if groups else lax.axis_size(axis_name)
 
     def reduce(x: jax.Array, kind: Combination) -> jax.Array:
-        if isinstance(kind, int):
+        if isinstance(kind, int):  # the axis of its rows
             return x
         if kind == "first":
             firsts = np.array([group[0] for group in groups or [[0]]])
@@ -120,6 +120,7 @@ class Statistics:
                 f"all_reduce must get arrays as the step has returned them, got a {type(unknown[0]).__name__} of shape "
                 f"{np.shape(unknown[0])} from elsewhere. Combine the results first, and compute with them afterwards."
             )
+        # A statistic has the name of its reduction, or a function that pools it. Rows have neither.
         kinds = [self._how[id(x)] for x in leaves]
         chosen = {i: x for i, x in enumerate(leaves) if isinstance(kinds[i], str)}
         if chosen and self._groups:

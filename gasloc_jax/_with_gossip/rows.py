@@ -98,7 +98,8 @@ class Rows:
             is_statistic = kind == "sum" or x in reduced
             if x.axis is not None or (is_statistic and x not in gradients):
                 return "mean" if kind == "first" else kind
-            return "first" if not x.aval.shape and not is_float(x) and x not in reduced else None
+            is_counter = not x.aval.shape and not is_float(x) and x not in reduced  # as the step's number is
+            return "first" if is_counter else None
 
         return list(map(kind_of, graph.outputs, classify_results(self.whole), strict=True))[self.num_state :]
 

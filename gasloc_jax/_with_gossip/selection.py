@@ -41,7 +41,9 @@ def select(
         trained = known_trained = {copies.get(i, i) for i in slots.indices}
     else:
         known_trained = set().union(*(_trained_indices(x, slots) for x in programs))
-        trained = known_trained | (slots.plausible - changed) if has_flags else known_trained
+        trained = known_trained
+        if has_flags:  # What no program has changed yet may be trained under another flag.
+            trained = known_trained | (slots.plausible - changed)
     exchanged = _assign_slots(slots, trained, copies, before, may_take_spare=not has_flags)
     if missing := set(exchanged) - slots.indices:
         ask(
@@ -66,6 +68,7 @@ def _assign_slots(
 ) -> dict[int, int]:
     """Returns slot -> trained array. One for which there is no slot stands under its own index."""
     slot_of_master = {j: i for i, j in copies.items() if i in slots.indices}
+    # Master weights take the slot of their copy.
     exchanged = {i if i in slots.indices else slot_of_master.get(i, i): i for i in trained}
     held = {i: slot for slot, i in before.exchanged.items()}
     for i in sorted(set(exchanged) - slots.indices):

@@ -36,12 +36,12 @@ class Slots:
     """
 
     def __init__(self, args: Sequence[Any], structure: Structure, leaves: Sequence[Any], wrt: Filter):
-        self.names, self._leaves, trees = structure.names(), leaves, structure.index_trees()
+        self.names, self._leaves = structure.names(), leaves
+        trees = structure.index_trees()  # the arguments, with each array's position in its place
         self.floats = {i for i, x in enumerate(leaves) if jnp.issubdtype(x.dtype, jnp.floating)}
-        self.restorable = {
-            i for i, x in enumerate(select_backups(array_trees(structure, leaves))) if x is not None
-        }
-        self._below = collections.defaultdict(set)
+        backups = select_backups(array_trees(structure, leaves))
+        self.restorable = {i for i, x in enumerate(backups) if x is not None}
+        self._below = collections.defaultdict(set)  # a path -> the floating-point arrays under it
         for i in self.floats:
             for prefix in _prefixes(self.names[i]):
                 self._below[prefix].add(i)
@@ -53,7 +53,8 @@ class Slots:
         optimizers = [x for x in args if is_nnx_object(x) and holds_optimizer(x) and hasattr(x, "wrt")]
         filters = [wrt] if is_filter else [x.wrt for x in optimizers] or [None]
         selected = [_filter_variables(tree, x) for tree in trees for x in filters]
-        self.candidates = self.floats & _indices(selected) - _indices(find_nodes(trees, is_optax_state))
+        of_optimizers = _indices(find_nodes(trees, is_optax_state))
+        self.candidates = (self.floats & _indices(selected)) - of_optimizers
 
         first_model = self._first_model(args[0], trees[0], None if paths else wrt, filters[0])
         tracked = self._tracked_shapes(args)
@@ -84,7 +85,8 @@ class Slots:
         return {i for i in self.candidates if not tracked or self._leaves[i].shape in (*tracked, ())}
 
     def _check_not_empty(self, first_argument: Any, wrt: Filter) -> None:
-        if not self.indices and wrt is None and self._below.get("0"):
+        first_has_floats = self._below.get("0")
+        if not self.indices and wrt is None and first_has_floats:
             raise ValueError(
                 "the step's first argument has no parameters outside of an optimizer's state. Name the weights to exchange, "
                 f"as in wrt={sorted(x for x in self._below if x.startswith('0/') and x.count('/') == 1)}."
@@ -164,18 +166,26 @@ class Slots:
                 nnx().filter_state(tree, nnx().Param if nnx_filter is None else nnx_filter)
             )
         else:
-            entries = {path_name(path): child for path, child in flatten_one_level(tree)[0]}
-            name = wrt if isinstance(wrt, str | int) or not find_nodes(tree, is_nnx_variable) else None
-            if name is not None and (str(name) not in entries or holds_optimizer(entries[str(name)])):
-                raise ValueError(
-                    f"wrt must name the part of the step's first argument that holds the parameters, got {wrt!r}; it has "
-                    f"{list(entries)}. Use one of these, or a list of paths such as {self.paths(self.candidates)}."
-                )
-            tree = entries.get("params", tree) if name is None else entries[str(name)]
-            tree = None if holds_optimizer(tree) else _filter_variables(tree, wrt if name is None else None)
+            tree = self._parameters_in(tree, wrt)
         leaves = jax.tree.leaves_with_path(tree, is_leaf=lambda x: x is None)
         floats = {path_name(path): i for path, i in leaves if i in self.floats}
         return tree if len(floats) == len(leaves) else floats  # outer optimizers take floats alone
+
+    def _parameters_in(self, tree: PyTree, wrt: Filter) -> PyTree:
+        """Does that for an argument that is no object of flax.nnx. `wrt` is a filter only if it holds variables."""
+        entries = {path_name(path): child for path, child in flatten_one_level(tree)[0]}
+        names_entry = wrt is not None and (
+            isinstance(wrt, str | int) or not find_nodes(tree, is_nnx_variable)
+        )
+        if not names_entry:
+            tree = entries.get("params", tree)
+            return None if holds_optimizer(tree) else _filter_variables(tree, wrt)
+        if str(wrt) not in entries or holds_optimizer(entries[str(wrt)]):
+            raise ValueError(
+                f"wrt must name the part of the step's first argument that holds the parameters, got {wrt!r}; it has "
+                f"{list(entries)}. Use one of these, or a list of paths such as {self.paths(self.candidates)}."
+            )
+        return _filter_variables(entries[str(wrt)], None)
 
 
 def _indices(tree: PyTree) -> set[int]:

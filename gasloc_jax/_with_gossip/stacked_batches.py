@@ -27,7 +27,7 @@ def check_split_axis(rows: Rows, axis_name: str) -> None:
 
 def _needs_all_entries(rows: Rows) -> bool:
     """Returns whether the step's loops carry state over the split axis, index past a worker's part, or divide by all."""
-    if isinstance(rows.whole, Exception):  # as for a Python loop
+    if isinstance(rows.whole, Exception):  # as for a Python loop, whose trace grows with the entries
         return _has_fixed_divisor(rows, growth=1.5)
     graph = rows.whole.graph
     used = reachable(graph.outputs[: rows.num_state], lambda x: x.inputs)
@@ -43,21 +43,21 @@ def _needs_all_entries(rows: Rows) -> bool:
 def _reads_past_end(graph: Graph, used: set[Value]) -> bool:
     """Returns whether the step takes more entries, one after the other, than a worker has."""
     starts: dict[Value, set[int]] = collections.defaultdict(set)
-    for x in (x for x in used if x.name in ("slice", "dynamic_slice", "gather") and x.axis is None):
-        source, params = x.inputs[0], x.source[-1].params
-        if source.axis is None:
+    for x in used:
+        takes_an_entry = x.name in ("slice", "dynamic_slice", "gather") and x.axis is None
+        if not takes_an_entry or (source := x.inputs[0]).axis is None:
             continue
-        length = source.aval.shape[source.axis] * graph.sizes.part // graph.sizes.base
-        if x.name == "slice":
+        params = x.source[-1].params
+        own_entries = source.length * graph.sizes.part // graph.sizes.base
+        if x.name == "slice":  # in a Python loop
             starts[source].add(params["start_indices"][source.axis])
-            if len(starts[source]) > 1 and max(starts[source]) >= length:
+            if len(starts[source]) > 1 and max(starts[source]) >= own_entries:
                 return True
-        for op in (op for op in graph.ops if isinstance(op, Scan | While) and x in op.inner):
-            if (
-                getattr(op, "length", math.inf) * params.get("slice_sizes", {source.axis: 0})[source.axis]
-                > length
-            ):
-                return True
+        per_iteration = params["slice_sizes"][source.axis] if "slice_sizes" in params else 0
+        loops = [op for op in graph.ops if isinstance(op, Scan | While) and x in op.inner]
+        lengths = [op.length if isinstance(op, Scan) else math.inf for op in loops]
+        if any(length * per_iteration > own_entries for length in lengths):
+            return True
     return False
 
 

@@ -112,11 +112,11 @@ def split(args: Sequence[Any], numbers: Container[int]) -> tuple[Structure, list
     Functions, strings and the like are static, and so are the Python numbers at the positions `numbers`.
     """
     structure, leaves = _flatten(args)
-    static = {
-        i: x
-        for i, x in enumerate(leaves)
-        if not (is_array(x) or _is_reference(x) or (isinstance(x, int | float) and i not in numbers))
-    }
+
+    def is_dynamic(i: int, x: Any) -> bool:
+        return is_array(x) or _is_reference(x) or (isinstance(x, int | float) and i not in numbers)
+
+    static = {i: x for i, x in enumerate(leaves) if not is_dynamic(i, x)}
     leaves = [x for i, x in enumerate(leaves) if i not in static]
     references = tuple(i for i, x in enumerate(leaves) if _is_reference(x))
     structure = dataclasses.replace(structure, static=tuple(static.items()), references=references)

@@ -51,7 +51,8 @@ class StateManager:
 
     def __init__(self, state: Sequence[Any], step: Any, outer: optax.GradientTransformation, wrt: Filter):
         self.structure, leaves = state_args.split(state, state_args.static_numbers(state, step))
-        self.count, self._names, leaves = len(state), self.structure.names(), list(map(as_array, leaves))
+        leaves = list(map(as_array, leaves))
+        self.count, self._names = len(state), self.structure.names()
         self._static = dict(self.structure.static)
         _check_inner_optimizer(state)
         check_hyperparams(state_args.array_trees(self.structure, leaves))
@@ -65,16 +66,17 @@ class StateManager:
                 f"the outer optimizer must name axes of the mesh, got {missing[0]!r}; the mesh has {mesh.axis_names}. Use "
                 "one of these."
             )
-        self.ops, self._one_at_a_time = WorkerAxisOps(mesh, self.axes[0]), needs_synchronous_dispatch(mesh)
-        extra = optax.with_extra_args_support(outer)
-        self._worker = WorkerRound(_NO_STEP, extra, inner_axes=self.axes[1:])
+        workers, *island = self.axes
+        self.ops = WorkerAxisOps(mesh, workers)
+        self._one_at_a_time = needs_synchronous_dispatch(mesh)
+        self._worker = WorkerRound(_NO_STEP, optax.with_extra_args_support(outer), inner_axes=tuple(island))
         self._set_specs(list(map(array_spec, leaves)))
         self._was_traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
         self._programs: list[Roles] = []
         self._selection = Selection({}, {}, set())
         self._backups: dict[int, jax.Array] = {}  # of changing local arrays, from the start of the round
         self._unfrozen: set[int] = set()  # exchanged from now on, so their anchors are out of date
-        self._last: list[weakref.ref] = []
+        self._last: list[weakref.ref] = []  # the arrays that the last call returned
         self._steps, self.has_exchanged = 0, False
 
     @property
@@ -181,11 +183,13 @@ class StateManager:
         if structure != self.structure and structure.names() != self._names:
             wanted = state_args.array_trees(self.structure, self._global_structs())
             self._raise_mismatch(describe_mismatch(state_args.array_trees(structure, leaves), wanted))
+        # What the last call returned needs no further check, and no wait for its step count.
         if all(self._is_last(i, x) for i, x in enumerate([*leaves, *jax.tree.leaves(gossip)])):
             return structure, leaves, gossip, self._steps
         # A tracer does not show how it is sharded over Auto axes, but a restored array does.
         if self._was_traced:
-            self._was_traced, pairs = False, zip(leaves, self._specs, strict=True)
+            self._was_traced = False
+            pairs = zip(leaves, self._specs, strict=True)
             self._set_specs(
                 [PartitionSpec(*array_spec(x)[1:]) if placement(x) else spec for x, spec in pairs]
             )
@@ -211,11 +215,13 @@ class StateManager:
     ) -> GossipState:
         """Backs up the local state for a dropped round, and makes weights that the user has replaced the anchor."""
         self.wait(gossip.steps)
-        if starts_round or steps != self._steps:
+        is_restored = steps != self._steps
+        if starts_round or is_restored:
             self._backups = {}
-        if missing := self._selection.changing & self._slots.restorable - self._backups.keys():
+        if missing := (self._selection.changing & self._slots.restorable) - self._backups.keys():
             # A checkpoint from the middle of a round has no backups, and a worker in it may have diverged already.
-            self._backups |= (copy if starts_round else _repair_from_peers)({i: leaves[i] for i in missing})
+            back_up = copy if starts_round else _repair_from_peers
+            self._backups |= back_up({i: leaves[i] for i in missing})
             self.wait(self._backups)
         exchanged = self._selection.exchanged
         if steps == 0 and len(exchanged) < len(self._slots.indices):

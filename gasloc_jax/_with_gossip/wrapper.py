@@ -185,10 +185,12 @@ class GossipStep:
             check_same_batch(sharded, manager.ops.mesh)
         gossip = manager.before_step(leaves, gossip, count, starts_round=count % self._local_steps == 0)
         new, steps, results, kept = program.jitted(*program.arguments(leaves, gossip.steps, values))
-        leaves, gossip = [new.get(i, x) for i, x in enumerate(leaves)], gossip._replace(steps=steps)
+        leaves = [new.get(i, x) for i, x in enumerate(leaves)]  # The program leaves out constant arrays.
+        gossip = gossip._replace(steps=steps)
         if (count + 1) % self._local_steps == 0:
             leaves, gossip = manager.exchange(leaves, gossip)
         manager.remember(leaves, gossip, count + 1)
+        # Other hosts' terms are fetched only if `all_reduce` asks for them.
         of_all = functools.cache(lambda: jax.block_until_ready(program.pool_all(kept)))
         pooled = program.pooled if kept else ()
         results = self._statistics.remember(results, program.how, pooled, of_all)
@@ -271,6 +273,7 @@ class GossipStep:
         try:
             manager.add_program(roles, has_flags)
         except AmbiguousStep:
+            # Once a program has run, the order is settled.
             orders = [] if self._programs else other_orders(step.structure, manager.like, manager.holder)
             traced = [(order, *trace(dataclasses.replace(step, order=order))) for order in orders]
             # In the right order, more arrays are computed from their own old values.
@@ -279,7 +282,8 @@ class GossipStep:
             order, program, roles = max(better, key=lambda x: x[2].carried)
             manager.add_program(roles, has_flags)
             self._order = order
-        self._first = self._first if self._programs else roles
+        if not self._programs:
+            self._first = roles
         self._programs[key] = program
 
     def _check_order(
@@ -314,7 +318,8 @@ class GossipStep:
         def trace(specs: list[Any]) -> tuple[LocalProgram, _Program, Any]:
             local = LocalProgram(step, mesh, manager.axes[0], [x.spec for x in manager.shardings], specs)
             program = _Program(local.jit(), [NamedSharding(mesh, x) for x in specs], set())
-            return local, program, program.jitted.trace(*program.arguments(leaves, steps, values)).out_info[2]
+            _, _, results, _ = program.jitted.trace(*program.arguments(leaves, steps, values)).out_info
+            return local, program, results
 
         choices = batch_specs(values, names, placed, mesh, manager.axes)
         local, program, results = trace_first_that_fits(trace, choices, names)

@@ -38,7 +38,8 @@ class Leader:
             try:
                 text = json.dumps({"value": decide()})
             except (ValueError, OSError) as error:
-                text, problem = json.dumps({"problem": str(error)[:600]}), error
+                text, problem = json.dumps({"problem": str(error)[:600]}), error  # cut to fit
+        # A broadcast needs the same length in all processes.
         sent = np.frombuffer(text.encode().ljust(_DECISION_BYTES), np.uint8)
         result = json.loads(np.asarray(multihost_utils.broadcast_one_to_all(sent), np.uint8).tobytes())
         if "problem" in result:

@@ -87,7 +87,7 @@ class Member:
             me = dataclasses.replace(me, origin=self._last_origin)
         in_sync = [] if self._needs_model else _roster.in_sync_peers(me, peers, self._lead)
         hosts = [x for x in self._unrejected_peers() if x.phase != "joining" and x.origin == me.origin]
-        if not hosts:  # a guest then has the best model there is
+        if not hosts:  # A guest then has the best model there is, and stops being one.
             self._missing.clear()
         elif self._health.is_stalled and not self._is_guest:
             self._become_guest()
@@ -332,7 +332,8 @@ class Member:
         self._wait_for_receivers(
             {peer.id for peer, _ in models} | (self._joining_ids() if is_healthy else set())
         )
-        models += [(self.membership.me, own)] if is_healthy or not models else []
+        if is_healthy or not models:
+            models.append((self.membership.me, own))
         models.sort(key=lambda x: x[0].seniority)  # all add in the same order
         self._swarm.note(f"the last model is the mean of {', '.join(peer.name for peer, _ in models)}")
         return [reply for _, reply in models]

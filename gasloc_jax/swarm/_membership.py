@@ -117,6 +117,7 @@ class Membership:
         for id in self._company.keys() - peers.keys():
             self._swarm.note(f"{self._company[id].name} is gone")
         self._company = peers
+        # A member with other settings is asked for them once, so that the log can say what differs.
         self._strangers = {
             other.id: self._strangers.get(other.id) or self.ask(other, "about", None)
             for other in self._network.others()
@@ -175,7 +176,8 @@ class Membership:
 
     def _join_swarm(self, must_find: bool) -> None:
         """Finds the peers, decides whether to fetch their model, and waits for a quorum."""
-        swarm, is_new = self._swarm, self.me.round == 0
+        swarm = self._swarm
+        is_new = self.me.round == 0
         self._find_peers(must_find, is_new)
         peers = self.compatible_peers()
         self._predecessors = {x.id for x in peers if x.steps or x.seniority < self.me.seniority}

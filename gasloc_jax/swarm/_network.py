@@ -18,6 +18,7 @@ from gasloc_jax.swarm._status import Status
 
 _ALIVE, _STATUS, _ASK = "gasloc/alive", "gasloc/status", "gasloc/ask"
 _HEARTBEAT_SECS = 2.0
+_RECONNECT_SECS = 0.5
 _ALONE_SECS = 3.0  # after which a member looks for the others wherever it has known them
 _SETTLE_SECS = 0.3  # in which members that were found through the first one connect
 _UNSEEN_SECS = 1.5 * LEASE_SECS  # for which others may still hear of a member that is gone
@@ -275,7 +276,9 @@ class Network:
             # Wait until a status is due or queued, and drain the queue. A false entry ends the thread after this status.
             keep_running = []
             with contextlib.suppress(queue.Empty):
-                keep_running.append(self._unsent.get(timeout=_HEARTBEAT_SECS if self._session else 0.5))
+                keep_running.append(
+                    self._unsent.get(timeout=_HEARTBEAT_SECS if self._session else _RECONNECT_SECS)
+                )
                 while True:
                     keep_running.append(self._unsent.get_nowait())
             self._send_status()
@@ -313,6 +316,7 @@ class Network:
         if name is None:
             return False
         problem = f"{heard_by[name]} hears {name}, whom this member cannot reach"
+        # If others do reach its port, or it has none, closing that would not help.
         if listen is None or any(link.src.endswith(f":{listen.port}") for link in session.info.links()):
             self._note(
                 f"{problem}: the two may read the same text. Let both join the same members, or one relay"

@@ -85,7 +85,8 @@ class Onlooker(Closing):
           ValueError: the swarm has another model.
           ConnectionError: no member hands its model over.
         """
-        healthy, (leaves, treedef) = self._healthy_members(), jax.tree.flatten(like)
+        healthy = self._healthy_members()
+        leaves, treedef = jax.tree.flatten(like)
         terms = self._fetch_metadata(healthy[0]).terms
         if tree_fingerprint(like) != terms.get("model"):
             raise ValueError(

@@ -104,14 +104,17 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
     """
     share, reason, is_inflated = 1.0, "", False
     is_harmless = peer is not None and peer.rise is not None and peer.rise < _NOISE
-    if peer is not None and (score := outlier_score(peer, own))[0] > 1:
+    score, words = (0.0, "") if peer is None else outlier_score(peer, own)
+    if peer is not None and score > 1:
         is_inflated = _is_inflated(peer, own[-1])
         is_harmless = is_harmless and not is_inflated
         # A round s times over the limit gets the weight 1 / s if it did not raise its own loss, and otherwise 1 / s^2.
-        share, reason = (1 / score[0]) ** (1 if is_harmless else 2), f"its round {score[1]}"
+        share = (1 / score) ** (1 if is_harmless else 2)
+        reason = f"its round {words}"
     # A proposal may pull this member by at most `limit`: some rounds of normal movement, plus the quantization error.
     limit = _FAR * _max_expected_movement(own, 0 if peer is None else peer.steps) + _ROUNDING * own[-1].size
-    if is_far := share * distance > limit > 0:
+    is_far = 0 < limit < share * distance
+    if is_far:
         share = limit / distance
         reason = f"it lies {_FAR * distance / limit:.3g} rounds' worth of movement away"
     # Healthy models are far apart after a network partition, so an outlier is rejected only if its loss is worse too.
@@ -119,7 +122,7 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
     if is_extreme and is_worse(loss, own[-1].loss, 0.0 if is_inflated else _WORSE):
         loss_text = "not finite" if loss is None else f"{loss:.4g}"
         return Verdict(0.0, f"{reason}, and its loss is {loss_text} against {own[-1].loss:.4g}")
-    return Verdict(max(share, 1e-30), reason)
+    return Verdict(max(share, 1e-30), reason)  # since 0 means rejected
 
 
 def _is_inflated(peer: Drift, own: Drift) -> bool:

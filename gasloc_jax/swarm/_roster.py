@@ -32,10 +32,12 @@ def donors(me: Status, others: Sequence[Status], lead: int) -> list[Status]:
     ignored = runaways(me, others, lead)
     training = [other for other in others if other.phase != "joining" and other not in ignored]
     front = max((other.round for other in training), default=0)
-    level = sorted((x for x in training if x.round >= max(front, me.round) - lead), key=lambda x: x.seniority)
-    if not level:
+    leading = [x for x in training if x.round >= max(front, me.round) - lead]
+    if not leading:
         return []
-    senior, same_origin = level[0], [x for x in level if x.origin == level[0].origin]
+    leading.sort(key=lambda x: x.seniority)
+    senior = leading[0]
+    same_origin = [x for x in leading if x.origin == senior.origin]
     is_foreign = senior.origin != me.origin and (senior.seniority < me.seniority or not me.origin)
     if front > me.round + lead or is_foreign:  # it is too far behind, or has a model of another origin
         return same_origin

@@ -188,7 +188,8 @@ class SwarmRound(Round):
             return self._member.begin(swarm.round, most, self._current_graph), self._member.membership.me.slot
 
         steps, swarm.slot = self._leader.broadcast_result(begin)
-        self.steps_allowed, began = steps, time.perf_counter()
+        self.steps_allowed = steps
+        began = time.perf_counter()
         state, metrics = jax.block_until_ready(super().local(state, batches, [min(n, steps) for n in wanted]))
         secs = time.perf_counter() - began
         loss = float(np.mean(metrics["loss"].addressable_data(0))) if "loss" in metrics else math.nan
@@ -278,12 +279,13 @@ class SwarmRound(Round):
         codec, member, round = self._codec, self._member, self.swarm.round
         message = jax.device_get(jax.tree.leaves(offer.message))
         arrivals = member.meet(message, lambda x: codec.distance(self._offers[x.round], x.arrays))
+        # A member that offers nothing has no part in the round's mixing, so all proposals count as late.
         on_time = [x for x in arrivals if x.message.round == round and member.offers]
         late = [x for x in arrivals if x.message.round < round or not member.offers]
         pulls = {}
         if on_time or offer.shift is not None:
             pulls["now"] = self._correction(offer, on_time)
-        elif not self._has_met:
+        elif not self._has_met:  # so that the first real meeting need not wait for the compiler
             pulls["now"] = self._compile_correction(offer, message)
         if late:
             corrections = map(self._late_correction, late)

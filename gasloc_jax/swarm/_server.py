@@ -78,18 +78,18 @@ class MessageServer:
         """Queues a peer's request, unless it is malformed, is for other settings, or too many are open."""
         request = parse_json_object(b"" if query.payload is None else query.payload.to_bytes())
         asker, kind, round = (request.get(name) for name in ("asker", "kind", "round"))
-        fits = isinstance(asker, str) and ID.fullmatch(asker) and isinstance(kind, str) and is_count(round)
+        if not (isinstance(asker, str) and ID.fullmatch(asker) and isinstance(kind, str) and is_count(round)):
+            query.drop()
+            return
         with self._changed:
-            if (
-                not fits
-                or (kind != "about" and request.get("terms") != self._terms)
-                or self._open[asker] >= MAX_QUESTIONS_OF_ONE  # type: ignore[index]
-                or self._open.total() >= MAX_QUESTIONS
-            ):
+            # Any member may ask what this one's settings are.
+            has_other_terms = kind != "about" and request.get("terms") != self._terms
+            is_busy = self._open[asker] >= MAX_QUESTIONS_OF_ONE or self._open.total() >= MAX_QUESTIONS
+            if has_other_terms or is_busy:
                 query.drop()
                 return
-            self._open[asker] += 1  # type: ignore[index]
-            self._held.append(_PendingQuery(query, asker, kind, round if kind in PER_ROUND else 0))  # type: ignore[arg-type]
+            self._open[asker] += 1
+            self._held.append(_PendingQuery(query, asker, kind, request["round"] if kind in PER_ROUND else 0))
             self._serve_pending()
 
     def offer(
@@ -197,7 +197,8 @@ class MessageServer:
                 )
                 began, sent = time.monotonic(), 0
                 for array in self._pieces(pending, message):
-                    began = began if sent else time.monotonic()  # without the wait for a sample
+                    if not sent:  # The wait for a sample says nothing about the link.
+                        began = time.monotonic()
                     data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
                     while data.size:
                         size = min(chunk_bytes(sent, time.monotonic() - began), data.size)

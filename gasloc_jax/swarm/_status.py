@@ -108,9 +108,8 @@ class Status:
         for name, fits in _FIELDS.items():
             if name not in fields or not fits(fields[name]):
                 raise ValueError(f"its {name} is missing or malformed")
-        known: dict[str, Any] = {
-            name: tuple(x) if isinstance(x := fields[name], list) else x for name in _FIELDS
-        }
+        known: dict[str, Any] = {name: fields[name] for name in _FIELDS}
+        known |= {name: tuple(x) for name, x in known.items() if isinstance(x, list)}
         known["drift"] = parse_drift(fields.get("drift"))
         known["objections"] = tuple(Objection(*x[:4]) for x in known["objections"])
         return cls(**_relative_to_now(known))
