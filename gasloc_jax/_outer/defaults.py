@@ -1,4 +1,4 @@
-"""Completes an outer step of which the user has given one half, or nothing. docs/benchmarks/gossip.md has its cost."""
+"""Completes an outer step of which the user has given one half, or nothing."""
 
 import functools
 from collections.abc import Callable
