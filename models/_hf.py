@@ -207,27 +207,16 @@ def _tensors_to_params(config: Config, tensors: dict[str, np.ndarray]) -> Params
     abstract = abstract_params(config)
     params: Params = {}
     for name, paths, transposed in _tensor_name_map(config):
-        per_layer = "{}" in name
-        layers = []
-        widths = [_get_by_path(abstract, path).shape[-1] for path in paths]
-        wanted = (*_get_by_path(abstract, paths[0]).shape[int(per_layer) : -1], sum(widths))
-        for layer in range(config.n_layers if per_layer else 1):
-            array = tensors.pop(name.format(layer), None)
-            if array is None:
-                raise ValueError(
-                    f"the model lacks the tensor {name.format(layer)}, which config.json calls for. Download or save the "
-                    "model again."
-                )
-            array = array.T if transposed else array
-            if array.shape != wanted:
-                stored, expected = (array.shape[::-1], wanted[::-1]) if transposed else (array.shape, wanted)
-                raise ValueError(
-                    f"{name.format(layer)} has shape {stored}, but config.json calls for {expected}. Take the config and "
-                    "the tensors from the same model."
-                )
-            layers.append(array.astype(np.float32))
-        stacked = np.stack(layers) if per_layer else layers[0]
-        for path, piece in zip(paths, np.split(stacked, np.cumsum(widths)[:-1], axis=-1), strict=True):
+        # A file may hold several of our arrays side by side in one tensor, as GPT-2 does with q, k and v.
+        shapes = [_get_by_path(abstract, path).shape for path in paths]
+        widths = [shape[-1] for shape in shapes]
+        joint_shape = (*shapes[0][:-1], sum(widths))
+        if "{}" in name:  # the layer's number
+            names = [name.format(layer) for layer in range(config.n_layers)]
+            joint = np.stack([_pop_tensor(tensors, x, joint_shape[1:], transposed) for x in names])
+        else:
+            joint = _pop_tensor(tensors, name, joint_shape, transposed)
+        for path, piece in zip(paths, np.split(joint, np.cumsum(widths)[:-1], axis=-1), strict=True):
             *parents, last = path.split("/")
             node = params
             for key in parents:
@@ -239,3 +228,20 @@ def _tensors_to_params(config: Config, tensors: dict[str, np.ndarray]) -> Params
             "layers does not. Check that config.json belongs to it; if so, this architecture is not supported."
         )
     return params
+
+
+def _pop_tensor(
+    tensors: dict[str, np.ndarray], name: str, shape: tuple[int, ...], transposed: bool
+) -> np.ndarray:
+    """Removes a tensor, and returns it in float32 with our order of axes, in which it must have `shape`."""
+    if name not in tensors:
+        raise ValueError(
+            f"the model lacks the tensor {name}, which config.json calls for. Download or save the model again."
+        )
+    stored, expected = tensors.pop(name), shape[::-1] if transposed else shape
+    if stored.shape != expected:
+        raise ValueError(
+            f"{name} has shape {stored.shape}, but config.json calls for {expected}. Take the config and the tensors "
+            "from the same model."
+        )
+    return (stored.T if transposed else stored).astype(np.float32)

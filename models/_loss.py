@@ -99,9 +99,13 @@ def _chunked_loss_jvp(primals: tuple[Array, ...], tangents: tuple[Array, ...]) -
     stacked: _Triple
     d_kernel, stacked = jax.lax.scan(add_chunk, zeros, (x, targets, weight))
     losses, d_x, d_weight = stacked
-    pairs = (d_kernel[:, :vocab_size], tangents[0]), (d_x, tangents[1]), (d_weight, tangents[3])
-    terms = [jnp.sum(grad.astype(jnp.float32) * tangent.astype(jnp.float32)) for grad, tangent in pairs]
-    return jnp.sum(losses), terms[0] + terms[1] + terms[2]
+
+    def inner(grad: Array, tangent: Array) -> Array:
+        return jnp.sum(grad.astype(jnp.float32) * tangent.astype(jnp.float32))
+
+    t_kernel, t_x, _, t_weight = tangents
+    t_loss = inner(d_kernel[:, :vocab_size], t_kernel) + inner(d_x, t_x) + inner(d_weight, t_weight)
+    return jnp.sum(losses), t_loss
 
 
 def split_chunks(a: Array, chunk: int) -> Array:

@@ -122,24 +122,26 @@ class _Operation(NamedTuple):
     def run_best(self, args: Sequence[jax.Array], unsupported: str | None, plain_if_divided: bool) -> Any:
         """Runs the first usable kernel if the program is lowered for CUDA, and otherwise the reference."""
         reasons = {language: unavailable_reason(language) for language in self.kernels}
-        best = min(reasons, key=lambda language: reasons[language] is not None)
-        unavailable = old_gpu_reason() or (reasons[best] and "; ".join(filter(None, reasons.values())))
-        # Also a process that lacks the kernel takes part, so that all fall back together.
-        needs_admission = not unsupported and _has_card()
-        is_refused = needs_admission and not _admission.this_process.admits(
-            self._candidate(best, args, unavailable)
-        )
+        usable = [language for language, reason in reasons.items() if reason is None]
+        best = (usable or list(reasons))[0]
+        unavailable = old_gpu_reason() or (None if usable else "; ".join(filter(None, reasons.values())))
+        is_admitted = True
+        if not unsupported and _has_card():
+            # Also a process that lacks the kernel takes part, so that all fall back together.
+            is_admitted = _admission.this_process.admits(self._candidate(best, args, unavailable))
         if reason := unsupported or unavailable:
             return self.reference(_check_at_lowering(args[0], self.name, reason, "reference"), *args[1:])
-        if is_refused:
+        if not is_admitted:
             return self.reference(*args)
-        kernel = functools.partial(
-            self._launch, best, "kernel or reference" if plain_if_divided else "open kernel"
-        )
-        either = lambda *args: lax.cond(_partitioned_p.bind(), self.reference, kernel, *args)  # noqa: E731
-        return lax.platform_dependent(
-            *args, cuda=either if plain_if_divided else kernel, default=self.reference
-        )
+        if not plain_if_divided:
+            kernel = functools.partial(self._launch, best, "open kernel")
+            return lax.platform_dependent(*args, cuda=kernel, default=self.reference)
+
+        def kernel_unless_partitioned(*args: jax.Array) -> Any:
+            kernel = functools.partial(self._launch, best, "kernel or reference")
+            return lax.cond(_partitioned_p.bind(), self.reference, kernel, *args)
+
+        return lax.platform_dependent(*args, cuda=kernel_unless_partitioned, default=self.reference)
 
     def run_named(
         self, language: str, args: Sequence[jax.Array], unsupported: str | None, interpret: bool

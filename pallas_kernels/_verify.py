@@ -50,26 +50,26 @@ def _cached_fault(name: str, kernel: Function, reference: Function, sample: Samp
     key = repr((subject, str(sample), jax.config.values["jax_enable_x64"], _versions()))
     cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
     file = cache / "scape-gasloc" / "gpu-kernels" / f"{hashlib.sha256(key.encode()).hexdigest()[:24]}.json"
+
+    def describe(fault: str | None, is_stored: bool) -> str | None:
+        hint = f" (delete {file} to check it again)" if is_stored else ""
+        return f"{subject} {fault}{hint}" if fault else None
+
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # no verdict yet, or a damaged one
+        return describe(json.loads(file.read_text())["fault"], is_stored=True)
     try:
-        fault = json.loads(file.read_text())["fault"]
-    except OSError, ValueError, LookupError, TypeError:  # no verdict yet, or a damaged one
-        try:
-            fault = _mismatch(_run(kernel, sample, card), _run(reference, sample, _host_or(card)))
-        except Exception as error:
-            fault = f"failed with {type(error).__name__}: {' '.join(str(error).split())[:400].rstrip('.')}"
-            if _still_works(card):
-                return (
-                    f"{subject} {fault}"  # not cached, since its cause may be a full disk or a missing file
-                )
-            advice = (
-                ", and the default will be" if _store(file, fault) else " with implementation='xla', which is"
-            )
-            raise RuntimeError(
-                f"{subject} {fault}. This process can no longer use the GPU. Start again{advice} plain JAX."
-            ) from error
-        if not _store(file, fault):
-            return fault and f"{subject} {fault}"
-    return fault and f"{subject} {fault} (delete {file} to check it again)"
+        fault = _mismatch(_run(kernel, sample, card), _run(reference, sample, _host_or(card)))
+    except Exception as error:
+        fault = f"failed with {type(error).__name__}: {' '.join(str(error).split())[:400].rstrip('.')}"
+        if _still_works(card):
+            return describe(fault, is_stored=False)  # its cause may be a full disk or a missing file
+        is_stored = _store(file, fault)
+        advice = ", and the default will be" if is_stored else " with implementation='xla', which is"
+        raise RuntimeError(
+            f"{subject} {fault}. This process can no longer use the GPU. Start again{advice} plain JAX."
+        ) from error
+    is_stored = _store(file, fault)
+    return describe(fault, is_stored)
 
 
 def _store(file: Path, fault: str | None) -> bool:

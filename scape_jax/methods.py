@@ -77,7 +77,7 @@ def wire_bytes(
         raise ValueError(f"num_workers must be >= 1, got {num_workers}.")
     if step is not None and step < 1:
         raise ValueError(f"step counts from 1, got {step}.")
-    formulas = {name: x.sent_bytes for name, x in METHODS.items()} | _EXCHANGES
+    formulas: dict[str, Any] = {name: x.sent_bytes for name, x in METHODS.items()} | _EXCHANGES
     if method not in formulas:
         raise ValueError(f"method must be one of {', '.join(map(repr, sorted(formulas)))}, got {method!r}.")
     given = {name: x for name, x in options.items() if x is not None}

@@ -198,4 +198,5 @@ class SplitLoss(abc.ABC):
         if halves:
             total, later = lax.scan(add_part, total, jax.tree.map(lambda x: x[middle:], micro))
             pending = jax.tree.map(lambda *both: jnp.concatenate(both), pending, later)
-        return Passes(*total, pending, halfway)
+        loss, grads = total
+        return Passes(loss, grads, pending, halfway)

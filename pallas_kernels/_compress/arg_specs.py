@@ -32,10 +32,10 @@ def _calls(blocks: Blocks, r: int, s: int) -> list[Call]:
     )
     message = *factors, *(Like(shape, "uint8") for shape in (*flags, *quantized))
     arguments = [
-        (x, x, floats(count, short, r), floats(count, long, s)),
-        (x, *factors, worker),
-        message,
-        (x, owned, worker, Like((), bool), *message),
+        (x, x, floats(count, short, r), floats(count, long, s)),  # project
+        (x, *factors, worker),  # encode
+        message,  # decode
+        (x, owned, worker, Like((), bool), *message),  # subtract_sent
     ]
     return [Call(arrays, {"blocks": blocks}) for arrays in arguments]
 

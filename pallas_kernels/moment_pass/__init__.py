@@ -92,12 +92,12 @@ def moment_pass(
     rest = jnp.asarray(1 - b1, jnp.float32).reshape(1)
     arrays = (*_check_and_flatten(h, g, last, rows), words, rest)
     check_words(words, rows)
-    buffer = rows.kept if into is None else into
-    size, fits = buffer, True
-    if not isinstance(buffer, int):
-        arrays, size = (*arrays, buffer), buffer.size
-        fits = buffer.ndim == 1 and buffer.dtype == dtype
-    if not fits or not fits_at(first, rows, size) or size > MAX_KERNEL_SIZE * 2 - 1:
+    if into is None or isinstance(into, int):
+        size, is_usable = rows.kept if into is None else into, True
+    else:
+        size, is_usable = into.size, into.ndim == 1 and into.dtype == dtype
+        arrays = (*arrays, into)
+    if not is_usable or not fits_at(first, rows, size) or size > MAX_KERNEL_SIZE * 2 - 1:
         raise ValueError(
             f"into must be {jnp.dtype(dtype)} of at least first + {rows.kept} entries and fewer than 2^31, got {into} and "
             f"first = {first}."

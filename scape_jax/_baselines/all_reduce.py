@@ -5,7 +5,7 @@ not finite, so that a comparison with SCAPE changes one thing at a time.
 """
 
 import functools
-from typing import NamedTuple
+from typing import Any, NamedTuple, Unpack
 
 import jax
 import optax
@@ -13,13 +13,14 @@ from jax.typing import DTypeLike
 
 from _scape_common.adams import usable_eps
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import LeafMask
+from _scape_common.typing import Grads, LeafMask, OptState, Params
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
 from scape_jax._core.chain import Optimizer, make_optimizer, upcast_float16
 from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._core.layout import check_real, path_name
 from scape_jax._core.method import Method
+from scape_jax._core.step_args import StepArgs
 from scape_jax._core.wire import dense_bytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
@@ -63,7 +64,7 @@ def all_reduce_gradients(
             check_real(path_name(path), leaf)
         return AllReduceState(exchange.init_stats())
 
-    def update(updates, state, params=None, **extra_args):
+    def update(updates: Grads, state: OptState, params: Params = None, **extra_args: Unpack[StepArgs]) -> Any:
         gradients = exchange.gradients(updates, state, init, extra_args)
         means, control = gradients.float32, gradients.control
         # An overlapped step calls this twice. Once it only predicts the update from the local gradient, and sends nothing.

@@ -155,7 +155,7 @@ def demo(
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
     rule = make_chunked_rule(DemoState, step, exchange, **chunk_options)
     tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask)
-    wire = functools.partial(_wire_bytes, payload_dtype=payload_dtype or "float32", **chunk_options)
+    wire = functools.partial(_wire_bytes, payload_dtype=payload_dtype, **chunk_options)
     return auto_shard_map(tx, axis_name, learning_rate, wire=wire)
 
 

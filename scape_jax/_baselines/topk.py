@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import itertools
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Unpack
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +14,7 @@ from _scape_common.adams import usable_eps
 from _scape_common.checks import check_integer, check_one_of
 from _scape_common.codecs.bits import pack
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import LeafMask, Params
+from _scape_common.typing import Grads, LeafMask, OptState, Params
 from pallas_kernels.compact import row_indices
 from pallas_kernels.select import select
 from scape_jax._core import collectives
@@ -25,6 +25,7 @@ from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
 from scape_jax._core.layout import BLOCK_SIZE, DENSITY, leaf_layouts, num_kept_entries
 from scape_jax._core.method import Method
 from scape_jax._core.state_layout import convert_state, match_leaves
+from scape_jax._core.step_args import StepArgs
 from scape_jax._core.wire import WireBytes, all_gather_method_bytes
 from scape_jax._optax.auto_shard_map import auto_shard_map
 
@@ -81,38 +82,35 @@ def topk_gradients(
         residual = [jnp.zeros((1, *lay.shape), jnp.float32) if lay.sparse else None for lay in layouts]
         return TopKState(treedef.unflatten(residual), exchange.init_stats())
 
-    def update(updates, state, params=None, **extra_args):
+    def update(updates: Grads, state: OptState, params: Params = None, **extra_args: Unpack[StepArgs]) -> Any:
         state = convert_state(state, jax.eval_shape(init, updates))
         # Selection passes over NaN, so only a check of all gradients can report one.
         gradients = exchange.gradients(updates, state, init, extra_args, always_check_finite=True)
         layouts, treedef = make_layouts(updates)
         grads = [g.reshape(-1) for g in gradients.float32]
         residual = treedef.flatten_up_to(state.residual)
+        sparse = [i for i, lay in enumerate(layouts) if lay.sparse]
+        dense = [i for i, lay in enumerate(layouts) if not lay.sparse]
 
-        totals, kept, sent = [], [], []
-        for lay, g, e in zip(layouts, grads, residual, strict=True):
-            if not lay.sparse:
-                continue
-            (g,) = exchange.zero_nonfinite([g])
-            totals.append(g + e.reshape(-1))
-            keep = num_kept_entries(lay.size, density)
-            kept.append(row_indices(pack(select(totals[-1][None], keep)), keep)[0])
-            sent.append(totals[-1][kept[-1]])
-        dense = [g for g, lay in zip(grads, layouts, strict=True) if not lay.sparse]
-        dense_means, control = all_reduce_mean(dense, gradients.control, axis_name)
-        sums = iter(_all_gather_and_densify(totals, kept, sent, axis_name))
-        dense_means = iter(dense_means)
-        num_workers = collectives.axis_size(axis_name)
-        means = [next(sums) / num_workers if lay.sparse else next(dense_means) for lay in layouts]
+        totals, kept = {}, {}
+        for i in sparse:
+            (g,) = exchange.zero_nonfinite([grads[i]])
+            totals[i] = g + residual[i].reshape(-1)
+            keep = num_kept_entries(layouts[i].size, density)
+            kept[i] = row_indices(pack(select(totals[i][None], keep)), keep)[0]
+        sent = [totals[i][kept[i]] for i in sparse]
+
+        dense_means, control = all_reduce_mean([grads[i] for i in dense], gradients.control, axis_name)
+        sums = _all_gather_and_densify(list(totals.values()), list(kept.values()), sent, axis_name)
+        sparse_means = [x / collectives.axis_size(axis_name) for x in sums]
+        by_leaf = dict(zip(dense + sparse, dense_means + sparse_means, strict=True))
+        means = [by_leaf[i] for i in range(len(layouts))]
         means, stats, ok = exchange.clip_average(means, control, state.stats, gradients.parts)
 
-        totals, kept = iter(totals), iter(kept)
-        new_residual = [
-            jnp.where(ok, next(totals).at[next(kept)].set(0.0), e.reshape(-1)).reshape(e.shape)
-            if lay.sparse
-            else None
-            for lay, e in zip(layouts, residual, strict=True)
-        ]
+        new_residual = list(residual)
+        for i in sparse:
+            unsent = totals[i].at[kept[i]].set(0.0)
+            new_residual[i] = jnp.where(ok, unsent, residual[i].reshape(-1)).reshape(residual[i].shape)
         means = [g.reshape(lay.shape) for g, lay in zip(means, layouts, strict=True)]
         return gradients.updates(means, params), TopKState(treedef.unflatten(new_residual), stats)
 
@@ -186,7 +184,10 @@ def topk(
     exchange = topk_gradients(density, axis_name, clip_norm, skip_nonfinite, block_size, skip_spike)
     rule = upcast_float16(optax.chain(exchange, moments))
     tx = make_optimizer(rule, learning_rate, weight_decay, weight_decay_mask)
-    sizes = {"density": DENSITY if density is None else density, "block_size": block_size or BLOCK_SIZE}
+    sizes: dict[str, Any] = {
+        "density": DENSITY if density is None else density,
+        "block_size": block_size or BLOCK_SIZE,
+    }
     return auto_shard_map(tx, axis_name, learning_rate, wire=functools.partial(sent_bytes, **sizes))
 
 

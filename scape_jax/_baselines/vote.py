@@ -42,6 +42,7 @@ def majority_vote(leaves: Sequence[jax.Array], count: jax.Array, axis_name: Axis
         words = jnp.concatenate([pack(mask.reshape(-1)) for mask in masks])
         return jnp.pad(words, (0, indices.size - words.size)).reshape(indices.shape)
 
+    # A worker sends a bit for each entry, a random one for a zero, and a bit for each word that is not all zeros.
     positive, nonzero = pack_into_shards([x > 0 for x in leaves]), pack_into_shards([x != 0 for x in leaves])
     votes = positive | (~nonzero & _tie_break_bits(indices, count + worker))
     flags = touched.to_words([touched.flags_of(x) for x in leaves], num_workers)
@@ -49,12 +50,14 @@ def majority_vote(leaves: Sequence[jax.Array], count: jax.Array, axis_name: Axis
         jnp.concatenate([votes, pack(nonzero != 0)], axis=1), flags, axis_name
     )
 
+    # The owner of each shard counts its votes, and tells all workers the majority.
     votes, has_voted = received[:, :shard_words], unpack(received[:, shard_words:], shard_words)
     signs = jnp.where(unpack(votes[..., None], WORD_BITS), 1, -1)
     vote_margin = jnp.sum(jnp.where(has_voted[..., None], signs, 0), axis=0).reshape(-1)
     decided = pack(vote_margin > 0) | (pack(vote_margin == 0) & _tie_break_bits(indices[worker], count))
     decided, flags = gather_from_owners(decided, flags, axis_name)
 
+    # What no worker's gradient has touched stays 0.
     per_leaf = jnp.split(decided.reshape(-1), np.cumsum([num_words(x.size) for x in leaves]))[:-1]
     return [
         jnp.where(mask, 2 * unpack(words, mask.size).reshape(mask.shape).astype(jnp.float32) - 1, 0.0)

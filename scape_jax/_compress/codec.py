@@ -106,18 +106,30 @@ def reduce_factors(received: PyTree) -> tuple[Any, Any]:
     factors, treedef = jax.tree.flatten(received, is_leaf=lambda x: isinstance(x, Factor))
     means, errors = {}, {}
     for width in sorted({x.codes.shape[-1] for x in factors}):
-        shapes = {i: x.codes.shape[1:-1] for i, x in enumerate(factors) if x.codes.shape[-1] == width}
-        concatenate_rows = lambda *arrays: jnp.concatenate([lax.collapse(x, 1, -1) for x in arrays], axis=1)  # noqa: E731
-        rows = jax.tree.map(concatenate_rows, *(factors[i] for i in shapes))
+        alike = {i: x for i, x in enumerate(factors) if x.codes.shape[-1] == width}
+        rows = jax.tree.map(_concatenate_rows, *alike.values())
+        num_workers = len(rows.codes)
         total = _sum_over_workers(dequantize_factor, rows, jnp.zeros_like(dequantize_factor(rows)[0]))
-        mean = quantize_factor(total / len(rows.codes))
-        results = *mean, total - len(rows.codes) * dequantize_factor(mean)
-        pieces = [lax.split(x, [*map(math.prod, shapes.values())]) for x in materialize_on_cpu(results)]
-        for position, (i, shape) in enumerate(shapes.items()):
-            *fields, errors[i] = (x[position].reshape(*shape, x[position].shape[-1]) for x in pieces)
-            means[i] = Factor(*fields)
+        mean = quantize_factor(total / num_workers)
+        error = total - num_workers * dequantize_factor(mean)
+
+        shapes = [x.codes.shape[1:-1] for x in alike.values()]
+        pieces = [_split_rows(x, shapes) for x in materialize_on_cpu((*mean, error))]
+        for i, *own_mean, own_error in zip(alike, *pieces, strict=True):
+            means[i], errors[i] = Factor(*own_mean), own_error
     order = range(len(factors))
     return treedef.unflatten([means[i] for i in order]), treedef.unflatten([errors[i] for i in order])
+
+
+def _concatenate_rows(*arrays: jax.Array) -> jax.Array:
+    """Joins arrays (W, ..., n) into one (W, rows, n)."""
+    return jnp.concatenate([lax.collapse(x, 1, -1) for x in arrays], axis=1)
+
+
+def _split_rows(x: jax.Array, shapes: list[tuple[int, ...]]) -> list[jax.Array]:
+    """Splits (rows, n) into an array (*shape, n) for each shape."""
+    pieces = lax.split(x, [math.prod(shape) for shape in shapes])
+    return [piece.reshape(*shape, x.shape[-1]) for piece, shape in zip(pieces, shapes, strict=True)]
 
 
 @jax.tree_util.register_dataclass

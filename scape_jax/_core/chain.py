@@ -70,7 +70,8 @@ class Optimizer(optax.GradientTransformationExtraArgs):
     def with_fields(self, *, init: Any = None, update: Any = None, **attributes: Any) -> Optimizer:
         """Returns a copy in which these functions and attributes are replaced."""
         copy = Optimizer(init or self.init, update or self.update)
-        vars(copy).update(vars(self), **attributes)
+        for name, value in {**vars(self), **attributes}.items():
+            setattr(copy, name, value)
         return copy
 
 

@@ -299,20 +299,26 @@ def all_reduce_mean[AnyControl: tuple[Any, ...]](
     if until is not None and jnp.dtype(dtype) != jnp.float32:
         # They need an all-reduce of their own, which must not take the payload's place beside the computation.
         scalars = jnp.where(until, scalars, 0.0)
-    if num_workers > 1 and bundle:
-        bundles_scalars = jnp.dtype(dtype) == jnp.float32
-        flat = [x.reshape(-1) for x in (*sent, *([scalars] if bundles_scalars else []))]
-        total, separate_scalars = collectives.all_reduce_sum(
-            (jnp.concatenate(flat), None if bundles_scalars else scalars), axis_name, until
-        )
-        pieces = split(total, [x.size for x in flat])
-        sent = [piece.reshape(x.shape) for x, piece in zip(sent, pieces, strict=False)]
-        scalars = total[-len(control) :] if bundles_scalars else separate_scalars
-    else:
+    if num_workers == 1 or not bundle:
         sent, scalars = collectives.all_reduce_sum((sent, scalars), axis_name, until)
+    elif jnp.dtype(dtype) == jnp.float32:
+        vector = collectives.all_reduce_sum(_bundle([*sent, scalars]), axis_name, until)
+        *sent, scalars = _unbundle(vector, [*sent, scalars])
+    else:
+        vector, scalars = collectives.all_reduce_sum((_bundle(sent), scalars), axis_name, until)
+        sent = _unbundle(vector, sent)
     scale = 1.0 / num_workers
     means = [x.astype(jnp.float32) * scale if num_workers > 1 else x.astype(jnp.float32) for x in sent]
     return means, unpack_control(control, scalars, num_workers)
+
+
+def _bundle(arrays: list[jax.Array]) -> jax.Array:
+    return jnp.concatenate([x.reshape(-1) for x in arrays])
+
+
+def _unbundle(vector: jax.Array, like: list[jax.Array]) -> list[jax.Array]:
+    pieces = split(vector, [x.size for x in like])
+    return [piece.reshape(x.shape) for piece, x in zip(pieces, like, strict=True)]
 
 
 def make_control(grads: list[jax.Array], nonfinite: Any, loss: Any, check_finite: bool) -> Control:

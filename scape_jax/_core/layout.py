@@ -8,6 +8,7 @@ entries are kept in each row, so every count below is static. Worker n owns rows
 """
 
 import dataclasses
+import math
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -168,9 +169,8 @@ def leaf_layouts(
         sparse = density < 1 and is_large_matrix and not is_dense_by_name and not (dense and dense(name))
         if sparse:
             check_int32_indexable(name, size + block_size * num_workers)
-        row = block_size
-        if selection == "leaf":
-            row = (-(-size // num_workers) + 31) // 32 * 32
+        # By leaf, each worker's share is one row, of whole mask words.
+        row = 32 * math.ceil(size / (32 * num_workers)) if selection == "leaf" else block_size
         layouts.append(LeafLayout(name, shape, sparse, row if sparse else 0, num_workers))
     return layouts, treedef
 

@@ -1,16 +1,18 @@
 """Wraps the step of a method in which each worker clips its local gradient and keeps per-worker buffers."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from _scape_common.arrays.trees import add_leading_axis, describe_mismatch, drop_leading_axis
+from _scape_common.typing import Grads, OptState, Params
 from scape_jax._core.exchange import Control, Exchange
 from scape_jax._core.layout import BLOCK_SIZE, leaf_layouts
 from scape_jax._core.leaf_mask import depend_on
+from scape_jax._core.step_args import StepArgs
 
 
 def make_local_rule(
@@ -37,7 +39,7 @@ def make_local_rule(
     def add_worker_axis(fields):
         return fields | {name: add_leading_axis(fields[name]) for name in state_type.per_worker}
 
-    def update(updates, state, params=None, **extra_args):
+    def update(updates: Grads, state: OptState, params: Params = None, **extra_args: Unpack[StepArgs]) -> Any:
         gradients = exchange.gradients(updates, state, init, extra_args)
         old = {name: getattr(state, name) for name in names}
         local = old | {name: drop_leading_axis(old[name]) for name in state_type.per_worker}

@@ -65,8 +65,7 @@ def infer_matrices(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Matri
         return None
     # An axis of heads or layers is shorter than the matrix's sides. One in front that is longer is such a side itself.
     longest = max(stack, default=0)
-    is_conv = (
-        ("conv" in name.lower() or stack[-1:] == stack[-2:-1]) and longest <= columns and rows != columns
-    )
+    has_square_window = stack[-1:] == stack[-2:-1]
+    is_conv = ("conv" in name.lower() or has_square_window) and longest <= columns and rows != columns
     is_unclear = longest > min(rows, 4 * columns) and not (is_conv or "lora" in name.lower())
     return Matrices(math.prod(stack), rows, columns, bool(_EMBEDDING.search(name)), is_unclear)

@@ -69,10 +69,8 @@ def resize_workers(
         if isinstance(node, OverlapState):
             gradients = jax.tree.map(lambda x: resize_worker_axis(x, num_workers), node.gradients)
             return node._replace(optimizer=resize_workers(node.optimizer, num_workers), gradients=gradients)
-        if not (
-            role_of(node) is Role.PREPROCESSOR
-            or (is_communicating_state(node) and hasattr(node, "per_worker"))
-        ):
+        is_exchange_per_worker = is_communicating_state(node) and hasattr(node, "per_worker")
+        if not is_exchange_per_worker and role_of(node) is not Role.PREPROCESSOR:
             return node
         _check_global(node)
         if hasattr(node, "_resize"):

@@ -112,15 +112,18 @@ def convert_state(state: OptState, like: PyTree) -> OptState:
 def match_leaves(state: Any, like: Any, fields: Sequence[str], fill: Callable[..., Any] = np.zeros) -> Any:
     """Gives these fields an array exactly where `like` has one, making those that are missing by fill(shape, dtype)."""
 
+    def match_leaf(leaf: Any, wanted: Any) -> Any:
+        if wanted is None:
+            return None
+        return fill(wanted.shape, wanted.dtype) if leaf is None else leaf
+
     def match(tree: PyTree, wanted: PyTree) -> PyTree:
         leaves = leaves_or_none(tree)
         expected, treedef = jax.tree.flatten(wanted, is_leaf=lambda x: x is None)
-        if len(leaves) != len(expected) or [x is None for x in leaves] == [x is None for x in expected]:
+        is_of_another_model = len(leaves) != len(expected)  # which the caller's check reports
+        if is_of_another_model or [x is None for x in leaves] == [x is None for x in expected]:
             return tree
-        pairs = zip(leaves, expected, strict=True)
-        return treedef.unflatten(
-            y if y is None else fill(y.shape, y.dtype) if x is None else x for x, y in pairs
-        )
+        return treedef.unflatten(map(match_leaf, leaves, expected, strict=True))
 
     return state._replace(**{name: match(getattr(state, name), getattr(like, name)) for name in fields})
 

@@ -110,8 +110,10 @@ def _compare_with_dense(call: LossCall) -> tuple[_Comparison, int, float]:
         workers_rms_norm = optax.tree.norm(grads) / len(grads[0]) ** 0.5
         return [loss, dense_loss, optax.tree.norm(dense), optax.tree.norm(errors), workers_rms_norm]
 
-    closed, dtypes = jax.make_jaxpr(compare)(call.arrays), set[Any]()
-    closed = _derandomize(closed, len(call.arrays.batch[0]) // parts, dtypes)
+    # The two gradients draw different random numbers, as for dropout, so both get the same pattern instead.
+    traced = jax.make_jaxpr(compare)(call.arrays)
+    rows_of_a_part, dtypes = len(call.arrays.batch[0]) // parts, set[Any]()
+    closed = _derandomize(traced, rows_of_a_part, dtypes)
     program = jax.jit(lambda consts, args: jax.core.eval_jaxpr(closed, consts, *args))
     result = _Comparison(*map(float, program(closed.consts, jax.tree.leaves(call.arrays))))
     eps = max(float(jnp.finfo(x).eps) for x in dtypes if jnp.issubdtype(x, jnp.floating))
@@ -128,10 +130,9 @@ def _derandomize(x: Any, rows: int, dtypes: set[Any]) -> Any:
     for eqn in x.eqns:
         dtypes |= {y.aval.dtype for y in eqn.outvars if hasattr(y.aval, "dtype")}
         if eqn.primitive.name in ("random_bits", "random_gamma"):
+            pattern = functools.partial(_periodic_pattern, eqn.outvars[0].aval, rows)
             with eqn.ctx.manager:
-                fixed = jax.make_jaxpr(
-                    jax.jit(functools.partial(_periodic_pattern, eqn.outvars[0].aval, rows))
-                )()
+                fixed = jax.make_jaxpr(jax.jit(pattern))()  # under jit it is one equation
             eqns.append(fixed.eqns[0].replace(outvars=eqn.outvars))
         else:
             eqns.append(eqn.replace(params={k: _derandomize(y, rows, dtypes) for k, y in eqn.params.items()}))

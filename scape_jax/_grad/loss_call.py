@@ -130,11 +130,11 @@ class LossCall:
                 "has_aux=True."
             )
         loss, aux = result if self.loss.has_aux else (result, None)
-        changed = {
-            path: x
-            for path, x in _variables(objects).items()
-            if path not in before or list(map(id, jax.tree.leaves(x))) != list(map(id, before[path]))
-        }
+
+        def is_untouched(path: Any, variable: Any) -> bool:
+            return path in before and list(map(id, jax.tree.leaves(variable))) == list(map(id, before[path]))
+
+        changed = {path: x for path, x in _variables(objects).items() if not is_untouched(path, x)}
         return loss, (_Static.wrap(aux), nnx().from_flat_state(changed) if changed else None)
 
     def write(self, changed: Any, is_finite: jax.Array) -> None:
@@ -160,12 +160,12 @@ class LossCall:
         args, kwargs = self._to_args_and_kwargs(
             self._structure.trees(self._in_leaf_order(self.arrays._replace(batch=batch)))
         )
-        given = dict(enumerate(args)) | kwargs
-        signature = inspect.signature(weight_fn)
+        signature, model = inspect.signature(weight_fn), args[self.loss.at]
         by_name = dict(zip(inspect.signature(self.loss.fn).parameters, args, strict=False)) | kwargs
-        wanted = {name: by_name.get(name, args[self.loss.at]) for name in signature.parameters}
-        if all(x is not args[self.loss.at] for x in wanted.values()):
-            return weight_fn(**wanted)
+        if all(name in by_name and by_name[name] is not model for name in signature.parameters):
+            return weight_fn(**{name: by_name[name] for name in signature.parameters})
+        # Otherwise it takes the batch's arguments in order, perhaps with those that are None in this call.
+        given = dict(enumerate(args)) | kwargs
         with_none = [p for p, x in given.items() if p in self.batch_places or x is None]
         for places in (self.batch_places, with_none):
             try:
@@ -251,29 +251,19 @@ def _find_batch_axes(
 ) -> dict[int, int]:
     """Finds the arrays that make up the batch, and maps each one's index in `values` to its batch axis."""
     named = loss.batch_argnums
-    excluded = {*state, *jax.tree.leaves(find_nodes(list(places.values()), is_box) if named is None else ())}
-    found = {
-        i: (place, f"{place}/{path_name(path)}" if path else str(place))
-        for place, tree in places.items()
-        for path, i in jax.tree.leaves_with_path(tree)
-        if (named is None or place in named)
-        and i not in excluded
-        and values[i].ndim
-        and not is_raw_key(values[i])
-    }
-    trees = [places[place] for place in dict.fromkeys(place for place, _ in found.values())]
-    batch = trees[0] if len(trees) == 1 else tuple(trees)
-    try:
-        given = dict(
-            zip(*map(jax.tree.leaves, (batch, jax.tree.broadcast(loss.batch_axis, batch))), strict=True)
-        )
-        axes = {i: range(values[i].ndim)[given[i] if values[i].ndim > 1 else 0] for i in found}
-    except (ValueError, TypeError, IndexError) as error:
-        raise ValueError(
-            f"batch_axis={loss.batch_axis!r} does not fit a batch of the shapes "
-            f"{jax.tree.map(lambda i: values[i].shape, batch)}. Give one axis that all its arrays have, or a tree of axes "
-            "like the batch, which is a tuple if several arguments hold it."
-        ) from error
+    candidates = places if named is None else {place: x for place, x in places.items() if place in named}
+    boxed = jax.tree.leaves(find_nodes(list(places.values()), is_box)) if named is None else []
+    excluded = {*state, *boxed}
+    place_of, name_of = {}, {}
+    for place, tree in candidates.items():
+        for path, i in jax.tree.leaves_with_path(tree):
+            if i not in excluded and values[i].ndim and not is_raw_key(values[i]):
+                place_of[i], name_of[i] = place, f"{place}/{path_name(path)}" if path else str(place)
+
+    trees = [places[place] for place in dict.fromkeys(place_of.values())]
+    axes = _resolve_axes(
+        loss.batch_axis, trees[0] if len(trees) == 1 else tuple(trees), list(place_of), values
+    )
     rows = {i: values[i].shape[axis] for i, axis in axes.items()}
     # Keys belong to the batch only if there is one for each row.
     counts = {n for i, n in rows.items() if not is_key(values[i])}
@@ -284,20 +274,39 @@ def _find_batch_axes(
             "workers. Write `def loss_fn(params, batch)`, and call the result of value_and_grad with both."
         )
     if len(counts) > 1:
-        first = next(iter(rows))
-        pair = first, next(i for i, n in rows.items() if n != rows[first])
-        sizes_by_argument = {
-            place: {rows[i] for i in rows if found[i][0] == place} for place, _ in found.values()
-        }
-        fitting = [
-            tuple(p for p, sizes in sizes_by_argument.items() if sizes == {n})
-            for n in dict.fromkeys(rows.values())
-        ]
-        examples = " or ".join(f"batch_argnums={x if x[1:] else x[0]!r}" for x in fitting if x)
-        raise ValueError(
-            "all arrays of the batch must have equally many rows, got "
-            f"{' and '.join(f'{rows[i]} in argument {found[i][1]!r}' for i in pair)}. Give the batch arguments of its own "
-            f"and name them, as in {examples or 'batch_argnums=1'}; the others are replicated. If the rows lie "
-            "along another axis than the first, name it by batch_axis=."
-        )
+        raise _unequal_rows_error(rows, place_of, name_of)
     return {i: axes[i] for i in rows}
+
+
+def _resolve_axes(batch_axis: Any, batch: Any, indices: list[int], values: list[Any]) -> dict[int, int]:
+    """Returns the axis, counted from 0, that `batch_axis` gives to each of these indices in the tree `batch`."""
+    try:
+        tree_of_axes = jax.tree.broadcast(batch_axis, batch)
+        given = dict(zip(jax.tree.leaves(batch), jax.tree.leaves(tree_of_axes), strict=True))
+        # The range raises for an axis that the array lacks.
+        return {i: range(values[i].ndim)[given[i]] if values[i].ndim > 1 else 0 for i in indices}
+    except (ValueError, TypeError, IndexError) as error:
+        raise ValueError(
+            f"batch_axis={batch_axis!r} does not fit a batch of the shapes "
+            f"{jax.tree.map(lambda i: values[i].shape, batch)}. Give one axis that all its arrays have, or a tree of axes "
+            "like the batch, which is a tuple if several arguments hold it."
+        ) from error
+
+
+def _unequal_rows_error(
+    rows: dict[int, int], place_of: dict[int, Any], name_of: dict[int, str]
+) -> ValueError:
+    """Names two arrays that differ in their rows, and the sets of arguments that could be the batch."""
+    first = next(iter(rows))
+    other = next(i for i, n in rows.items() if n != rows[first])
+    counts_at = {place: {n for i, n in rows.items() if place_of[i] == place} for place in place_of.values()}
+    examples = []
+    for n in dict.fromkeys(rows.values()):
+        if fitting := tuple(place for place, counts in counts_at.items() if counts == {n}):
+            examples.append(f"batch_argnums={fitting if len(fitting) > 1 else fitting[0]!r}")
+    return ValueError(
+        f"all arrays of the batch must have equally many rows, got {rows[first]} in argument {name_of[first]!r} and "
+        f"{rows[other]} in argument {name_of[other]!r}. Give the batch arguments of its own and name them, as in "
+        f"{' or '.join(examples) or 'batch_argnums=1'}; the others are replicated. If the rows lie along another axis "
+        "than the first, name it by batch_axis=."
+    )

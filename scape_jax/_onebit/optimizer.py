@@ -30,7 +30,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 import jax
 import jax.numpy as jnp
@@ -44,13 +44,14 @@ from _scape_common.checks import check_integer, check_number
 from _scape_common.codecs import touched
 from _scape_common.mesh.axis import AxisName, assume_replicated, mark_varying
 from _scape_common.mesh.shared_map import is_shared
-from _scape_common.typing import LeafMask
+from _scape_common.typing import Grads, LeafMask, OptState, Params
 from scape_jax._core import collectives
 from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import check_hyperparameters, clamp_decay
 from scape_jax._core.exchange import Exchange, Implementation
 from scape_jax._core.layout import BLOCK_SIZE, warn_if_dense_by_name
 from scape_jax._core.method import Method
+from scape_jax._core.step_args import StepArgs
 from scape_jax._onebit.backend import check_implementation, select_passes
 from scape_jax._onebit.exchange import BitExchange
 from scape_jax._onebit.layout import period_levels, quantized_layouts, rows_per_worker, sent_bytes
@@ -150,8 +151,9 @@ def scale_by_onebit(
             steps.append(jnp.where(mask, signs[: lay.size].reshape(lay.shape), 0.0))
         return ([x.reshape(-1) for x in new_residual_rows], m.reshape(-1, row)), steps
 
-    def update(updates, state, params=None, **extra_args):
-        gradients = exchange.gradients(updates, state, init, {"nonfinite": jnp.float32(0)} | extra_args)
+    def update(updates: Grads, state: OptState, params: Params = None, **extra_args: Unpack[StepArgs]) -> Any:
+        extra_args.setdefault("nonfinite", jnp.float32(0))  # measure_gradients checks them
+        gradients = exchange.gradients(updates, state, init, extra_args)
         layouts, treedef = quantized_layouts(updates, row, dense)
         dense_leaves = [i for i, lay in enumerate(layouts) if not lay.sparse]
         sparse_leaves = [i for i, lay in enumerate(layouts) if lay.sparse]
@@ -166,14 +168,13 @@ def scale_by_onebit(
         steps, adam_state = adam.update(dense_grads, state.adam)
         steps = treedef.flatten_up_to(steps)
 
-        residuals = treedef.flatten_up_to(state.residual)
+        stored = treedef.flatten_up_to(state.residual)
         to_local = functools.partial(jax.tree.map, lambda x: mark_varying(x, axis_name)[0])
-        residuals, m = to_local(([residuals[i] for i in sparse_leaves], state.momentum))
-        new = residuals, m
+        residuals, m = to_local(([stored[i] for i in sparse_leaves], state.momentum))
         if sparse_leaves:
             grads, level = [gradients.leaves[i] for i in sparse_leaves], extra_args.get("level")
             sparse_layouts = [layouts[i] for i in sparse_leaves]
-            new, signs = quantized_updates(
+            (residuals, m), signs = quantized_updates(
                 passes, grads, flags, factor, sparse_layouts, residuals, m, level, state.count, ok
             )
             for i, step in zip(sparse_leaves, signs, strict=True):
@@ -182,7 +183,7 @@ def scale_by_onebit(
                 steps[i] = step
 
         select_if_ok = functools.partial(jax.tree.map, lambda new, old: jnp.where(ok, new, old))
-        residuals_with_axis, m = add_leading_axis(new)
+        residuals_with_axis, m = add_leading_axis((residuals, m))
         new_residuals = dict(zip(sparse_leaves, residuals_with_axis, strict=True))
         return gradients.updates([jnp.where(ok, x, 0.0) for x in steps], params), state._replace(
             count=jnp.where(ok, optax.safe_increment(state.count), state.count),

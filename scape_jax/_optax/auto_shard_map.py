@@ -167,10 +167,13 @@ class ShardMapDispatcher:
             params = jax.tree.map(lambda g, p: None if g is None else p, updates, params, is_leaf=is_leaf)
         is_per_worker = self._are_per_worker(nodes)
         values = [x.stacked for x in nodes] if is_per_worker else nodes
-        like = (values, int(is_per_worker)) if params is None else (jax.tree.leaves(params), 0)
-        placement = self._find_placement((params, values), *like)
+        worker_axes = 1 if is_per_worker else 0
+        if params is None:
+            placement = self._find_placement(values, values, worker_axes)
+        else:
+            placement = self._find_placement((params, values), jax.tree.leaves(params))
         if self._saves_bytes and self.workers and jax.process_count() > 1 and self.optimizer.wire:
-            shapes = treedef.unflatten(jax.ShapeDtypeStruct(x.shape[is_per_worker:], x.dtype) for x in values)
+            shapes = treedef.unflatten(jax.ShapeDtypeStruct(x.shape[worker_axes:], x.dtype) for x in values)
             warn_if_link_wasted(self.optimizer, shapes, self.workers, placement)
         if placement is None:
             return self._call_in_worker(method, updates, state, params, extra)
@@ -318,13 +321,13 @@ class ShardMapDispatcher:
         """
         like = params
         if params is None:
-            like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[is_per_worker:], g.dtype), grads)
+            worker_axes = 1 if is_per_worker else 0
+            like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[worker_axes:], g.dtype), grads)
         layout = self._state_layout(placement, like)
         replica, specs = placement.replica(like), placement.param_specs(like)
         state = convert_state(state, layout.like)
-        if "value" not in scalars and any(
-            s.stats.usual_loss is not None for s in communicating_states(state)
-        ):
+        skips_spikes = any(s.stats.usual_loss is not None for s in communicating_states(state))
+        if skips_spikes and "value" not in scalars:
             raise ValueError("skip_spike needs the loss: call update(grads, state, params, value=loss).")
         # Give the state the layout's treedef, whose Flax boxes match the parameters'. The caller's is restored at the end.
         leaves, treedef = jax.tree.flatten(state)

@@ -51,9 +51,10 @@ def mark_exchange(grads: Grads, results: Grads, returns_mean: bool, skips_alone:
     leaves = jax.tree.leaves(results)
     if not leaves or not (readers := trace_readers(leaves[0])):
         return results
-    is_masked = bool(find_nodes(grads, lambda x: isinstance(x, optax.MaskedNode)))
-    mark = Exchanged(returns_mean, is_masked and skips_alone and not returns_mean)
-    if mark.is_part and mark in map(check_of, readers[0]()):
+    is_in_partition = bool(find_nodes(grads, lambda x: isinstance(x, optax.MaskedNode)))
+    mark = Exchanged(returns_mean, is_part=is_in_partition and skips_alone and not returns_mean)
+    equations_so_far = readers[0]
+    if mark.is_part and mark in map(check_of, equations_so_far()):
         warn(
             "each optimizer in this optax.partition clips by its own norm and decides alone whether to skip a step, so "
             "a NaN in one part's gradient does not stop the others. To give some parameters another learning rate, "
@@ -85,11 +86,13 @@ def check_before_exchange(
             f"an optimizer with axis_name={axis_name!r} comes after scape_jax.compress and exchanges the gradients "
             "a second time, so compressing them saves nothing. Build it without axis_name."
         )
+    if not is_local:
+        return
     # The loss, the parameters and the gradients of single examples may come from the same places.
     shapes, known = set(map(shape_of, inputs)) - {()}, set(map(tracer_variable, jax.tree.leaves(params)))
     sources = {x for x in sources if shape_of(x) in shapes and x not in known}
     flow = GradientFlow(sources, bool(find_nodes(grads, is_per_worker_gradient)), {}, is_quantized=False)
-    for eqn in between if is_local else ():
+    for eqn in between:
         flow.visit(eqn, eqn)
     if misuses := flow.misuses + ([] if flow.combines_flags else flow.finite_checks):
         raise ValueError(
@@ -101,7 +104,9 @@ def check_before_exchange(
 def _trace_back(eqns: list[JaxprEqn], inputs: set[Var]) -> tuple[set[Var], list[JaxprEqn], list[Exchanged]]:
     """Returns the fresh gradients from which `inputs` come, the equations on that way, and the exchanges that end it."""
     needed, sources, between, marks = set(inputs), set[Var](), list[JaxprEqn](), list[Exchanged]()
-    for eqn in (eqn for eqn in reversed(eqns) if not needed.isdisjoint(eqn.outvars)):
+    for eqn in reversed(eqns):
+        if needed.isdisjoint(eqn.outvars):
+            continue
         if isinstance(mark := check_of(eqn), Exchanged):
             marks.append(mark)
         elif check_of(eqn) is None and (_compat.is_ours(eqn) or contains(eqn, computes_gradients)):
@@ -131,7 +136,8 @@ class DescentCheck:
             return refuse_if_reversed(updates, grads, params, _REVERSED)
         if self._has_passed or not weights or len(weights) != len(directions):
             return updates
-        if self._last and self._last[0] is jax.tree.leaves(state)[0]:
+        # Outside jit, the next call shows whether the largest parameter has moved along the last update or against it.
+        if self._last and self._last[0] is jax.tree.leaves(state)[0]:  # the state that the last call returned
             _, i, before, direction = self._last
             along = (weights[i] - before) * direction
             if along.sum() < -0.9 * abs(along).sum():

@@ -112,11 +112,18 @@ def refuse_if_state_unmapped(state: OptState, workers: tuple[str, ...]) -> Any:
         getattr(x, name) for x in communicating_states(state) for name in getattr(x, "per_worker", ())
     ]
     largest = max(jax.tree.leaves(per_worker), key=lambda x: x.nbytes, default=None)
-    if largest is None or not workers or is_simulated(workers) or (count := jax.lax.axis_size(workers)) == 1:
+    if largest is None or not workers or is_simulated(workers) or jax.lax.axis_size(workers) == 1:
         return state
-    return jax.tree.map(
-        lambda x: _state_check_p.bind(x, axis=workers[0], inside=count) if x is largest else x, state
-    )
+    tagged = _state_check_p.bind(largest, axis=workers[0], inside=jax.lax.axis_size(workers))
+    return jax.tree.map(lambda x: tagged if x is largest else x, state)
+
+
+def _has_buffers_of_all(results: list[Any], local_shape: list[int], num_workers: int) -> bool:
+    """Returns whether one of a program's results could hold all workers' buffers, perhaps of several islands."""
+    shapes = [getattr(result_type, "shape", []) for result_type, _ in results]
+    candidates = [shape for shape in shapes if len(local_shape) == 1 or shape[-1:] == local_shape[-1:]]
+    size_of_all = max(1, num_workers * math.prod(local_shape))
+    return any(math.prod(shape) % size_of_all == 0 for shape in candidates)
 
 
 def _lower_state_check(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]:
@@ -124,15 +131,13 @@ def _lower_state_check(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]
     results = _compat.program_results(ctx)
     # Another result may have the state's shape by chance.
     shardings = [sharding for result_type, sharding in results if result_type == x.type]
-    # The buffers of all workers, perhaps of several islands, are a result that is so many times larger.
-    local_shape, shapes = x.type.shape, [getattr(result_type, "shape", []) for result_type, _ in results]
-    sizes = [math.prod(shape) for shape in shapes if len(local_shape) == 1 or shape[-1:] == local_shape[-1:]]
-    if inside and shardings and all(size % (inside * math.prod(local_shape) or 1) for size in sizes):
+    if inside and shardings and not _has_buffers_of_all(results, x.type.shape, inside):
         raise ValueError(
             "the optimizer's state is returned as if it were the same on all replicas, by out_axes=None or an empty spec, "
             "but each has its own buffers. A checkpoint would hold only those of the first, and a resumed run would differ. "
             "Give the state in_axes=0 and out_axes=0 in pmap, also in its init, or scape_jax.state_specs in shard_map."
         )
+    # "?" leaves a dimension's sharding to XLA.
     may_be_split = any("?" in sharding or f'"{axis}"' in sharding for sharding in shardings)
     if not inside and shardings and not may_be_split:
         raise ValueError(
@@ -212,6 +217,25 @@ _TYPICAL_LEARNING_RATE = 1e-3
 _SCALE = re.compile(r"(^|/)scale$|norm(?!.*bias)", re.IGNORECASE)
 
 
+def _peak_rate(learning_rate: Any) -> float:
+    """Returns the largest step of a number or a schedule, or a typical one if it cannot be known."""
+    with jax.ensure_compile_time_eval():
+        if callable(learning_rate):
+            # The schedule's peak is estimated from steps that are spaced logarithmically up to 10 million.
+            counts = np.unique(np.geomspace(1, 1e7, 64).astype(np.int32)) - 1
+            learning_rate = jnp.max(jax.vmap(learning_rate)(counts))
+    is_known = learning_rate is not None and not isinstance(learning_rate, jax.core.Tracer)
+    return float(np.asarray(learning_rate).max()) if is_known else _TYPICAL_LEARNING_RATE
+
+
+def _typical_magnitude(name: str, x: Any) -> float:
+    """Returns the median magnitude of a parameter's first entries. A traced one counts only if it is a norm's scale."""
+    if isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct):
+        return 1.0 if _SCALE.search(name) else 0.0
+    sample = np.asarray(x.addressable_data(0) if isinstance(x, jax.Array) else x).reshape(-1)[:4096]
+    return float(np.median(np.abs(sample.astype(np.float32)))) if sample.size else 0.0
+
+
 def warn_if_updates_underflow(params: Params, learning_rate: optax.ScalarOrSchedule) -> None:
     """Warns about 16-bit parameters whose updates would be lost because they are below half an ulp.
 
@@ -222,19 +246,9 @@ def warn_if_updates_underflow(params: Params, learning_rate: optax.ScalarOrSched
     ]
     if not half_precision:
         return
-    with jax.ensure_compile_time_eval():
-        if callable(learning_rate):
-            # The schedule's peak is estimated from steps that are spaced logarithmically up to 10 million.
-            counts = np.unique(np.geomspace(1, 1e7, 64).astype(np.int32)) - 1
-            learning_rate = jnp.max(jax.vmap(learning_rate)(counts))
-    is_known = learning_rate is not None and not isinstance(learning_rate, jax.core.Tracer)
-    rate = float(np.asarray(learning_rate).max()) if is_known else _TYPICAL_LEARNING_RATE
+    rate = _peak_rate(learning_rate)
     for name, x in half_precision:
-        if isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct):
-            typical_value = 1.0 if _SCALE.search(name) else 0.0  # the usual initial value of a norm's scale
-        else:
-            sample = np.asarray(x.addressable_data(0) if isinstance(x, jax.Array) else x).reshape(-1)[:4096]
-            typical_value = float(np.median(np.abs(sample.astype(np.float32)))) if sample.size else 0.0
+        typical_value = _typical_magnitude(name, x)
         if 0 < rate < typical_value * float(jnp.finfo(x.dtype).eps) / 4:
             warn(
                 f"{name!r} is stored in {x.dtype}, in which steps of {rate:g} are lost in the rounding of values near "

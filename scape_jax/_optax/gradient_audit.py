@@ -35,11 +35,12 @@ def _is_exchange(eqn: JaxprEqn) -> bool:
 def _describe_misuse(flow: GradientFlow) -> str | None:
     """Returns the error for the first line of the user's that misreads a per-worker gradient, if there is one."""
     checks = [] if flow.combines_flags else flow.finite_checks
-    if not (line := next(filter(None, map(_compat.user_line, flow.misuses + checks)), None)):
+    lines = [line for eqn in flow.misuses + checks if (line := _compat.user_line(eqn))]
+    if not lines:
         return None
     message = (
-        f"{line} uses gradients that have not been averaged. They are per-worker gradients, so a norm, clipping, a check "
-        "for non-finite values, a mask or an index does not mean what it did in the dense step. "
+        f"{lines[0]} uses gradients that have not been averaged. They are per-worker gradients, so a norm, clipping, a "
+        "check for non-finite values, a mask or an index does not mean what it did in the dense step. "
     )
     message += EXCHANGE_FIRST_ADVICE if flow.is_quantized else _OPTIMIZER_ADVICE
     if checks and not flow.has_worker_axis:
@@ -89,7 +90,7 @@ class _Audit:
             elif needed_results:
                 pending.update(x for x in eqn.invars if isinstance(x, Var))
         if self.is_per_worker and not sources and self in map(check_of, eqns):
-            sources = pending
+            sources = pending  # the gradients are arguments of this trace
         # The loss and the auxiliary values come from the same call.
         shapes = set(map(shape_of, inputs)) - {()}
         return {x for x in sources if shape_of(x) in shapes}

@@ -27,7 +27,8 @@ def node_bytes(wire: WireBytes, workers: int, nodes: int) -> float:
 
 def flat_mesh_factor(tx: Optimizer, params: Params, workers: int, nodes: int) -> float | None:
     """Returns a node's bytes over those with one worker per node, or None if they grow no more than a dense ring's."""
-    if not 1 < nodes < workers or tx.sharded:  # sharded master weights need many workers to save memory
+    # Sharded master weights need many workers to save memory.
+    if not 1 < nodes < workers or tx.sharded or not tx.wire:
         return None
     flat, by_node = (tx.wire(params, num_workers=n) for n in (workers, nodes))
     factor = node_bytes(flat, workers, nodes) / by_node.total_bytes

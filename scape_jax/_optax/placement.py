@@ -100,11 +100,12 @@ def known_spec(x: Shaped) -> PartitionSpec:
 
 def check_replicated_over_workers(params: Params, workers: tuple[str, ...], mesh: AbstractMesh) -> None:
     """Raises ValueError if a parameter is known to be sharded over the worker axis."""
+    # For each array, the Flax box around it or else the array itself.
     boxes = [x for x in jax.tree.leaves(params, is_leaf=is_box) for _ in jax.tree.leaves(x)]
     for (name, x), box in zip(named_leaves(params), boxes, strict=True):
-        if used := {*axes_in(known_spec(x)), *axes_in(PartitionSpec(*sharding_annotation(box) or ()))} & set(
-            workers
-        ):
+        annotated = PartitionSpec(*sharding_annotation(box) or ())
+        sharded_over = {*axes_in(known_spec(x)), *axes_in(annotated)}
+        if used := sharded_over.intersection(workers):
             axis = min(used)
             inner = next(a for a in ("fsdp", "shard", "inner") if a not in mesh.axis_names)
             raise ValueError(

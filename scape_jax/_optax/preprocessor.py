@@ -26,9 +26,8 @@ def make_preprocessor(tx: optax.GradientTransformationExtraArgs, axis_name: Axis
 
     @functools.cache
     def dispatcher(workers: tuple[str, ...]) -> ShardMapDispatcher:
-        return ShardMapDispatcher(
-            tx, workers[0] if len(workers) == 1 else workers or None, None, True, optimizer
-        )
+        axis = workers[0] if len(workers) == 1 else (workers or None)
+        return ShardMapDispatcher(tx, axis, learning_rate=None, compresses=True, optimizer=optimizer)
 
     def init(params: Params) -> Any:
         if probing_axis.get():
@@ -36,9 +35,8 @@ def make_preprocessor(tx: optax.GradientTransformationExtraArgs, axis_name: Axis
         return dispatcher(axis_tuple(axis_name or _infer_axis_from_chain())).init(params)
 
     def update(updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
-        gradient = next(
-            filter(is_per_worker_gradient, jax.tree.leaves(updates, is_leaf=is_per_worker_gradient)), None
-        )
+        nodes = jax.tree.leaves(updates, is_leaf=is_per_worker_gradient)
+        gradient = next(filter(is_per_worker_gradient, nodes), None)
         workers = axis_tuple(axis_name) or (gradient.axes if gradient else ())
         if axis_name is None and not (workers and is_bound(workers)):
             _check_workers(gradient, state, name)
@@ -55,10 +53,13 @@ def _infer_axis_from_chain() -> AxisName:
     """
     try:
         with probing_axis.set(True):
-            for chain in initializing_chains():
+            for chain in initializing_chains():  # the local variables of each one's init
+                if "params" not in chain:
+                    continue
+                # optax.chain has the first, and optax.named_chain the second.
                 inits = chain.get("init_fns") or [tx.init for _, tx in chain.get("transforms", ())]
-                for init in inits if "params" in chain else ():
-                    jax.eval_shape(lambda init=init, params=chain["params"]: init(params))
+                for init in inits:  # ours raises AxisFound
+                    jax.eval_shape(functools.partial(init, chain["params"]))
     except AxisFound as found:
         return found.args[0]
     return None
@@ -66,9 +67,8 @@ def _infer_axis_from_chain() -> AxisName:
 
 def _check_workers(gradient: Any, state: OptState, name: str) -> None:
     """Raises ValueError if the gradients and the state disagree on whether there are several workers."""
-    rows = {
-        x.shape[0] for x in jax.tree.leaves([getattr(state, f) for f in getattr(state, "per_worker", ())])
-    }
+    per_worker = [getattr(state, field) for field in getattr(state, "per_worker", ())]
+    rows = {x.shape[0] for x in jax.tree.leaves(per_worker)}
     if gradient is None and max(rows, default=1) > 1:
         raise ValueError(
             f"{name} has a state for each of {max(rows)} workers, but got gradients that are already summed over them. "

@@ -79,9 +79,14 @@ def _template(new: Any, rule: StoredRule) -> Any:
 
     def shards(dtype: Any, entries_per_element: int = 1) -> Any:
         """Returns the structs of an array for each sparse leaf, of which every worker has the rows that it owns."""
-        like, unit = (new.master, 1) if has_masters else (new.next_mask, 32)
-        resized = lambda x: (*x.shape[:-1], x.shape[-1] * unit // entries_per_element)  # noqa: E731
-        return jax.tree.map(lambda x: jax.ShapeDtypeStruct(resized(x), dtype, sharding=x.sharding), like)
+        # A word of a mask stands for 32 entries.
+        like, entries_in_like = (new.master, 1) if has_masters else (new.next_mask, 32)
+
+        def struct(x: Any) -> jax.ShapeDtypeStruct:
+            length = x.shape[-1] * entries_in_like // entries_per_element
+            return jax.ShapeDtypeStruct((*x.shape[:-1], length), dtype, sharding=x.sharding)
+
+        return jax.tree.map(struct, like)
 
     fields |= {
         "next_mask": shards(jnp.uint32, 32),

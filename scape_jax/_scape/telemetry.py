@@ -83,21 +83,23 @@ def _sums_on_mesh(placement: Placement, axis_name: AxisName, state: Any) -> dict
 def _sums_by_leaf(axis_name: AxisName, parts: Parts | None, state: Any) -> dict[str, Metrics]:
     """Returns each leaf's sums of `_local_sums` as means over the workers, and its largest age."""
     names, leaves = zip(*named_leaves(state.h), strict=True)
-    field = lambda name: jax.tree.structure(state.h).flatten_up_to(getattr(state, name))  # noqa: E731
+    treedef = jax.tree.structure(state.h)
+    fields = {
+        name: treedef.flatten_up_to(getattr(state, name))
+        for name in ("mask", "next_mask", "age", "moment")
+        if getattr(state, name, None) is not None
+    }
     rows = []
     for i, (h, is_sent) in enumerate(zip(leaves, last_sent(state), strict=True)):
-        buffers = {
-            x: field(x)[i]
-            for x in ("mask", "next_mask", "age", "moment")
-            if getattr(state, x, None) is not None
-        }
+        buffers = {name: of_leaves[i] for name, of_leaves in fields.items()}
         sums = _local_sums(axis_name, h[0], is_sent, buffers)
         rows.append(jnp.array(list(sums.values()), jnp.float32) / (1 if parts is None else parts.copies[i]))
+    # One table, so that all leaves share a collective.
     table = collectives.all_reduce_sum(jnp.stack(rows), axis_name) / collectives.axis_size(axis_name)
     table = table if parts is None else lax.psum(table, parts.axes)
     by_leaf = {name: dict(zip(sums, row, strict=True)) for name, row in zip(names, table, strict=True)}
     if state.age is not None:
-        oldest = jnp.array([0 if age is None else age.max() for age in field("age")], jnp.float32)
+        oldest = jnp.array([0 if age is None else age.max() for age in fields["age"]], jnp.float32)
         oldest = assume_replicated(oldest if parts is None else lax.pmax(oldest, parts.axes), axis_name)
         by_leaf = {name: x | {"max_age": age} for (name, x), age in zip(by_leaf.items(), oldest, strict=True)}
     return by_leaf

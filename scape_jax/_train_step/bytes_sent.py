@@ -31,7 +31,8 @@ def from_closed_form(tx: Any, layout: StepLayout, num_workers: int, step: int | 
     like, replica = layout.params_like, layout.replica
     if layout.has_other_transformations:  # the parts of a partition may be sharded over different axes
         return tx.wire(like, replica, num_workers=num_workers, step=step)
-    return (on_parts(tx, replica) if replica else tx).wire(like, num_workers=num_workers, step=step)
+    of_worker: Any = on_parts(tx, replica) if replica else tx
+    return of_worker.wire(like, num_workers=num_workers, step=step)
 
 
 def operand_bytes(layout: StepLayout, level: int | None, **extra: Any) -> dict[str, int]:

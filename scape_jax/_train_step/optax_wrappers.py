@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax import lax
 
 from _scape_common.arrays.finite import any_nonfinite
@@ -192,7 +193,11 @@ def _copy_metadata(
     optimizer.final_count = max(call.tx.final_count for call in calls)
     optimizer.loops = all(call.tx.loops or not call.tx.final_level for call in calls)
     optimizer.learning_rate = calls[0].tx.learning_rate
-    shapes = lambda grads: {(name, x.shape) for name, x in named_leaves(grads)}  # noqa: E731
+
+    def shapes(grads: Grads) -> set[tuple[str, tuple[int, ...]]]:
+        return {(name, x.shape) for name, x in named_leaves(grads)}
+
+    # A formula for the bytes applies only if its optimizer got some of the model's own leaves, not reshaped ones.
     if all(call.tx.wire and shapes(call.grads) <= shapes(given[0]) for call in calls):
         sending = [call for call in calls if call.workers] or calls
         formulas = [(call.tx, jax.tree.map(lambda _: 0, call.grads)) for call in sending]
@@ -251,12 +256,10 @@ def _find_fused_apply(
     only_nests = _have_identical_leaves((state, states), (new_state, new_states), (params, last.params))
     if not (only_nests and _form_entire_chain(calls, grads, updates)):
         return None
-    tx, inner_state = (
-        (chain_with_metadata(preprocessors[0].tx, last.tx), states)
-        if preprocessors
-        else (last.tx, last.state)
-    )
-    return functools.partial(_apply_with_nested_state, tx, jax.tree.structure(inner_state))
+    if not preprocessors:
+        return functools.partial(_apply_with_nested_state, last.tx, jax.tree.structure(last.state))
+    chain = chain_with_metadata(preprocessors[0].tx, last.tx)
+    return functools.partial(_apply_with_nested_state, chain, jax.tree.structure(states))
 
 
 def _apply_with_nested_state(
@@ -273,14 +276,14 @@ def _total_wire_bytes(
 ) -> WireBytes:
     """Sums the bytes of several optimizers, given each with its subtree. With `replica`, they are a whole worker's."""
     subtrees = [_select_by_path(params, like) for _, like in formulas]
-    wires = [
-        (on_parts(tx, _replica_of(replica, subtree)) if replica else tx).wire(subtree, **options)
-        for (tx, _), subtree in zip(formulas, subtrees, strict=True)
-    ]
-    size = lambda tree: sum(x.size for x in jax.tree.leaves(tree))  # noqa: E731
-    totals = {f.name: sum(getattr(x, f.name) for x in wires) for f in dataclasses.fields(WireBytes)}
-    density = sum(
-        x.density * (size(subtree) / max(1, size(params))) for x, subtree in zip(wires, subtrees, strict=True)
-    )
+    wires = []
+    for (tx, _), subtree in zip(formulas, subtrees, strict=True):
+        of_worker: Any = on_parts(tx, _replica_of(replica, subtree)) if replica else tx
+        wires.append(of_worker.wire(subtree, **options))
+    totals: dict[str, Any] = {
+        f.name: sum(getattr(x, f.name) for x in wires) for f in dataclasses.fields(WireBytes)
+    }
+    shares = [optax.tree.size(subtree) / max(1, optax.tree.size(params)) for subtree in subtrees]
+    density = sum(x.density * share for x, share in zip(wires, shares, strict=True))
     dense = float32_all_reduce_bytes(params, options["num_workers"])
     return WireBytes(**totals | {"density": density, "dense_total_bytes": dense})

@@ -45,6 +45,7 @@ def on_parts(tx: Optimizer, replica: devices.Replica) -> Optimizer:
         return call
 
     def wire(params: Params, *, num_workers: int, step: int | None = None) -> Any:
+        assert tx.wire
         per_device = tx.wire(replica.part(params), num_workers=num_workers, step=step)
         return scale_to_worker(per_device, devices.count_messages(replica), params, num_workers)
 

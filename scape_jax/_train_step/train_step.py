@@ -64,10 +64,11 @@ class TrainStep:
         missing = [n for n in names if n not in mesh.axis_names]
         if missing or not names:
             raise ValueError(
-                f"axis_name must name the workers' axis of the mesh, got {(*missing, axis_name)[0]!r}; the "
+                f"axis_name must name the workers' axis of the mesh, got {missing[0] if missing else axis_name!r}; the "
                 f"mesh has {tuple(mesh.axis_names)}. Use one of these; one worker is an axis of size 1."
             )
-        self._replica_axes, others = axis_tuple(replica_axis), [a for a in mesh.axis_names if a not in names]
+        self._replica_axes = axis_tuple(replica_axis)
+        others = [a for a in mesh.axis_names if a not in names]
         if not set(self._replica_axes) <= set(others) or (replica_axis and param_specs is not None):
             raise ValueError(
                 f"replica_axis must name one of the mesh's axes inside a worker, {others}, and excludes param_specs, got "

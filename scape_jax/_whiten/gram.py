@@ -26,6 +26,7 @@ def _gram_matrices(stack: jax.Array, axis: int) -> jax.Array:
 
 
 def _blockwise_gram(stack: jax.Array, axis: int, parts: int) -> jax.Array:
+    """Returns the Gram matrices along `axis`. They are symmetric, so only the lower of parts x parts blocks are computed."""
     product = functools.partial(jnp.einsum, "kim,kjm->kij" if axis == 1 else "kmi,kmj->kij")
     if parts == 1:
         return product(stack, stack)

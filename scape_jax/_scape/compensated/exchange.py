@@ -82,17 +82,20 @@ def exchange(
     def send_blocks_alone() -> tuple[Any, Uncompressed]:
         return send([], jnp.zeros(0))[0], uncompressed.zeros()
 
-    send_all = functools.partial(send, *uncompressed)
-    (means, levels, words), averaged = (
-        send_all() if is_first is True else lax.cond(is_first, send_all, send_blocks_alone)
-    )
-    words = jnp.roll(lax.bitcast_convert_type(words, jnp.uint32), rotation, axis=0)
-    by_shard = jax.vmap(lambda x: unpack_offsets(x, sum(map(len, selected)), length))(words)
-    by_leaf = split(by_shard, [len(x) for x in selected], axis=1)
+    if is_first is True:  # known while tracing
+        (coded_means, levels, all_packed), averaged = send(*uncompressed)
+    else:
+        send_all = functools.partial(send, *uncompressed)
+        (coded_means, levels, all_packed), averaged = lax.cond(is_first, send_all, send_blocks_alone)
+
+    # The roll puts the workers' offsets in the order of the shards that they have selected in.
+    words = jnp.roll(lax.bitcast_convert_type(all_packed, jnp.uint32), rotation, axis=0)
+    counts = [len(x) for x in selected]
+    by_shard = jax.vmap(lambda x: unpack_offsets(x, sum(counts), length))(words)
+    by_leaf = split(by_shard, counts, axis=1)
     offsets = [resize(x.reshape(-1), leaf.slots) for x, leaf in zip(by_leaf, windows, strict=True)]
-    means, agreement = (
-        x.reshape(-1)[: values.size] for x in (codec.decode(means, dtype), codec.decode_agreement(levels))
-    )
+    means = codec.decode(coded_means, dtype).reshape(-1)[: values.size]
+    agreement = codec.decode_agreement(levels).reshape(-1)[: values.size]
     return Exchanged(means, agreement, offsets, averaged)
 
 

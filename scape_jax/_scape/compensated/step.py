@@ -180,8 +180,8 @@ def take_step(
     make_state = functools.partial(init, opts)
     state = check_local_state(state, make_state, updates, extra_args.get("parts"))
     # The norm reveals inf and NaN at no cost, unless they must be replaced before it is taken.
-    flag = {"nonfinite": jnp.zeros((), jnp.float32)} if opts.skip_nonfinite else {}
-    gradients = opts.gradients(updates, state, make_state, flag | dict(extra_args), always_check_finite=True)
+    flag: StepArgs = {"nonfinite": jnp.zeros((), jnp.float32)} if opts.skip_nonfinite else {}
+    gradients = opts.gradients(updates, state, make_state, flag | extra_args, always_check_finite=True)
     layouts, treedef = opts.layouts(updates)
     # A sparse leaf's ages tell its moment from its residuals under any settings, but a dense leaf may have been sparse.
     h = treedef.flatten_up_to(state.h)
@@ -244,7 +244,8 @@ def _step_sparse_leaves(
 ) -> _Results:
     """Runs a step's exchanges, and writes what they leave into the state."""
     treedef, grads = gradients.treedef, opts.zero_nonfinite(gradients.float32)
-    sparse, dense = ([i for i, lay in enumerate(layouts) if lay.sparse == kind] for kind in (True, False))
+    sparse = [i for i, lay in enumerate(layouts) if lay.sparse]
+    dense = [i for i, lay in enumerate(layouts) if not lay.sparse]
     squares, clip_factor, control = opts.local_norm(dataclasses.replace(gradients, float32=grads))
     scalars = jnp.stack([squares, clip_factor, *checksum.add_to(control)])
     local = Uncompressed([clip_factor * grads[i] for i in dense], scalars)
@@ -263,10 +264,11 @@ def _step_sparse_leaves(
         ]
 
     end = step.run_exchanges(leaves, weights)
-    (stats, ok, moments_agree), directions = step.decide(end.averaged), {}
+    stats, ok, moments_agree = step.decide(end.averaged)
     ok = materialize_on_cpu(ok)  # or each leaf's kernels would decide again
 
     finish = share_trace(functools.partial(buffers.finish, opts), share_fusions=True)
+    directions = {}
     for i, leaf in zip(sparse, end.leaves, strict=True):
         directions[i], h[i], ages[i], masks[i] = finish(layouts[i].shape, leaf, masks[i], clip_factor, ok)
     if end.weights is not None:

@@ -126,18 +126,9 @@ def make_passes(
         )
     # In the dense first step, and without sparse leaves, there is nothing to compact.
     if index == 0 or not step.sparse or starts[-1] > MAX_KEPT:
-        if not fuse_select:
-            return backend_xla.make_fallback_passes(step, index, masks, selected)
-        rows = next_masks(step, select)
-        plain = backend_xla.make_fallback_passes(step, index, masks, rows)
-
-        def write_with_masks(means: Any, verdict: Decision) -> list[LeafResult]:
-            after = backend_xla.sequence_after(
-                step, verdict.write, verdict.ok, *[x for x in rows if x is not None]
-            )
-            return with_next_masks(step, plain.write(means, verdict._replace(write=after)), rows, verdict.ok)
-
-        return plain._replace(write=write_with_masks)
+        if fuse_select:
+            return _plain_passes_that_select(step, index, masks)
+        return backend_xla.make_fallback_passes(step, index, masks, selected)
 
     def write(means: tuple[jax.Array, list[jax.Array]], verdict: Decision) -> list[LeafResult]:
         sums, ok = means[0], verdict.ok
@@ -169,16 +160,30 @@ def _payload_holds_control(opts: ScapeOptions) -> bool:
     return jnp.dtype(opts.payload_dtype) == jnp.float32
 
 
+def _plain_passes_that_select(step: Step, index: int, masks: list[LeafMask]) -> Passes:
+    """Returns the passes in plain JAX, with a write that also stores the next masks, as the fused kernel does."""
+    rows = next_masks(step, select)
+    plain = backend_xla.make_fallback_passes(step, index, masks, rows)
+
+    def write(means: Any, verdict: Decision) -> list[LeafResult]:
+        # The selection reads the buffers that the write overwrites.
+        after = backend_xla.sequence_after(
+            step, verdict.write, verdict.ok, *[x for x in rows if x is not None]
+        )
+        return with_next_masks(step, plain.write(means, verdict._replace(write=after)), rows, verdict.ok)
+
+    return plain._replace(write=write)
+
+
 def _build_payload(
     step: Step, index: int, masks: list[LeafMask], starts: list[int], dense: list[jax.Array]
 ) -> tuple[jax.Array, Control]:
     """Compacts the sparse leaves into one buffer with room for the rest, and returns it with the control scalars."""
     opts, nonfinite = step.opts, step.control.nonfinite
     checks_finite = nonfinite is None and opts.checks_all
+    num_scalars = len(step.control) if _payload_holds_control(opts) else 0
     # The first kernel gets only the size, and allocates the buffer.
-    payload: Any = (
-        starts[-1] + sum(g.size for g in dense) + (len(step.control) if _payload_holds_control(opts) else 0)
-    )
+    payload: Any = starts[-1] + sum(g.size for g in dense) + num_scalars
     partial_squares: list[jax.Array] = []
     kernel = share_trace(moment_pass)
     for leaf, kept, start in zip(step.sparse, masks, starts[:-1], strict=True):
