@@ -140,14 +140,14 @@ class Member:
         }
 
     @property
-    def offers(self) -> bool:
+    def is_offering(self) -> bool:
         """Returns whether this member offers a proposal in the current round."""
         return self.membership.me.phase == "training"
 
     @property
     def has_receivers(self) -> bool:
         """Returns whether a peer or a guest will fetch this round's proposal."""
-        return self.offers and (self.peers_weight > 0 or bool(self._joining_ids()))
+        return self.is_offering and (self.peers_weight > 0 or bool(self._joining_ids()))
 
     def _joining_ids(self) -> set[str]:
         return {x.id for x in self.membership.compatible_peers() if x.phase == "joining"}
@@ -199,7 +199,9 @@ class Member:
         arrivals = [x for x in arrivals if x.peer.id not in refused]
         if self._is_guest:
             self._count_received_fragments(arrivals)
-        elif self.offers:  # a member that trains down-weights outliers, and drops those with a share of 0
+        elif (
+            self.is_offering
+        ):  # a member that trains down-weights outliers, and drops those with a share of 0
             weighed = [self._weigh_arrival(x, distance(x.message)) for x in arrivals]
             missed += [x.peer.name for x in weighed if not x.share]
             arrivals = [x for x in weighed if x.share]
@@ -224,7 +226,7 @@ class Member:
         me, steps = self.membership.me, self._pace.steps
         proposal = Message(message, me.round, steps, steps * self._swarm.tokens_per_step, me.drift)
         sample = Message(message[:1], me.round) if self._sends_samples else None
-        self.membership.server.offer(me.round, proposal if self.offers else None, self._lead, sample)
+        self.membership.server.offer(me.round, proposal if self.is_offering else None, self._lead, sample)
 
     def _collect(self, round: int) -> tuple[list[Arrival], list[str]]:
         """Waits for the peers' proposals. Returns those that came in time, and the names of the other peers."""
@@ -319,7 +321,7 @@ class Member:
         self._arrivals.forget()
         self.membership.server.offer(round, None, self._lead + 1)
         self._check_peer_objections()
-        is_healthy = self.offers
+        is_healthy = self.is_offering
         if is_healthy:
             self.membership.server.put(keep=True, final=own)
         me, unrejected = self.membership.me, self._unrejected_peers()

@@ -70,7 +70,7 @@ class SwarmRound(Round):
         self._codec: Any = None
         self._joined: Member | None = None
         self._residuals: dict[int, Any] = {}  # by fragment
-        self._offers: dict[int, Any] = {}  # `Offer.own` of the rounds whose peers may still come
+        self._own_by_round: dict[int, Any] = {}  # `Offer.own` of the rounds whose peers may still come
 
     def init(self, params: Params) -> RoundState:
         """Initializes the state like `Round.init`, and then joins the swarm."""
@@ -91,7 +91,7 @@ class SwarmRound(Round):
         (params, _, _), round = self._leader.mean((_transferable_state(state), state.round))
         swarm = self.swarm
         swarm.close()
-        swarm.round, self._residuals, self._offers, self._has_met = int(round), {}, {}, False
+        swarm.round, self._residuals, self._own_by_round, self._has_met = int(round), {}, {}, False
         self._codec = make_codec(mean_structs(state.params), self._outer.mixer.payload, self.worker.fragments)
         self._frozen = PENDING if candidate_weights(state.inner) else ""
 
@@ -271,19 +271,19 @@ class SwarmRound(Round):
         fragment = round % self._fragments
         residual = self._residuals.pop(fragment) if fragment in self._residuals else codec.init_residual()
         offer = codec.offer(proposal, anchor, residual, round, self._member.has_receivers)
-        self._residuals[fragment], self._offers[round] = offer.residual, offer.own
+        self._residuals[fragment], self._own_by_round[round] = offer.residual, offer.own
         return jax.block_until_ready(offer)
 
     def _exchange_with_peers(self, offer: Offer) -> dict[str, Any]:
         """Exchanges proposals, and returns any corrections to add before ("now") and after ("late") the outer step."""
         codec, member, round = self._codec, self._member, self.swarm.round
         message = jax.device_get(jax.tree.leaves(offer.message))
-        arrivals = member.meet(message, lambda x: codec.distance(self._offers[x.round], x.arrays))
+        arrivals = member.meet(message, lambda x: codec.distance(self._own_by_round[x.round], x.arrays))
         # A member that offers nothing has no part in the round's mixing, so all proposals count as late.
-        on_time = [x for x in arrivals if x.message.round == round and member.offers]
-        late = [x for x in arrivals if x.message.round < round or not member.offers]
+        on_time = [x for x in arrivals if x.message.round == round and member.is_offering]
+        late = [x for x in arrivals if x.message.round < round or not member.is_offering]
         pulls = {}
-        if on_time or offer.shift is not None:
+        if on_time or offer.shift is not None:  # SPICE moves a member to its own z, also without peers
             pulls["now"] = self._correction(offer, on_time)
         elif not self._has_met:  # so that the first real meeting need not wait for the compiler
             pulls["now"] = self._compile_correction(offer, message)
@@ -291,7 +291,7 @@ class SwarmRound(Round):
             corrections = map(self._late_correction, late)
             pulls["late"] = jax.tree.map(lambda *same: functools.reduce(jnp.add, same), *corrections)
         self._has_met = True
-        self._offers = {number: self._offers[number] for number in member.rounds_expected()}
+        self._own_by_round = {number: self._own_by_round[number] for number in member.rounds_expected()}
         return jax.block_until_ready(pulls)
 
     def _correction(self, offer: Offer, on_time: list[Arrival]) -> Any:
@@ -315,7 +315,7 @@ class SwarmRound(Round):
         # A guest takes the proposal over.
         gain = 1.0 if arrival.weight == 1 else late_gain(self.swarm.round - round, self._member.peers_weight)
         message, weight = arrival.message.arrays, gain * arrival.share * arrival.weight
-        return self._codec.pull(self._offers[round], None, [message], [weight], round)
+        return self._codec.pull(self._own_by_round[round], None, [message], [weight], round)
 
     def _publish_model(self, state: RoundState, keep: bool = False) -> Any:
         """Sends the model to the joining members and onlookers that have requested it, and returns the parameters."""

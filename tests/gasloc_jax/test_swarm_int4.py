@@ -258,7 +258,7 @@ def test_a_peer_that_is_killed_between_the_two_messages_harms_nobody(start, addr
     assert said == "has the sample\n" and a.swarm.last.missed == ("b",) and a.swarm.last.wait_secs < LONG_SECS
     assert_close(a.params, before, "params")
     a.sees(), a.train()
-    until(lambda: not a.swarm._presence.server._open and not a.round._offers)
+    until(lambda: not a.swarm._presence.server._open and not a.round._own_by_round)
 
 
 @long

@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec as P
 import scape_jax
 from pallas_kernels import _dispatch
 from scape_jax import plain
-from scape_jax._compress.layout import state_entries
+from scape_jax._compress.layout import cost
 from tests.helpers import assert_bit_equal, long, make_mesh
 from tests.pallas_kernels.triton_on_cpu import needs_triton
 from tests.reference import compress as reference_compress
@@ -276,7 +276,9 @@ def test_every_parameter_shape_is_exchanged():
         if mean.size:
             is_whole = path[-1].key in ("norm", "bias", "temperature")
             assert error_of(mean, grads) < 1e-6 if is_whole else 0.2 < error_of(mean, grads) < 0.5, path
-    assert state_entries(like(MODEL)) == sum(x.size for x in jax.tree.leaves((state.memory, means[0])))
+    assert cost(like(MODEL), True).state_bytes == sum(
+        4 * x.size for x in jax.tree.leaves((state.memory, means[0]))
+    )
 
 
 @pytest.mark.sampled

@@ -162,15 +162,15 @@ def _payload_holds_control(opts: ScapeOptions) -> bool:
 
 def _plain_passes_that_select(step: Step, index: int, masks: list[LeafMask]) -> Passes:
     """Returns the passes in plain JAX, with a write that also stores the next masks, as the fused kernel does."""
-    rows = next_masks(step, select)
-    plain = backend_xla.make_fallback_passes(step, index, masks, rows)
+    selected = next_masks(step, select)
+    plain = backend_xla.make_fallback_passes(step, index, masks, selected)
 
     def write(means: Any, verdict: Decision) -> list[LeafResult]:
-        # The selection reads the buffers that the write overwrites.
-        after = backend_xla.sequence_after(
-            step, verdict.write, verdict.ok, *[x for x in rows if x is not None]
-        )
-        return with_next_masks(step, plain.write(means, verdict._replace(write=after)), rows, verdict.ok)
+        # The selection reads the buffers that are overwritten here. Unless the flag depends on it, XLA copies them.
+        words = [x for x in selected if x is not None]
+        once_selected = backend_xla.sequence_after(step, verdict.may_overwrite, verdict.ok, *words)
+        results = plain.write(means, verdict._replace(may_overwrite=once_selected))
+        return with_next_masks(step, results, selected, verdict.ok)
 
     return plain._replace(write=write)
 

@@ -122,7 +122,7 @@ def update_and_gather(
     verdict: Decision,
 ) -> list[LeafResult]:
     """Updates the rows that this worker owns, all-gathers the results, and applies them to every leaf."""
-    (ghats, m_prevs, last_masks, dense), write = means, verdict.write
+    (ghats, m_prevs, last_masks, dense), write = means, verdict.may_overwrite
     indices = [i for i, leaf in enumerate(step.leaves) if leaf.layout.sparse]
     updated = [
         _update_shard(step, scale, i, entries, ghat, m_prev, last, verdict.clip_factor, write)
@@ -227,7 +227,9 @@ def _update_dense(step: Step, i: int, ghat: jax.Array, verdict: Decision) -> Lea
     """Updates the dense leaf `i`, identically on all workers."""
     m_prev = verdict.if_agreed(assume_replicated(step.leaves[i].h[0], step.opts.axis_name))
     m, u = step.update_kept(ghat, m_prev, verdict.clip_factor)
-    return step.emit.leaf(i, LeafMask(), u, verdict.write), {"h": jnp.where(verdict.write, m, m_prev)[None]}
+    return step.emit.leaf(i, LeafMask(), u, verdict.may_overwrite), {
+        "h": jnp.where(verdict.may_overwrite, m, m_prev)[None]
+    }
 
 
 def _replica_counts(step: Step, sparse: bool) -> list[int] | None:

@@ -75,7 +75,8 @@ def _update_leaves(
     verdict: Decision,
 ) -> list[LeafResult]:
     """Updates one leaf after the other from its mean gradient, and returns their outputs and new buffers."""
-    written, write = [], verdict.write
+    # The flag keeps its value, but is made to depend on each leaf's results, so that the next leaf reuses their memory.
+    written, write = [], verdict.may_overwrite
     for i, (leaf, kept, m_prev, ghat) in enumerate(zip(step.leaves, leaf_masks, m_prevs, ghats, strict=True)):
         kept = delay_mask(write, kept, leaf.layout)
         values = ghat, verdict.if_agreed(m_prev), verdict.clip_factor

@@ -88,7 +88,7 @@ class Decision(NamedTuple):
 
     ok: jax.Array  # bool (), whether the step is taken; if not, everything stays as it was
     # The same, but known only once the buffers have been read, so that they are overwritten in place.
-    write: jax.Array
+    may_overwrite: jax.Array
     clip_factor: jax.Array
     moments_agree: jax.Array | None  # bool (), on all workers; None if they were not compared
 
