@@ -41,11 +41,8 @@ def check_hyperparams(state: OptState) -> None:
     """Raises ValueError if optax.inject_hyperparams has rounded a decay to 1, such as 0.999 for bfloat16 parameters."""
     for path, x in named_leaves(state):
         *_, holder, name = ("", *path.split("/"))
-        if (
-            holder == "hyperparams"
-            and name in _DECAYS
-            and not isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct)
-        ):
+        has_values = not isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct)
+        if holder == "hyperparams" and name in _DECAYS and has_values:
             _check_not_rounded(name, x.addressable_data(0) if isinstance(x, jax.Array) else x)
 
 

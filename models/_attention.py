@@ -52,8 +52,8 @@ def needs_mask(config: Config, length: int) -> bool:
 def _attend(config: Config, q: Array, k: Array, v: Array, documents_BxL: Array | None = None) -> Array:
     length, window = q.shape[1], config.window_in(q.shape[1])
     # Under a vmap cuDNN takes a mask only for each head, which saves little memory.
-    avoids_cudnn = documents_BxL is not None and needs_mask(config, length) and is_batched()
-    if attention_implementation(config) == "xla" or (avoids_cudnn and config.attention is None):
+    has_mask_per_head = documents_BxL is not None and needs_mask(config, length) and is_batched()
+    if attention_implementation(config) == "xla" or (has_mask_per_head and config.attention is None):
         return _attend_by_xla(q, k, v, _visible(length, window, documents_BxL))
     # JAX trains cuDNN only at even lengths. No token sees a further one at the end.
     even = jax.tree.map(lambda x: jnp.concatenate([x, x[:, : length % 2]], axis=1), (q, k, v, documents_BxL))

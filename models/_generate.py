@@ -174,6 +174,7 @@ def _prefill_and_decode(
     key, settings = jax.random.key(seed), (np.float32(sampling.temperature), np.float32(sampling.top_p))
     token, at = pick(params, last_BxD, key, settings), place(lengths)
     for number in range(1, steps + 1):
+        # The next step is started before this token is fetched, so that the device does not wait for the caller.
         current = token
         if number < steps:
             token, cache, at = step(params, cache, token, at, jax.random.fold_in(key, number), settings)

@@ -193,7 +193,8 @@ def _check_head(config: Config, tensors: dict[str, np.ndarray]) -> None:
             )
         return
     if head is not None:
-        embedding = tensors.get(_tensor_name_map(config)[0][0], head)  # a missing one is reported later
+        embedding_name, _, _ = _tensor_name_map(config)[0]
+        embedding = tensors.get(embedding_name, head)  # a missing one is reported later
         if head.shape != embedding.shape or not np.array_equal(head, embedding):
             raise ValueError(
                 f"tie_word_embeddings is true, but the model has an lm_head.weight of shape {head.shape} that differs from "

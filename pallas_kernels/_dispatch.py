@@ -203,15 +203,13 @@ def old_gpu_reason() -> str | None:
 def _no_mosaic_reason() -> str | None:
     """Returns why Mosaic GPU kernels cannot be used, or None on Hopper, the only target testable without a card."""
     lowest, device = capability(), jax.sharding.get_abstract_mesh().abstract_device
-    if lowest is None and device is not None and device.platform != "cpu":
+    if lowest is None and device is not None and device.platform != "cpu":  # compiling for an absent card
         is_hopper = bool(re.search(r"\bG?H\d", device.device_kind))
     else:
         is_hopper = lowest in (None, MOSAIC_CAPABILITY)
-    return (
-        None
-        if is_hopper
-        else f"the Mosaic GPU kernel is for GPUs of compute capability {MOSAIC_CAPABILITY} only"
-    )
+    if is_hopper:
+        return None
+    return f"the Mosaic GPU kernel is for GPUs of compute capability {MOSAIC_CAPABILITY} only"
 
 
 def unavailable_reason(language: str) -> str | None:

@@ -132,11 +132,13 @@ def apply_pass(*given: jax.Array, rows: Rows, **options: Any) -> Sample:
     _, theta, h, g, _, _, total, *after = given
     # As in `pack_scalars`. All differ, and the learning rate is so large that the update shows in the parameters.
     scalars = [1, 0.5, 0.9, 300, 0.01, 0.75, 0.25, 0.8, 0.2, 2, 0.6, 1.5]
-    scalars += [rows.k, rows.k - 1] * options["settings"].select
+    if options["settings"].select:
+        scalars += [rows.k, rows.k - 1]
     arrays = [np.array(scalars, np.float32)]
     arrays += [draw.values(rows.size if x.size else 0, x.dtype) for x in (theta, h, g)]
     arrays += [draw.mask(rows), draw.mask(rows), draw.values(_OFFSET + rows.kept, total.dtype)]
     arrays += [draw.mask(rows) for _ in after]
+    # A variant replaces arguments by their positions: 0 holds the scalars, of which `ok` is the first, 2 is h, and 3 is g.
     skipped = {0: np.array([0, *scalars[1:]], np.float32)}
     awkward = {2: 0 * arrays[2], 3: _with_nonfinite(draw.awkward(arrays[3]), options["settings"].finite)}
     return Sample(arrays, options | {"rows": rows, "first": _OFFSET}, variants=[skipped, awkward])

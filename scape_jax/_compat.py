@@ -100,15 +100,13 @@ def program_results(ctx: Any) -> list[tuple[Any, str]]:
     try:
         functions = ctx.module_context.module.body.operations
         main = next(f for f in functions if str(f.attributes["sym_name"]) == '"main"')
-        return [
-            (
-                result_type,
-                "".join(re.findall(r"\{.*?\}", str(attributes["sdy.sharding"])))
-                if "sdy.sharding" in attributes
-                else "?",
+        results = []
+        for result_type, attributes in zip(main.type.results, main.attributes["res_attrs"], strict=True):
+            sharding = str(attributes["sdy.sharding"]) if "sdy.sharding" in attributes else None
+            results.append(
+                (result_type, "?" if sharding is None else "".join(re.findall(r"\{.*?\}", sharding)))
             )
-            for result_type, attributes in zip(main.type.results, main.attributes["res_attrs"], strict=True)
-        ]
+        return results
     except AttributeError, KeyError, StopIteration:
         return []
 

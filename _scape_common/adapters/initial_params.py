@@ -183,11 +183,12 @@ def _check_same_trees(params: Params, mesh: Mesh, workers: tuple[str, ...]) -> N
     padded = np.zeros(checksums[:, 1].max(), np.uint8)
     padded[: len(text)] = np.frombuffer(text, np.uint8)
     other = int(np.argmax(differs))
-    texts = _all_gather_host_vector(padded, mesh, workers)[[0, other]]
-    first, second = (
-        dict(line.split("\t") for line in _decode_lines(row, size))
-        for row, size in zip(texts, checksums[[0, other], 1], strict=True)
-    )
+    texts, lengths = _all_gather_host_vector(padded, mesh, workers), checksums[:, 1]
+
+    def leaves_of(worker: int) -> dict[str, str]:
+        return dict(line.split("\t") for line in _decode_lines(texts[worker], lengths[worker]))
+
+    first, second = leaves_of(0), leaves_of(other)
     name = next(name for name in {**first, **second} if first.get(name) != second.get(name))
     raise ValueError(
         f"all workers must start from the same parameters, but {name!r} is {first.get(name, 'missing')} on worker 0 and "

@@ -80,13 +80,14 @@ def broadcast_from(tree: PyTree, is_it: jax.Array, axes: tuple[str, ...], groups
 
 def exact_mean(tree: PyTree, axes: tuple[str, ...]) -> Any:
     """Averages like `synchronize_state`, but keeps the exact bits of replicated values. It takes two all-reduces."""
+    # Equal values have offsets of exactly 0 from the first worker's, whereas their plain mean may be rounded.
     first = broadcast_from(tree, lax.axis_index(axes) == 0, axes)
-    offsets = synchronize_state(
-        jax.tree.map(lambda x, base: x - base if _is_floating(x) else x, tree, first), axes
-    )
-    return jax.tree.map(
-        lambda base, d: jnp.where(d == 0, base, base + d) if _is_floating(base) else base, first, offsets
-    )
+    offsets = jax.tree.map(lambda x, base: x - base if _is_floating(x) else x, tree, first)
+
+    def add(base: jax.Array, offset: jax.Array) -> jax.Array:
+        return jnp.where(offset == 0, base, base + offset) if _is_floating(base) else base
+
+    return jax.tree.map(add, first, synchronize_state(offsets, axes))
 
 
 def _is_floating(x: jax.Array) -> bool:

@@ -62,13 +62,11 @@ def group_indices(kinds: Mapping[int, Hashable], entries: Mapping[int, int]) -> 
     for i, kind in kinds.items():
         by_kind.setdefault(kind, []).append(i)
     limit = max(GROUP_ENTRIES, sum(entries.values()) // GROUP_DIVISOR)
-    return [
-        group
-        for indices in by_kind.values()
-        for group in itertools.batched(
-            indices, _group_size([entries[i] for i in indices], limit), strict=False
-        )
-    ]
+    groups: list[tuple[int, ...]] = []
+    for indices in by_kind.values():
+        size = _group_size([entries[i] for i in indices], limit)
+        groups += itertools.batched(indices, size, strict=False)
+    return groups
 
 
 def _group_size(entries: Sequence[int], limit: int) -> int:

@@ -63,9 +63,9 @@ def to_bits(x: jax.Array, bits: int = 1) -> tuple[jax.Array, jax.Array]:
         planes = [pack((code.astype(jnp.uint32) >> i & 1) != 0) for i in range(bits)]
         dequantized = _dequantize(code, scale, bits)
     first = _round_to_bfloat16(jnp.where(first_dominates, first, dequantized[:, :1]))
-    trailer = lax.bitcast_convert_type(scale, jnp.uint32) | (
-        lax.bitcast_convert_type(first, jnp.uint32) >> 16
-    )
+    # Both are rounded to their upper 16 bits, and so share one word.
+    scale_bits, first_bits = (lax.bitcast_convert_type(y, jnp.uint32) for y in (scale, first))
+    trailer = scale_bits | (first_bits >> 16)
     return jnp.concatenate([*planes, trailer], axis=1), jnp.concatenate([first, dequantized[:, 1:]], axis=1)
 
 

@@ -52,7 +52,7 @@ def permute_sequentially(tree: PyTree, axis_name: str, messages: tuple[Pairs, ..
     sent = jnp.concatenate(words)
     received: list[jax.Array] = []
     for pairs in messages:
-        if received:
+        if received:  # The condition is always true, but XLA must wait for the previous message to know that.
             sent = jnp.where(is_computed(received[-1]), sent, jnp.zeros_like(sent))
         received.append(lax.ppermute(sent, axis_name, pairs))
 
@@ -80,10 +80,11 @@ def swap_sequentially(
             turn = jnp.stack([is_computed(x) for x in jax.tree.leaves(received[-1])]).all()
         received.append(swap(tree, axis_name, pairs, turn))
     matching_index = jnp.asarray(brought)[:, lax.axis_index(axis_name)]
-    return tuple(
-        jax.tree.map(lambda *x, k=k: lax.select_n(matching_index[k], *x), *received)
-        for k in range(len(brought))
-    )
+
+    def message(k: int) -> Any:
+        return jax.tree.map(lambda *by_matching: lax.select_n(matching_index[k], *by_matching), *received)
+
+    return tuple(map(message, range(len(brought))))
 
 
 def map_packed(collective: Callable[[jax.Array], jax.Array], tree: PyTree) -> Any:

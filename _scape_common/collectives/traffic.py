@@ -146,14 +146,12 @@ class Traffic:
             if isinstance(node, Exchange):
                 total += node.operand_bytes * self._cached_sent_ratios(node.kind, node.groups, axes)
             elif isinstance(node, Loop):
-                total += (1 if node.times is None else node.times) * self._sent_bytes(
-                    node.body, axes, steady=steady
-                )
+                times = 1 if node.times is None else node.times  # a loop of unknown length counts once
+                total += times * self._sent_bytes(node.body, axes, steady=steady)
             else:
                 branches = [node.branches[self._steady_branch_index(node)]] if steady else node.branches
-                total += np.max(
-                    [self._sent_bytes(branch, axes, steady=steady) for branch in branches], axis=0
-                )
+                by_branch = [self._sent_bytes(branch, axes, steady=steady) for branch in branches]
+                total += np.max(by_branch, axis=0)
         return total
 
     def _steady_branch_index(self, choice: Choice) -> int:

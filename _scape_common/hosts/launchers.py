@@ -142,7 +142,9 @@ def expand_node_list(nodes: str) -> tuple[str, ...]:
     ('a', 'n01-ib', 'n02-ib', 'n03-ib', 'n7-ib')
     """
     hosts = []
-    for part in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", nodes) if _NODES.fullmatch(nodes) else ():
+    between_commas = re.findall(r"(?:[^,\[]|\[[^\]]*\])+", nodes)  # except those inside brackets
+    for part in between_commas if _NODES.fullmatch(nodes) else ():
+        # Each segment is plain text, or what stands in a pair of brackets.
         segments = re.findall(r"([^\[]+)|\[([^\]]*)\]", part)
         pieces = [[text] if text else _expand_host_ranges(ranges) for text, ranges in segments]
         hosts.append(["".join(words) for words in itertools.product(*pieces)])

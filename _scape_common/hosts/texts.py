@@ -51,8 +51,9 @@ def broadcast_text(topic: str, text: str) -> str:
     """Broadcasts rank 0's string to all processes."""
     if (service := coordination()) is None:
         return text
-    (client, index, _), key = service, _next_topic_key(f"to-all/{topic}")
-    if index:
+    client, rank, _ = service
+    key = _next_topic_key(f"to-all/{topic}")
+    if rank > 0:
         return client.blocking_key_value_get(key, _TIMEOUT_MS)
     client.key_value_set(key, text)
     return text

@@ -23,10 +23,11 @@ def count_nodes(mesh: Mesh | AbstractMesh, axes: tuple[str, ...]) -> int:
     nodes = [getattr(x, "slice_index", 0) for x in devices]
     if len(set(nodes)) == 1 and devices[0].platform == "cpu":  # processes on one host emulate nodes
         nodes = [x.process_index for x in devices]
-    grid = np.moveaxis(
-        np.reshape(nodes, mesh.axis_sizes), list(map(mesh.axis_names.index, axes)), range(len(axes))
-    )
-    return len(np.unique(grid.reshape(math.prod(mesh.shape[a] for a in axes), -1)[:, 0]))
+    dims = [mesh.axis_names.index(a) for a in axes]
+    grid = np.moveaxis(np.reshape(nodes, mesh.axis_sizes), dims, range(len(axes)))
+    # Each column holds the devices of one collective, and the first stands for all.
+    columns = grid.reshape(math.prod(mesh.shape[a] for a in axes), -1)
+    return len(np.unique(columns[:, 0]))
 
 
 def node_mesh_advice(axis: str, nodes: int) -> str:

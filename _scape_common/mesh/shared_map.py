@@ -148,12 +148,9 @@ def loop_over_workers(fn: Callable) -> Callable:
 
     def wrapped(*args: Any) -> Any:
         context = _context.get()
-        if (
-            not context
-            or not context.axis
-            or context.workers.together
-            or context.workers.shape[context.axis] == 1
-        ):
+        if not context or not context.axis:
+            return fn(*args)
+        if context.workers.together or context.workers.shape[context.axis] == 1:
             return fn(*args)
         leaves, in_tree = jax.tree.flatten(args)
         with _context.set(context._replace(axis=None)):
@@ -167,14 +164,15 @@ def loop_over_workers(fn: Callable) -> Callable:
                 return jax.tree.leaves(fn(*in_tree.unflatten(values[: len(leaves)])))
 
         run: Any = replay
-        if not any(getattr(effect, "name", None) == context.axis for effect in closed.effects):
+        uses_worker_axis = any(getattr(effect, "name", None) == context.axis for effect in closed.effects)
+        if not uses_worker_axis:
             # The types in a jaxpr name their mesh, which is another one inside the shard_map over several devices.
             body = replay if context.workers.mesh.shape[context.axis] == 1 else retrace
+            aliases = _find_aliases(args, like)
+            # The workers of a device are the axis of a vmap, which this rule turns into a loop.
             run = jax.custom_batching.custom_vmap(replay)
             run.def_vmap(
-                functools.partial(
-                    _sequential_vmap_rule, body, context, jax.tree.leaves(like), _find_aliases(args, like)
-                )
+                functools.partial(_sequential_vmap_rule, body, context, jax.tree.leaves(like), aliases)
             )
         return jax.tree.structure(like).unflatten(run(*leaves, *closed.consts))
 

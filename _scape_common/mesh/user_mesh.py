@@ -63,22 +63,20 @@ def worker_mesh(traced: Mesh | AbstractMesh, axes: tuple[str, ...]) -> AbstractM
 
 @functools.lru_cache(maxsize=64)
 def _with_axis_types(mesh: AbstractMesh, traced: Mesh | AbstractMesh, axes: tuple[str, ...]) -> AbstractMesh:
+    """Gives the axes of `mesh` their types in `traced`, except for `axes` and those that are manual already."""
     types = dict(zip(traced.axis_names, traced.axis_types or (), strict=True))
-    return (
-        mesh.update_axis_types({a: kind for a, kind in types.items() if a not in (*axes, *mesh.manual_axes)})
-        if types
-        else mesh
-    )
+    if not types:
+        return mesh
+    unchanged = (*axes, *mesh.manual_axes)
+    return mesh.update_axis_types({a: kind for a, kind in types.items() if a not in unchanged})
 
 
 def on_context_mesh(x: jax.Array) -> jax.Array:
     """Replicates an array on the context's mesh, if its own has other types of axes, as inside `auto_axes`."""
     own, mesh = jax.typeof(x).sharding.mesh, jax.sharding.get_abstract_mesh()
-    return (
-        x
-        if own.empty or mesh.empty or own.axis_types == mesh.axis_types
-        else jax.reshard(x, NamedSharding(mesh, PartitionSpec()))
-    )
+    if own.empty or mesh.empty or own.axis_types == mesh.axis_types:
+        return x
+    return jax.reshard(x, NamedSharding(mesh, PartitionSpec()))
 
 
 def localize_param(value: Any, axes: tuple[str, ...]) -> Any:
@@ -125,7 +123,9 @@ def shard_map_workers(
         return jax.shard_map(fn, in_specs=restrict_specs(in_specs, axes), **options)
     inner = [a for a in mesh.explicit_axes if a not in axes]
     as_auto = lambda tree: reshard_explicit(tree, PartitionSpec())  # noqa: E731
-    inner_specs: list[PartitionSpec] = []
+    inner_specs: list[
+        PartitionSpec
+    ] = []  # of the results, which tracing fills in so that `call` can restore them
 
     def with_explicit_axes(*args: Any) -> Any:
         outer_mesh = jax.sharding.get_abstract_mesh()
@@ -137,9 +137,8 @@ def shard_map_workers(
     # Go through Auto axes: with Explicit ones beside manual ones, XLA has gathered every argument inside the worker.
     def call(*args: Any) -> Any:
         with on_mesh(mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))):
-            results = jax.shard_map(with_explicit_axes, in_specs=restrict_specs(in_specs, axes), **options)(
-                *as_auto(args)
-            )
+            mapped = jax.shard_map(with_explicit_axes, in_specs=restrict_specs(in_specs, axes), **options)
+            results = mapped(*as_auto(args))
         leaf_specs, treedef = jax.tree.flatten(jax.tree.broadcast(out_specs, results))
         specs = [
             prepend_worker_axes(spec, axes) if len(out_spec) else spec

@@ -102,9 +102,13 @@ class Evaluator:
     def _live_keys(self, values: Iterable[Value]) -> list[Key]:
         return [(x, form) for x in values for form in Form if (x, form) in self.task.live]
 
-    def _inputs(self, keys: Iterable[Key], position: int) -> list[Any]:
+    def _inputs(self, keys: Iterable[Key], position: int = 0) -> list[Any]:
         """Returns the input at `position` of each of these values."""
         return [self._read(self.liveness.input_keys(key)[position]) for key in keys]
+
+    def _next_carries(self, keys: Iterable[Key]) -> list[Any]:
+        """Returns the carries for a loop's next turn. A carry's inputs are its initial value and the body's result."""
+        return self._inputs(keys, 1)
 
     def _run(self, ops: Sequence[Op]) -> ById:
         collected: ById = {}
@@ -171,7 +175,7 @@ class Evaluator:
 
     def _barrier(self, op: Barrier) -> None:
         keys = self._live_keys(op.outputs)
-        self._write(keys, lax.optimization_barrier(self._inputs(keys, 0)))
+        self._write(keys, lax.optimization_barrier(self._inputs(keys)))
 
     def _reduction(self, op: Reduction) -> ById:
         (total,) = op.outputs
@@ -180,7 +184,7 @@ class Evaluator:
             if form == Form.GLOBAL and known is not None:
                 x = known
             else:
-                (own,) = self._inputs([(total, form)], 0)
+                (own,) = self._inputs([(total, form)])
                 x = own if form == Form.LOCAL else self.estimate(op, own)
             if form == Form.ESTIMATED and known is not None and not total.aval.shape:
                 x = jnp.where(x == 0, known, x)  # so that a part without targets does not divide by zero
@@ -192,15 +196,16 @@ class Evaluator:
         stacked = self._live_keys(op.outputs[len(op.carries) :])
 
         def step(carry: list[Any], xs: tuple[list[Any], ById]) -> Any:
-            inner = self._enter(xs[1], carries + slices, carry + xs[0])
+            rows, totals = xs
+            inner = self._enter(totals, carries + slices, carry + rows)
             collected = inner._run(op.bodies[0])
-            return inner._inputs(carries, 1), (inner._inputs(stacked, 0), collected)
+            return inner._next_carries(carries), (inner._inputs(stacked), collected)
 
-        xs = self._inputs(slices, 0), self._inner_totals(op)
+        xs = self._inputs(slices), self._inner_totals(op)
         options = {key: op.eqn.params[key] for key in ("reverse", "unroll")}
-        last, (ys, collected) = lax.scan(step, self._inputs(carries, 0), xs, op.length, **options)
+        last, (ys, collected) = lax.scan(step, self._inputs(carries), xs, op.length, **options)
         finals = self._live_keys(op.outputs[: len(op.carries)])
-        self._write(finals + stacked, self._enter({}, carries, last)._inputs(finals, 0) + ys)
+        self._write(finals + stacked, self._enter({}, carries, last)._inputs(finals) + ys)
         return collected
 
     def _while(self, op: While) -> None:
@@ -213,8 +218,8 @@ class Evaluator:
             return inner
 
         goes_on = lambda carry: run(carry, op.bodies[:1])._read((op.predicate, Form.GLOBAL))  # noqa: E731
-        step = lambda carry: run(carry, op.bodies)._inputs(carries, 1)  # noqa: E731
-        self._write(carries, lax.while_loop(goes_on, step, self._inputs(carries, 0)))
+        step = lambda carry: run(carry, op.bodies)._next_carries(carries)  # noqa: E731
+        self._write(carries, lax.while_loop(goes_on, step, self._inputs(carries)))
 
     def _cond(self, op: Cond) -> ById:
         keys = self._live_keys(op.outputs)
@@ -254,9 +259,8 @@ class Evaluator:
         def body(part: Any, totals: ById, arrays: list[Any]) -> Any:
             inner = self._enter({i: x[0] for i, x in totals.items()}, arguments, arrays, part=part)
             collected = inner._run(op.bodies[0])
-            return [jnp.asarray(x) for x in inner._inputs(outputs, 0)], {
-                i: x[None] for i, x in collected.items()
-            }
+            results = [jnp.asarray(x) for x in inner._inputs(outputs)]
+            return results, {i: x[None] for i, x in collected.items()}
 
         if op.axes:
             # Each device of a worker has its own result of a reduction, so those are stacked.
@@ -269,9 +273,7 @@ class Evaluator:
             body = jax.shard_map(
                 body, in_specs=in_specs, out_specs=out_specs, axis_names=set(op.axes), check_vma=False
             )
-        results, collected = body(
-            on_context_mesh(self.part), self._inner_totals(op), self._inputs(arguments, 0)
-        )
+        results, collected = body(on_context_mesh(self.part), self._inner_totals(op), self._inputs(arguments))
         self._write(outputs, results)
         return collected
 

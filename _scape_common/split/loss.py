@@ -200,9 +200,9 @@ class _MeanOfParts(SplitLoss):
         weight = jnp.asarray(weight, jnp.float32)
         if share is not None:
             return relative_weight(weight, share)
-        return (
-            low_latency.psum(weight, self.split.axes) / self.split.num_workers if self.split.axes else weight
-        )
+        if not self.split.axes:
+            return weight
+        return low_latency.psum(weight, self.split.axes) / self.split.num_workers
 
     def _run_part(
         self, inputs: list[Any], counts: Any, batch: Batch, part: jax.Array
@@ -217,14 +217,13 @@ class _MeanOfParts(SplitLoss):
             linear = jax.tree.structure(self.program.trace.like[:2])
             (loss, grads) = linear.unflatten(outputs[: linear.num_leaves])
             others = outputs[linear.num_leaves :]
-        share = (
-            None if counts is None or self._weight is None else relative_weight(self._weight(batch), counts)
-        )
         pending = dict(enumerate(others))
-        if share is not None:
-            means = {i: x for i, x in pending.items() if self._how.get(i) == "mean"}
-            pending |= scale_by_share(means, share * self.split.accumulate)
-        return (loss, grads), pending, share
+        if counts is None or self._weight is None:
+            return (loss, grads), pending, None
+        # The caller scales the loss and the gradients by this part's share of the batch's weight.
+        share = relative_weight(self._weight(batch), counts)
+        means = {i: x for i, x in pending.items() if self._how.get(i) == "mean"}
+        return (loss, grads), pending | scale_by_share(means, share * self.split.accumulate), share
 
     def finish(
         self, inputs: list[Any], counts: Any, pending: ById, loss: Any = None

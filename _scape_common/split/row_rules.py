@@ -92,11 +92,11 @@ def join_layouts(values: Sequence[Value]) -> Layout:
     """Returns the layout of values whose rows meet. Where they disagree, it has the one that is not the batch's."""
     cycles = [x.layout.cycles for x in values if x.layout.cycles is not None]
     orders = [x.layout.order for x in values if x.layout.order is not None]
+    repeating = [n for n in cycles if n != 1]
+    shuffled = [order for order in orders if order not in (ORIGINAL, BY_GROUP)]
+    grouped = [order for order in orders if order == BY_GROUP]
     return Layout(
-        cycles=next((n for n in cycles if n != 1), cycles[0] if cycles else None),
-        order=max(
-            orders, key=lambda order: (order not in (ORIGINAL, BY_GROUP), order == BY_GROUP), default=None
-        ),
+        cycles=next(iter(repeating + cycles), None), order=next(iter(shuffled + grouped + orders), None)
     )
 
 

@@ -183,6 +183,7 @@ def add_collective(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list
 
 
 def _add_axis_index(builder: Builder, eqn: JaxprEqn, workers: dict[str, int], axis: str) -> Value:
+    """Adds `lax.axis_index(axis)`, as that digit of the part's number which belongs to this one of the workers' axes."""
     sizes, position = list(workers.values()), list(workers).index(axis)
     stride, like = math.prod(sizes[position + 1 :]), Value(eqn.outvars[0].aval)
     is_per_device = sizes[position] > 1

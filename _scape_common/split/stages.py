@@ -68,15 +68,19 @@ class Split(NamedTuple):
 
 
 def _combine_micro_batches(x: jax.Array, how: Combination) -> jax.Array:
+    """Removes the leading axis of micro-batches. An int names the axis of rows along which they are concatenated."""
     if isinstance(how, int):
         return lax.collapse(jnp.moveaxis(x, 0, how), how, how + 2)
     if how == "first":
         return x[0]
     # Collectives take no booleans, and sums in 16 bits would lose counts.
-    x = x.astype(
-        jnp.promote_types(x.dtype, jnp.float32 if jnp.issubdtype(x.dtype, jnp.inexact) else jnp.uint8)
-    )
-    return x.max(0) if how == "max" else x.min(0) if how == "min" else x.sum(0, dtype=x.dtype)
+    narrowest = jnp.float32 if jnp.issubdtype(x.dtype, jnp.inexact) else jnp.uint8
+    x = x.astype(jnp.promote_types(x.dtype, narrowest))
+    if how == "max":
+        return x.max(0)
+    if how == "min":
+        return x.min(0)
+    return x.sum(0, dtype=x.dtype)
 
 
 class Passes(NamedTuple):
@@ -185,9 +189,10 @@ class SplitLoss(abc.ABC):
         def add_part(total: PyTree, xs: tuple[Batch, jax.Array]) -> Any:
             terms, pending, share = self._run_part(inputs, counts, *xs)
             terms = jax.tree.map(lambda x: x.astype(jnp.float32), terms)
-            terms = (
-                jax.tree.map(lambda x: x / count, terms) if share is None else scale_by_share(terms, share)
-            )
+            if share is None:
+                terms = jax.tree.map(lambda x: x / count, terms)
+            else:
+                terms = scale_by_share(terms, share)
             return jax.tree.map(jnp.add, total, terms), pending
 
         zero_grads = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), self.trained(inputs))

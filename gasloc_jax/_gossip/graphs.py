@@ -126,7 +126,8 @@ def graph_from_matrix(matrix: np.ndarray) -> Graph:
         if not pairs:
             continue
         for message in messages:
-            if not (message.keys() & pairs.keys() or set(message.values()) & set(pairs.values())):
+            has_other_senders = message.keys().isdisjoint(pairs)
+            if has_other_senders and set(message.values()).isdisjoint(pairs.values()):
                 message.update(pairs)
                 break
         else:
@@ -204,12 +205,13 @@ class Pool:
         """Returns the index of a round's graph, as an int or, for a traced round, an int32 scalar."""
         if len(self.graphs) == 1:
             return 0 if isinstance(round, int) else jnp.zeros((), jnp.int32)
-        number: Any = round if isinstance(round, int) else jnp.asarray(round).astype(jnp.uint32)
-        if self.seed is not None:  # a pseudo-random draw that every process repeats; otherwise a cycle
-            start = hash32(self.seed & _MASK)
-            number = hash32(number ^ (start if isinstance(round, int) else np.uint32(start)))
-        index = number % len(self.graphs)
-        return index if isinstance(round, int) else index.astype(jnp.int32)
+        # With a seed, the draw is pseudo-random, and every process repeats it. Otherwise the graphs take turns.
+        start = None if self.seed is None else hash32(self.seed & _MASK)
+        if isinstance(round, int):
+            return (round if start is None else hash32(round ^ start)) % len(self.graphs)
+        number = jnp.asarray(round).astype(jnp.uint32)
+        index = (number if start is None else hash32(number ^ np.uint32(start))) % len(self.graphs)
+        return index.astype(jnp.int32)
 
     def graph(self, round: int) -> Graph:
         """Returns the graph of a round."""

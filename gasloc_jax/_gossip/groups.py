@@ -101,19 +101,17 @@ class GroupMixer(Mixer):
 
     def pseudo_gradient(self, local: Proposal) -> tuple[Any, Any]:
         pool = self.pool()
-        size, buckets, index = (
-            pool.group_size,
-            self.bucketing(pool),
-            self.graph_index(local.round, local.turn),
-        )
+        size, buckets = pool.group_size, self.bucketing(pool)
+        index = self.graph_index(local.round, local.turn)
         member = lax.axis_index(self.axis_name) % size
         anchors = [x.reshape(size, -1)[member] for x in buckets.cut(local.anchor)]
         # The noise of its neighbours in a bucket would move a frozen leaf. So a leaf stays if no worker of these groups has
-        # moved it, and their anchors have the same digest.
+        # moved it, and their anchors have the same digest. The digest's lowest bit carries the flag to the peers.
         moved = _deal([jnp.any(x != 0) for x in jax.tree.leaves(local.delta)], size)
         digests = _deal([digest(x) & ~np.uint32(1) for x in jax.tree.leaves(local.anchor)], size)[member]
 
         def gossip(means: list[jax.Array], moved: jax.Array) -> tuple[list[jax.Array], jax.Array]:
+            """Mixes the shard that this member owns with other groups, between the two halves of its group's all-reduce."""
             if not pool.graphs[0].messages:
                 return means, moved
             proposals = [anchor - mean for anchor, mean in zip(anchors, means, strict=True)]

@@ -245,10 +245,11 @@ class Mixer:
         )
         own = modulo.rotate(tree, round)
         samples = send_along(modulo.sample(own), list(map(reversed_graph, pool.graphs)))
-        answers = [
-            send_along((modulo.quantize(own, sample), extra), [single_message(x, k) for x in pool.graphs])[0]
-            for k, sample in enumerate(samples)
-        ]
+        answers = []
+        for k, sample in enumerate(samples):
+            to_that_peer = [single_message(graph, k) for graph in pool.graphs]
+            (answer,) = send_along((modulo.quantize(own, sample), extra), to_that_peer)
+            answers.append(answer)
         weights = pool.receive_table[index, :, lax.axis_index(self.axis_name)]
         difference = modulo.difference(own, [message for message, _ in answers], weights)
         return modulo.unrotate(difference, tree, round), [x for _, x in answers]

@@ -168,9 +168,8 @@ class RoundBuilder:
     def _with_collective_checks(self, name: Literal["round", "local", "exchange"], fn: Callable) -> Callable:
         """Wraps one worker's `fn` to validate its collectives during tracing, since `vmap` erases them later."""
         layout, traced_once = self._layout, jax.jit(fn, inline=True)
-        islands = (
-            () if name == "exchange" else tuple(a for a in layout.inner_axes if layout.mesh.shape[a] > 1)
-        )
+        has_local_steps = name != "exchange"
+        islands = tuple(a for a in layout.inner_axes if has_local_steps and layout.mesh.shape[a] > 1)
         exchanges = name != "local" and self._must_exchange()
 
         def check_and_call(*args: Any) -> Any:

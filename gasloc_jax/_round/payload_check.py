@@ -87,6 +87,7 @@ class PayloadCheck:
                 movements.append((moved / step, size))
         if not movements:
             return np.nan
+        # Each leaf counts with its number of entries.
         ratios, weights = zip(*sorted(movements), strict=True)
         return float(ratios[np.searchsorted(np.cumsum(weights), sum(weights) / 2)])
 

@@ -52,7 +52,9 @@ def reset_if_nonfinite(
     params: Params, state: PyTree, anchor: Params, backups: list[Any]
 ) -> tuple[Any, Any, jax.Array]:
     """Returns (parameters, other state, 1 if they were reset), given that state's backups from the start of the round."""
-    bad, (leaves, treedef) = any_nonfinite(params), jax.tree.flatten(state)
+    bad = any_nonfinite(params)
+    leaves, treedef = jax.tree.flatten(state)
+    # A leaf with a backup returns to it. The others are moments, which only lose their non-finite entries.
     moments = [x if old is None else None for x, old in zip(leaves, backups, strict=True)]
 
     def drop(params: Params, moments: list[Any]) -> tuple[Params, list[Any]]:

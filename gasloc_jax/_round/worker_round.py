@@ -218,9 +218,9 @@ class WorkerRound:
             share = () if weights is None else (weights.share[i],)
             params, inner, metrics = self.local_step.step(params, inner, batch, *share)
             if weights is not None:
-                metrics = metrics | jax.tree.map(
-                    lambda x: weights.total[i] * x, _target_weighted_metrics(metrics)
-                )
+                # Means over targets are summed with their step's weight, so that the round's mean is per target too.
+                means = _target_weighted_metrics(metrics)
+                metrics = metrics | jax.tree.map(lambda x: weights.total[i] * x, means)
             return params, inner, jax.tree.map(lambda a, x: a + x.astype(jnp.float32), sums, metrics)
 
         return lax.fori_loop(start, stop, step, carry)

@@ -226,9 +226,8 @@ class _Step:
 
         def leads(j: int, i: int) -> bool:
             are_read_together = any({i, j} <= x for x in self._reads)
-            return (
-                are_read_together and j in self._peers(i) and i in self.new[i].sources - self.new[j].sources
-            )
+            enters_only_its_own_update = i in self.new[i].sources and i not in self.new[j].sources
+            return are_read_together and j in self._peers(i) and enters_only_its_own_update
 
         return {(i, j) for i in self._weights - trained for j in self._trains[i] & trained if leads(j, i)}
 

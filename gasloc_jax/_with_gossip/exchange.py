@@ -62,11 +62,12 @@ class Exchange:
     ) -> GossipState:
         """Makes the current values of all arrays, or of `only` these, their anchors."""
         state = self.read(leaves, gossip)
-        before = jax.tree.map(
-            lambda i, anchor: anchor if only is None or i in only else leaves[i],
-            self._positions,
-            state.anchor,
-        )
+
+        # `rebase` moves each anchor by its array's change since `before`, so the others are given as unchanged.
+        def earlier_value(i: int, anchor: Any) -> Any:
+            return anchor if only is None or i in only else leaves[i]
+
+        before = jax.tree.map(earlier_value, self._positions, state.anchor)
         return self._write(gossip, rebase(self._round.worker, state, before))
 
     def read(self, leaves: Sequence[Any], gossip: GossipState) -> RoundState:

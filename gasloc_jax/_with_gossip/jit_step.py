@@ -282,11 +282,8 @@ def _check_annotations(jaxpr: Jaxpr, axis_name: str) -> None:
 
     def check(jaxpr: Jaxpr, is_inside: bool) -> None:
         for eqn in jaxpr.eqns:
-            if (
-                is_inside
-                and eqn.primitive.name in ("sharding_constraint", "shard_map")
-                and _names_axis(eqn.params, axis_name)
-            ):
+            is_annotation = eqn.primitive.name in ("sharding_constraint", "shard_map")
+            if is_inside and is_annotation and _names_axis(eqn.params, axis_name):
                 raise _AnnotationError(
                     f"the step's {eqn.primitive.name} names the workers' axis {axis_name!r}."
                 )

@@ -26,10 +26,9 @@ _COLLECTIVES: dict[Combination, Any] = {"sum": lax.psum, "mean": lax.psum, "max"
 
 def workers_by_process(mesh: Mesh, axis_name: str) -> Groups:
     """Returns the workers of each process. One that spans several processes counts for the first."""
-    devices = np.moveaxis(mesh.devices, mesh.axis_names.index(axis_name), 0).reshape(
-        mesh.shape[axis_name], -1
-    )
-    processes = np.array([x.process_index for x in devices[:, 0]])
+    by_worker = np.moveaxis(mesh.devices, mesh.axis_names.index(axis_name), 0)
+    first_devices = by_worker.reshape(mesh.shape[axis_name], -1)[:, 0]
+    processes = np.array([x.process_index for x in first_devices])
     groups = [np.flatnonzero(processes == n).tolist() for n in np.unique(processes)]
     return groups if len(groups) > 1 else None
 
@@ -105,6 +104,7 @@ class Statistics:
     ) -> Any:
         """Returns the results with shares in place of sums. `of_all` computes the `pooled` ones for all processes."""
         leaves, treedef = jax.tree.flatten(results)
+        # The user hands a result back for its all-reduce, so each is known by its identity for as long as it lives.
         for i, (x, kind) in enumerate(zip(leaves, how, strict=True)):
             self._how[id(x)] = functools.partial(_pick, of_all, pooled.index(i)) if i in pooled else kind
             weakref.finalize(x, self._how.pop, id(x), None)

@@ -127,19 +127,19 @@ class Slots:
         covered = {x for x in self._below if self._select(x) <= set(indices)}
 
         def shortest(i: int) -> str:
-            return next(
-                (x for x in _prefixes(self.names[i]) if x in covered and i in self._select(x)), self.names[i]
-            )
+            fitting = [x for x in _prefixes(self.names[i]) if x in covered and i in self._select(x)]
+            return fitting[0] if fitting else self.names[i]
 
         return list(dict.fromkeys(map(shortest, sorted(indices))))
 
     def _select(self, path: str) -> set[int]:
+        """Returns the candidates below a path of `wrt`, or all its floating-point arrays if it has no candidate."""
         if path not in self._below:
             raise ValueError(
                 f"wrt names {path!r}, where the step's state has no floating-point array. A path begins with the position "
                 f"of an argument, as in {sorted(x for x in self._below if x.count('/') < 2)}."
             )
-        return self._below[path] & self.candidates or self._below[path]
+        return (self._below[path] & self.candidates) or self._below[path]
 
     def _shapes(self, indices: Collection[int]) -> collections.Counter:
         return collections.Counter(self._leaves[i].shape for i in indices)

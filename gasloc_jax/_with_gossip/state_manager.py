@@ -124,14 +124,12 @@ class StateManager:
         selection = select(slots, programs, self._is_explicit, has_flags, self._selection)
         if selection.exchanged != self._selection.exchanged:
             positions = jax.tree.map(selection.exchanged.get, slots.tree)
-            dtypes = slots.dtypes()  # `start` has warned of the others
-            warn_if_low_precision(
-                {
-                    self._names[j]: self.like[j]
-                    for i, j in selection.exchanged.items()
-                    if self.like[i].dtype != dtypes[i]
-                }
-            )
+            dtypes = slots.dtypes()
+            # `start` has warned of the arrays whose slots have their own dtype.
+            widened = [
+                array for slot, array in selection.exchanged.items() if self.like[slot].dtype != dtypes[slot]
+            ]
+            warn_if_low_precision({self._names[i]: self.like[i] for i in widened})
             try:
                 self._exchange = Exchange(positions, self._make_round, self.like, self._gossip)
             except LookupError:
@@ -153,9 +151,11 @@ class StateManager:
         fates = {"exchanged": exchanged, "cast": cast, "local": self._slots.floats - exchanged - cast}
         lines = []
         for fate, indices in fates.items():
+            if not indices:
+                continue
             paths, entries = self._slots.paths(indices), sum(self.like[i].size for i in indices)
-            more = f" and {len(paths) - _SHOWN} more" * (len(paths) > _SHOWN)
-            lines += [f"{fate}: {entries:,} entries in {', '.join(paths[:_SHOWN])}{more}"] * bool(paths)
+            more = f" and {len(paths) - _SHOWN} more" if len(paths) > _SHOWN else ""
+            lines.append(f"{fate}: {entries:,} entries in {', '.join(paths[:_SHOWN])}{more}")
         if sent := self._exchange.wire_bytes(self.like):
             lines.append(f"a worker sends {sent:,} bytes in an exchange")
         return lines
@@ -294,9 +294,8 @@ class StateManager:
     def _make_round(self, positions: PyTree) -> Round:
         params, specs = (jax.tree.map(x.__getitem__, positions) for x in (self.like, self._specs))
         mesh = self.ops.mesh
-        replica = (
-            make_replica(params, specs, mesh, self.axes) if len(mesh.axis_names) > len(self.axes) else None
-        )
+        has_model_axes = len(mesh.axis_names) > len(self.axes)
+        replica = make_replica(params, specs, mesh, self.axes) if has_model_axes else None
         return Round(self._worker, mesh, self.axes[0], replica)
 
     def _global_structs(self) -> list[jax.ShapeDtypeStruct]:

@@ -256,7 +256,8 @@ class GossipStep:
         """Returns the program for these arguments, the batch's values, and the validated state."""
         manager = self._require_manager()
         batch, values = flatten_batch_args(args[manager.count :], kwargs)
-        structure, leaves, gossip, _ = state = manager.read(args[: manager.count], values)
+        state = manager.read(args[: manager.count], values)
+        structure, leaves, gossip, _ = state
         step = FlatStep(self._step, structure, batch, manager.holder, self._order)
         trace = functools.partial(self._trace, leaves=leaves, steps=gossip.steps, values=values)
         key = (structure, batch, *[(np.shape(x), placement(x)) for x in values])

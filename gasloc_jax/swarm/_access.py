@@ -141,6 +141,7 @@ class Access:
     def _pems(self) -> dict[str, bytes]:
         """Returns the authority, certificate and private key by zenoh's names."""
         files = [path.read_bytes() for path in self._certificate_paths()]
+        # A password gives one self-signed certificate with its key, which serves as all three.
         authority, certificate, key = files or [make_certificate(self._key).encode()] * 3
         return {
             "root_ca_certificate": authority,

@@ -145,12 +145,17 @@ class Arrivals:
         """Ends a request. If it is complete, it records the transfer time and how long this member waited for it."""
         request = x.request
         self._settle(request)
-        if request.is_complete and request.begun_at is not None:
+        if not request.is_complete:
+            return
+        if request.begun_at is not None:
+            # With samples, the peer can send only once this member's own proposal is ready.
             begun_at = max(request.begun_at, x.ready_at or 0.0) if self._sends_samples else request.begun_at
             # Time in which two proposals shared the link counts once.
             self._link_secs.append(max(0.0, request.last_at - max(begun_at, self._busy_until)))
             self._busy_until = max(self._busy_until, request.last_at)
-        if request.is_complete and x.ready_at is not None:
+        if x.ready_at is not None:
+            # The peer is entered anew at the end, so that those met longest ago are forgotten first.
             waits = self._waits.pop(request.peer.id, collections.deque(maxlen=_RECENT))
             waits.append(max(0.0, request.last_at - x.ready_at))
-            self._waits = dict([*self._waits.items(), (request.peer.id, waits)][-_REMEMBERED_PEERS:])
+            self._waits[request.peer.id] = waits
+            self._waits = dict(list(self._waits.items())[-_REMEMBERED_PEERS:])

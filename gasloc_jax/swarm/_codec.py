@@ -106,12 +106,17 @@ class Codec:
         self, proposal: Params, anchor: Params, residual: PyTree, fragment: Scalar, sends: Scalar
     ) -> Offer:
         """Encodes a fragment of the proposal. The residual changes only if the member `sends` it to a peer."""
-        payload, cut = self._payload, lambda tree: self._bucketing.cut(self._fragments.take(tree, fragment))
+        payload = self._payload
+
+        def cut(tree: Params) -> list[jax.Array]:
+            return self._bucketing.cut(self._fragments.take(tree, fragment))
+
         buckets = cut(proposal)
         if isinstance(payload, Sparse):
             pieces = zip(buckets, cut(anchor), residual, strict=True)
-            message, z, left = zip(*(payload.sparsify(y, x - y, e, sends) for y, x, e in pieces), strict=True)
-            return Offer(list(message), list(z), jax.tree.map(jnp.subtract, list(z), buckets), list(left))
+            sparsified = [payload.sparsify(y, start - y, unsent, sends) for y, start, unsent in pieces]
+            message, z, residual = map(list, zip(*sparsified, strict=True))
+            return Offer(message, own=z, shift=jax.tree.map(jnp.subtract, z, buckets), residual=residual)
         if residual is not None:
             buckets = jax.tree.map(jnp.add, buckets, residual)
         message = [payload.encode(x) for x in buckets]

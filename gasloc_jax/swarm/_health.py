@@ -42,7 +42,8 @@ class Health:
         """Records a round, and returns whether it was harmful, so that the member needs another member's model."""
         self.objections = tuple(x for x in self.objections if x.round >= round - self._lead)
         if harm := _outliers.describe_harm(drift, others):
-            return self._record_failure(round, f"its round {harm}")
+            self._record_failure(round, f"its round {harm}")
+            return True
         self._rounds.append(drift)
         was_stalled = self.is_stalled
         self._stalls = self._stalls + 1 if _outliers.is_stalled(drift, others) else 0
@@ -77,7 +78,8 @@ class Health:
                 if x.id != me.id or x.round < self._fresh_from:
                     continue
                 if not x.share:
-                    return self._record_failure(me.round, f"{other.name} refuses its proposal: {x.reason}")
+                    self._record_failure(me.round, f"{other.name} refuses its proposal: {x.reason}")
+                    return True
                 text = f"{other.name} gives this member's proposal {x.share:.1%} of its weight: {x.reason}. {_ADVICE}"
                 self._warn_rate_limited(me.round, (other.id, "limits"), text)
         return False
@@ -97,14 +99,13 @@ class Health:
                 "member."
             )
 
-    def _record_failure(self, round: int, reason: str) -> bool:
-        """Counts a failed round once, as part of a streak if the last failure is recent. It always returns True."""
+    def _record_failure(self, round: int, reason: str) -> None:
+        """Counts a failed round once, as part of a streak if the last failure is recent."""
         if round >= self._fresh_from:  # else it is known already
             is_recent = self._failures and round - self._failures[-1][0] <= _RECENT + self._lead
             self._failures = [*(self._failures if is_recent else ()), (round, reason)]
             self._note(f"this member is left out of round {round}: {reason}")
         self._fresh_from = round + 1
-        return True
 
     def proposal_share(self, peer: Status, round: int, drift: Drift | None, distance: float) -> float:
         """Returns the fraction of its weight that a peer's proposal gets, and records an objection if that is low."""

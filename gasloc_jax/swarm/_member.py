@@ -167,8 +167,10 @@ class Member:
     def record_steps(self, drift: Drift, secs: float) -> None:
         """Records the local steps, leaves the round if they did harm, and sleeps if they were too quick."""
         me = self.membership.me
-        if not self._needs_model and self._health.record(me.round, drift, self._peer_round_stats()):
-            self._discard_model()
+        if not self._needs_model:
+            did_harm = self._health.record(me.round, drift, self._peer_round_stats())
+            if did_harm:
+                self._discard_model()
         self.membership.update_status(
             steps=me.steps + drift.steps,
             tokens=me.tokens + drift.steps * self._swarm.tokens_per_step,
@@ -244,7 +246,8 @@ class Member:
     def _record_meeting(self, arrivals: list[Arrival]) -> None:
         """Puts this round's speed and peers into the status, which the next announcement carries."""
         now = time.monotonic()
-        rate, self._ended_at = self._pace.steps / max(now - self._ended_at, 1e-9), now
+        rate = self._pace.steps / max(now - self._ended_at, 1e-9)
+        self._ended_at = now
         fields: dict[str, Any] = {"steps_per_sec": rate, "tokens_per_sec": rate * self._swarm.tokens_per_step}
         if arrivals:
             fields |= {"peers": tuple(dict.fromkeys(x.peer.name for x in arrivals)), "met_at": now}
@@ -280,7 +283,8 @@ class Member:
             self._arrivals.forget()
             self._swarm.note(f"{ahead[0].name} is ahead with less work: going on at its round")
             return None, self._jump_to_round(max(other.round for other in ahead))
-        donor, self._fetches = donors[self._fetches % len(donors)], self._fetches + 1
+        donor = donors[self._fetches % len(donors)]  # in turn, so that one who fails is not asked for ever
+        self._fetches += 1
         self.membership.update_status(phase="joining")
         self._arrivals.forget()
         self.membership.server.offer(self.membership.me.round, None, 0)

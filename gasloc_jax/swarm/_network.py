@@ -54,6 +54,7 @@ def open_session(
     except zenoh.ZError as error:
         if listen is None:
             return None
+        # zenoh's text is a chain of causes, followed by a path in its own source.
         reason = str(error).partition(" at /")[0].rpartition(": ")[2]
         who = "a relay" if is_relay else "a member"
         raise OSError(f"{who} cannot listen on {listen}: {reason}.") from None
@@ -142,19 +143,17 @@ class Network:
 
     def explain_no_peers(self, secs: float) -> str:
         """Says why nobody was found at the addresses of `join`, and what to change."""
+        not_accepted = (
+            "Port {0.port} of {0.host} is open, but the connection is not accepted. Use the same password or "
+            "certificates as the swarm, which without them admits only the user who started it. Check that the port is "
+            "a member's, of the same version."
+        )
         if self.has_relay():
             reasons = ["The relay there has no members yet. Start one."]
         else:
-            obstacles = (
-                self._obstacles if set(self.join) <= self._obstacles.keys() else probe_addresses(self.join)
-            )
-            reasons = [
-                obstacles[x]
-                or f"Port {x.port} of {x.host} is open, but the connection is not accepted. Use the same password or "
-                "certificates as the swarm, which without them admits only the user who started it. Check that the port is "
-                "a member's, of the same version."
-                for x in self.join
-            ]
+            are_all_probed = set(self.join) <= self._obstacles.keys()
+            obstacles = self._obstacles if are_all_probed else probe_addresses(self.join)
+            reasons = [obstacles[address] or not_accepted.format(address) for address in self.join]
         return f"no member answered at {', '.join(map(str, self.join))} in {secs:g} s. {' '.join(reasons)}"
 
     def names(self) -> tuple[str, ...]:

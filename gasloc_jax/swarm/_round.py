@@ -227,6 +227,7 @@ class SwarmRound(Round):
             pulls.update(self._exchange_with_peers(self._encode_proposal(*means.pop())))
             return list(pulls), self._member.membership.server.is_asked_for("state", "params")
 
+        # Only the leading process meets the peers and has the pulls. The others learn which there are, and pass None.
         pull_kinds, is_model_wanted = leader.broadcast_result(meet)
         if "now" in pull_kinds:
             state = state._replace(params=leader.add_to_workers(state.params, pulls.pop("now", None)))

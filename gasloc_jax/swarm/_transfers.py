@@ -142,10 +142,10 @@ class Request:
     def wait(self, begin_secs: float, stall_secs: float = STALL_SECS) -> None:
         """Waits up to `begin_secs` for the reply to start, and then for as long as it makes progress."""
         until = time.monotonic() + begin_secs
-        while (
-            left := (until if self.begun_at is None else self.last_at + stall_secs) - time.monotonic()
-        ) > 0:
-            if self.done.wait(min(left, 0.5)):
+        while True:
+            deadline = until if self.begun_at is None else self.last_at + stall_secs
+            left = deadline - time.monotonic()
+            if left <= 0 or self.done.wait(min(left, 0.5)):
                 return
 
     def rounds_secs(self, rounds: int) -> float:

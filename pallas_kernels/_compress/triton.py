@@ -145,10 +145,8 @@ def quantize_strips(
     row_inverse = load_scale(row_scales_ptr + block * rows + block_row, exists, -1)
     half: tl.constexpr = 1 << (bits - 1)
     for first in range(0, row_bytes, tile_columns):
-        byte, packed = (
-            first + tl.arange(0, tile_columns)[None, :],
-            tl.zeros((strip_rows, tile_columns), tl.int32),
-        )
+        byte = first + tl.arange(0, tile_columns)[None, :]
+        packed = tl.zeros((strip_rows, tile_columns), tl.int32)
         for piece in range(8 // bits):
             column = piece * row_bytes + byte
             inside = (column < short) & (byte < row_bytes)

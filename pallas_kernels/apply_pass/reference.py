@@ -121,7 +121,8 @@ def update(
     """
     s = scalars_of(packed[:NUM_SCALARS])
     rank = compact.ranks(words, rows=rows, word_starts=word_starts)
-    kept, total = rank < rows.kept, total if total.size else jnp.zeros(1)  # JAX cannot index an empty array
+    kept = rank < rows.kept
+    total = total if total.size else jnp.zeros(1)  # JAX cannot index an empty array
     dense_sums = total.at[first + rank].get(mode="clip", wrap_negative_indices=False).astype(jnp.float32)
     holds_m = bits.unpack(last, rows.size)
     x = theta if theta.size or not settings.update else None
@@ -130,6 +131,7 @@ def update(
     new_h = jnp.where(s.ok, jnp.where(kept, m, residual), h)
     out = new_parameters(x, u, kept, s, settings, dtype)
     if settings.select:  # the two scalars after the usual ones are k of a full row and of the last
-        k = packed[NUM_SCALARS + (jnp.arange(rows.count) == rows.count - 1)].astype(jnp.int32)
+        is_last_row = jnp.arange(rows.count) == rows.count - 1
+        k = packed[NUM_SCALARS + is_last_row].astype(jnp.int32)
         last, words = words, select_words(residual, k, rows=rows, pack=pack)
     return out, new_h, jnp.where(s.ok, words, last) & bits.ones_mask(rows.size)

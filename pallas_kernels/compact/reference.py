@@ -174,9 +174,11 @@ def put_kept(
     if is_scattered(values.size, otherwise.size):
         # N-dimensional positions: XLA scatters into a donated buffer in place only where no reshape stands between.
         first, *rest = jnp.unravel_index(at, otherwise.shape)
-        place = otherwise.at[(jnp.where(where, first, otherwise.shape[0]), *rest)]
+        out_of_bounds = otherwise.shape[0]  # which drops the write
+        place = otherwise.at[(jnp.where(where, first, out_of_bounds), *rest)]
         write = place.add if add else place.set
         return write(values, mode="drop", unique_indices=True, indices_are_sorted=True)
+    # With many values, each entry fetches its own. Its rank is its word's start plus the set bits below it in that word.
     lane = jnp.arange(32, dtype=jnp.uint32)[None, :]
     below = words[:, None] & ((jnp.uint32(1) << lane) - 1)
     rank = starts[:, None] + lax.population_count(below).astype(jnp.int32)

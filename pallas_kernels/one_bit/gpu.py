@@ -38,11 +38,13 @@ def survey(g: jax.Array, *, finite: bool = False, **choice: Any) -> tuple[jax.Ar
         return jnp.sqrt(jnp.sum(x * x)), touched.flags_of(_zero_nonfinite(x, finite))
 
     def by_kernel(kernel, g):
-        _, rows, columns = shape = touched.as_matrices(g.shape)
+        shape = touched.as_matrices(g.shape)
+        _, rows, columns = shape
         squares, row_flags, column_flags = kernel(g.reshape(shape))
         norm, grid = jnp.sqrt(jnp.sum(squares)), tiles_of(*shape)[:3]
         if rows == 1:
             return norm, row_flags.any()[None]
+        # The grid is (matrices, tiles down, tiles across), and a row or column counts if any of its tiles has flagged it.
         row_flags = row_flags.reshape(*grid, -1).any(axis=2).reshape(grid[0], -1)[:, :rows]
         column_flags = column_flags.reshape(*grid, -1).any(axis=1).reshape(grid[0], -1)[:, :columns]
         return norm, jnp.concatenate([row_flags.reshape(-1), column_flags.reshape(-1)])
@@ -116,6 +118,7 @@ def decode(message: jax.Array, count: Scalar, *, row: int, **choice: Any) -> jax
 
     def by_kernel(kernel, *args):
         (words,) = kernel(*args)
+        # Shifting a pair of bits to the top and back extends its sign.
         to_top = 30 - 2 * jnp.arange(SIGNS_A_WORD, dtype=jnp.int32)
         return (words[:, None] << to_top[None, :] >> 30).astype(jnp.int8).reshape(-1, row)
 

@@ -87,7 +87,7 @@ def leaf_chunks(tree: PyTree, density: float, block_size: int) -> list[Chunks]:
     layouts, _ = leaf_layouts(tree, density=0.5, block_size=1)
     chunks = []
     for layout in layouts:
-        m, n = (1, 1, *layout.shape)[-2:]
+        m, n = (1, 1, *layout.shape)[-2:]  # a vector is one row, and a scalar one entry
         matrix = (m if layout.sparse else 1, n)
         sides = (largest_divisor(matrix[0] or side, side), largest_divisor(n or side, side))
         chunk_entries = math.prod(sides)

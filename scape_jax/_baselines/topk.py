@@ -131,14 +131,11 @@ def _all_gather_and_densify(
     leaf_ends = list(itertools.accumulate(i.size for i in at))[:-1]
 
     def add_worker(sums: list[jax.Array], message: jax.Array) -> tuple[list[jax.Array], None]:
-        values, indices = (
-            jnp.split(lax.bitcast_convert_type(half, dtype), leaf_ends)
-            for half, dtype in zip(jnp.split(message, 2), (jnp.float32, jnp.int32), strict=True)
-        )
-        return [
-            x.at[i].add(v, unique_indices=True, mode="promise_in_bounds")
-            for x, i, v in zip(sums, indices, values, strict=True)
-        ], None
+        value_words, index_words = jnp.split(message, 2)
+        values = jnp.split(lax.bitcast_convert_type(value_words, jnp.float32), leaf_ends)
+        indices = jnp.split(lax.bitcast_convert_type(index_words, jnp.int32), leaf_ends)
+        leaves = zip(sums, indices, values, strict=True)
+        return [x.at[i].add(v, unique_indices=True, mode="promise_in_bounds") for x, i, v in leaves], None
 
     # Worker after worker: on a GPU a scatter that meets an entry twice adds in any order, and the replicas would drift.
     return lax.scan(add_worker, [jnp.zeros(x.shape, x.dtype) for x in total], words)[0]

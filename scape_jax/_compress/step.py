@@ -176,5 +176,6 @@ def _decode(
         lambda: subspace.refresh_sketches(sketches, *decoded, codec.v.vectors, codec.blocks),
         lambda: sketches,
     )
-    short, long = (jnp.where(flags[1].mT > 0, short, 0.0), jnp.where(flags[0] > 0, long, 0.0))
+    of_rows, of_columns = flags
+    short, long = jnp.where(of_columns.mT > 0, short, 0.0), jnp.where(of_rows > 0, long, 0.0)
     return [decoded[0], codec.residual(local, flags, keep)], [short, long]

@@ -63,15 +63,21 @@ def orthonormalize(sketches: Sequence[jax.Array], implementation: Implementation
     gram = jnp.concatenate(
         [pad_axis(pad_axis(transposed_dot(x, x), 1, max_rank), 2, max_rank) for x in sketches]
     )
+    # With columns of norm 1, the sketch is Q R, and `inverse` is the inverse of R's transpose.
     squares = jnp.diagonal(gram, axis1=1, axis2=2)[:, None]
     inverse_norms = _inverse_root(squares)
     inverse = inverse_cholesky(gram * inverse_norms * inverse_norms.mT, implementation=implementation)
     power = squares * inverse_norms / jnp.diagonal(inverse, axis1=1, axis2=2)[:, None]  # the diagonal of R
+    # A vector's scale is the root of its power over the mean power in its sketch.
     counts = [len(x) for x in sketches]
     ranks = np.repeat(np.array([x.shape[2] for x in sketches], np.float32), counts)[:, None, None]
     scales = jnp.sqrt(power * ranks / (power.sum(2, keepdims=True) + 1e-30) + POWER_FLOOR)
     pieces = zip(sketches, lax.split(inverse * inverse_norms, counts), lax.split(scales, counts), strict=True)
-    return [Basis(dot(x, t[:, : x.shape[2], : x.shape[2]].mT), s[..., : x.shape[2]]) for x, t, s in pieces]
+    bases = []
+    for sketch, transform, scale in pieces:
+        rank = sketch.shape[2]
+        bases.append(Basis(dot(sketch, transform[:, :rank, :rank].mT), scale[..., :rank]))
+    return bases
 
 
 def is_refresh_step(count: jax.Array) -> jax.Array:

@@ -79,6 +79,7 @@ def _psum_keeping_bfloat16(tree: PyTree, *, axis_name: str | tuple[str, ...]) ->
     shards = jnp.pad(flat, (0, -flat.size % num_workers)).reshape(num_workers, -1)
     # As integers, which no backend widens.
     shards = lax.bitcast_convert_type(shards, jnp.uint16)
+    # gloo's faster form takes one axis of real devices, and cannot be typed under check_vma.
     checks_vma = jax.typeof(lax.axis_index(axis_name)).manual_axis_type.varying
     if checks_vma or not isinstance(axis_name, str) or axis.is_simulated(axis_name):
         shards = lax.all_to_all(shards, axis_name, 0, 0)

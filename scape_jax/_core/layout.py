@@ -181,7 +181,7 @@ def group_leaves(layouts: Sequence[LeafLayout], sizes: Sequence[int]) -> list[li
     Rows of one group have one length. By the entries in `sizes` a group is no larger than the largest leaf, or than 4 MB.
     """
     groups: list[list[int]] = []
-    max_size, group_size = max(1 << 20, *sizes, 0), 0
+    max_size, group_size = max([1 << 20, *sizes]), 0
     for i, layout in enumerate(layouts):
         if not groups or layout.row != layouts[i - 1].row or group_size + sizes[i] > max_size:
             groups.append([])

@@ -113,11 +113,8 @@ class ShardMapDispatcher:
         placement = self._find_placement(params, jax.tree.leaves(params))
         if placement is None:
             # Inside a step or a round these are shards or copies, and the step has checked the parameters.
-            if (
-                self.learning_rate is not None
-                and not self.optimizer.sharded
-                and not chain_checks.is_traced(params)
-            ):
+            are_the_users = not self.optimizer.sharded and not chain_checks.is_traced(params)
+            if are_the_users and self.learning_rate is not None:
                 diagnostics.warn_if_updates_underflow(params, self.learning_rate)
             return self.tx.init(params)
         if self.workers:
@@ -137,7 +134,8 @@ class ShardMapDispatcher:
         if "probe" in extra:
             return self._answer(extra["probe"], updates, state), state
         step, returns_mean = extra.pop("in_step", None), _returns_mean(state)
-        if (has_several := _has_several_workers(updates, self.workers)) or self.workers:
+        has_several = _has_several_workers(updates, self.workers)
+        if has_several or self.workers:
             chain_checks.check_before_exchange(
                 updates, params, self.axis_name, returns_mean, is_local=has_several
             )
@@ -146,7 +144,8 @@ class ShardMapDispatcher:
         results, new_state = self._dispatch(method, updates, state, params, extra)
         if method == "update" and self.workers and not self.optimizer.preprocesses:
             # Our own steps compute `nonfinite` from all gradients.
-            results = chain_checks.mark_exchange(updates, results, returns_mean, "nonfinite" not in extra)
+            skips_alone = "nonfinite" not in extra
+            results = chain_checks.mark_exchange(updates, results, returns_mean, skips_alone)
         if method == "update" and self.learning_rate is not None:
             results = self._check_descent(results, updates, params, state, new_state)
         return results, new_state

@@ -22,7 +22,8 @@ def resize_scape_state(state: OptState, num_workers: int, block_size: int | None
     leaves, treedef = jax.tree.flatten(state.h)
 
     def resize_buffer(h: jax.Array, holds_m: jax.Array | bool) -> jax.Array:
-        # With sharded moments it holds zeros there, which all workers share too.
+        # Where h holds the moment, all workers have the same, and elsewhere residuals whose mean must stay.
+        # With sharded moments, the shared entries are zeros.
         return jnp.where(holds_m, h[:1], resize_worker_axis(jnp.where(holds_m, 0.0, h), num_workers))
 
     def reshard_tree(tree: PyTree, unit: int) -> Any:

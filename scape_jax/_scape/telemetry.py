@@ -118,9 +118,8 @@ def _local_sums(axis_name: AxisName, h: jax.Array, is_sent: Any, buffers: dict[s
         owned = padded.reshape(workers, -1)[collectives.worker_index(axis_name)]
         in_both, selected = popcount(next_words & owned), popcount(next_words)
         if (moment := buffers.get("moment")) is not None:
-            kept_squares += workers * jnp.sum(
-                jnp.where(unpack(owned, moment.size), jnp.square(moment[0]), 0.0)
-            )
+            is_kept = unpack(owned, moment.size)
+            kept_squares += workers * jnp.sum(jnp.where(is_kept, jnp.square(moment[0]), 0.0))
     return {
         "entries": float(h.size),
         "sent": sent,

@@ -39,9 +39,8 @@ def jit_train_step(
     def update(params: Params, opt_state: OptState, grads: Grads, loss: jax.Array) -> Any:
         if axes := layout.replica_axes:
             grads, loss = jax.lax.pmean((grads, loss), axes)
-        params, opt_state, metrics = make_update_fn(layout, level, accumulate)(
-            params, opt_state, grads, loss, None
-        )
+        update_fn = make_update_fn(layout, level, accumulate)
+        params, opt_state, metrics = update_fn(params, opt_state, grads, loss, None)
         return params, opt_state, metrics | (telemetry_fn(opt_state) if with_telemetry else {})
 
     step = layout.map_workers(

@@ -63,7 +63,7 @@ class OverlapPrograms:
         """
         arguments = *jax.block_until_ready(self._predict(params, state, rest, batch)), rest, batch
         program, exchanged = self._compile_for_thread(arguments), threading.Event()
-        passes = program and self._thread.submit(self._run_passes, program, arguments, exchanged)
+        passes = self._thread.submit(self._run_passes, program, arguments, exchanged) if program else None
         began = time.perf_counter()
         params, state = jax.block_until_ready(self.flush(params, state))
         exchange_secs = time.perf_counter() - began

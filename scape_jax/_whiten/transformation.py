@@ -214,5 +214,6 @@ def _whiten_stack(
         mean = columns.mean(1, keepdims=True)
         x *= jnp.expand_dims(lax.rsqrt(jnp.where(mean > 0, columns / mean, 1.0) + COLUMN_EPS), short_axis)
         new.append(jnp.where(usable[:, 0], COLUMN_DECAY * columns + squares / total[:, 0], columns))
+    # The result gets the gradient's own norm back.
     norm = jnp.linalg.norm(x, axis=(1, 2), keepdims=True)
     return jnp.where(usable & (norm > 0), x * (jnp.sqrt(total) / norm), g), *new

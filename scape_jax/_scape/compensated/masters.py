@@ -48,6 +48,7 @@ def update_weights(
     for layout, old, at, (master, _), values in zip(
         layouts, weights, positions, stepped, received, strict=True
     ):
+        # A window's new value is in the message of its entry's owner, which begins at that owner's first window.
         owner = jnp.minimum(at, layout.size - 1) // layout.owned_entries
         column = jnp.arange(at.size) - _first_window(layout, opts.window, owner)
         copy = old.copy.at[at].set(values.at[owner, column].get(mode="clip"), mode="drop")

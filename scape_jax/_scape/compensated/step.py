@@ -185,9 +185,9 @@ def take_step(
     layouts, treedef = opts.layouts(updates)
     # A sparse leaf's ages tell its moment from its residuals under any settings, but a dense leaf may have been sparse.
     h = treedef.flatten_up_to(state.h)
-    checksum = compute_checksum(
-        [(x, None) for x, lay in zip(h, layouts, strict=True) if not lay.sparse], 1, opts.axis_name
-    )
+    # So the workers compare a checksum of the dense leaves' moments, and start them from zero if those differ.
+    dense_moments = [(x, None) for x, lay in zip(h, layouts, strict=True) if not lay.sparse]
+    checksum = compute_checksum(dense_moments, 1, opts.axis_name)
 
     if any(layout.sparse for layout in layouts):
         is_steady = extra_args.get("level") == STEADY

@@ -122,7 +122,8 @@ def update_and_gather(
     verdict: Decision,
 ) -> list[LeafResult]:
     """Updates the rows that this worker owns, all-gathers the results, and applies them to every leaf."""
-    (ghats, m_prevs, last_masks, dense), write = means, verdict.may_overwrite
+    ghats, m_prevs, last_masks, dense = means
+    write = verdict.may_overwrite
     indices = [i for i, leaf in enumerate(step.leaves) if leaf.layout.sparse]
     updated = [
         _update_shard(step, scale, i, entries, ghat, m_prev, last, verdict.clip_factor, write)
