@@ -26,8 +26,8 @@ def main() -> None:
         sys.argv = [f"scape-gasloc {name}", *sys.argv[2:]]
         commands.run(name)
     else:
-        near = difflib.get_close_matches(name, COMMANDS, 1) or ["train"]
-        hint = f"Did you mean {near[0]}? The commands are {', '.join(COMMANDS)}."
+        near = difflib.get_close_matches(name, COMMANDS, n=1)
+        hint = f"Did you mean {near[0] if near else 'train'}? The commands are {', '.join(COMMANDS)}."
         print(f"error: there is no command {name!r}. {hint}", file=sys.stderr)
         sys.exit(2)
 

@@ -44,7 +44,8 @@ def room_in_groups(mounted: Path = _GROUPS, own: Path = _OWN_GROUPS) -> list[int
         if controllers and "memory" not in controllers.split(","):
             continue
         top, files = (mounted / "memory", _VERSION_1) if controllers else (mounted, _VERSION_2)
-        # A container may see the path as its host does, while its own group is mounted at the top.
+        # The limits of all parents apply too. They also cover a container, which may see the path as its host does,
+        # while its own group is mounted at the top.
         group = Path(path.strip("/"))
         free += [_cgroup_free_bytes(top / folder, files) for folder in (group, *group.parents)]
     return [size for size in free if size is not None]
@@ -57,6 +58,7 @@ def _cgroup_free_bytes(group: Path, files: _CgroupFiles) -> int | None:
         if limit == "max":
             return None
         counts = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-        return max(0, int(limit) - int(used) + sum(int(counts.get(name, 0)) for name in files.cached))
+        reclaimable = sum(int(counts.get(name, 0)) for name in files.cached)
+        return max(0, int(limit) - int(used) + reclaimable)
     except OSError, ValueError:
         return None

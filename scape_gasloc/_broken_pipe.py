@@ -16,9 +16,10 @@ def silence_closed_pipes() -> bool:
     with open(os.devnull, "w") as nowhere:
         for descriptor in closed:
             os.dup2(nowhere.fileno(), descriptor)
-        # The trainer moves Python's output to another descriptor.
+        # The trainer may have moved Python's output to another descriptor. A replaced sys.stdout may have none.
         with contextlib.suppress(AttributeError, OSError, ValueError):
-            if _is_pipe_closed(descriptor := sys.stdout.fileno()):
+            descriptor = sys.stdout.fileno()
+            if _is_pipe_closed(descriptor):
                 os.dup2(nowhere.fileno(), descriptor)
                 return True
     return bool(closed)
@@ -53,7 +54,8 @@ def until_closed() -> Iterator[None]:
             if sys.stdout is not None:
                 sys.stdout.flush()  # At Python's exit, a failure would be printed.
         except BrokenPipeError:
-            if silence_closed_pipes() and not failed:
+            was_closed = silence_closed_pipes()
+            if was_closed and not failed:  # A failure keeps its own exit code.
                 sys.exit(EXIT_CODE)
         except OSError:  # Python reports a full disk when it tries again.
             pass

@@ -108,13 +108,15 @@ class BucketPath:
         """Lists the keys below this folder. Like TensorStore, it raises ValueError if the service refuses."""
         import tensorstore
 
-        # "0" comes after "/".
-        below = tensorstore.KvStore.KeyRange(self._prefix, self.key and f"{self.key}0")
+        # "0" follows "/" in ASCII, so the range holds all keys that begin with the prefix. An empty end is no limit.
+        end = f"{self.key}0" if self.key else ""
         before = _http_counts()
-        keys = self._kvstore().list(below).result()
+        keys = self._kvstore().list(tensorstore.KvStore.KeyRange(self._prefix, end)).result()
+        if self.scheme != "gs":
+            return keys
         # TensorStore takes Google's refusal for a last page without names. Only its count of statuses tells them apart.
         statuses = _http_counts() - before
-        for status in statuses if self.scheme == "gs" else ():
+        for status in statuses:
             if status in (401, 403):
                 raise ValueError("PERMISSION_DENIED: listing needs storage.objects.list on the whole bucket")
             if status == 404 and not statuses[200]:  # else another thread has asked for an object
@@ -165,12 +167,12 @@ class BucketPath:
         variables = os.environ
         region = variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION")
         endpoint = variables.get("AWS_ENDPOINT_URL_S3") or variables.get("AWS_ENDPOINT_URL", "")
-        options = {
-            "endpoint": endpoint.rstrip("/"),
-            "aws_region": self.bucket not in _other_region and region,  # else TensorStore looks it up
-            "aws_credentials": variables.get("AWS_ACCESS_KEY_ID") and {"type": "environment"},
-        }
-        spec |= {name: value for name, value in options.items() if value}
+        if endpoint := endpoint.rstrip("/"):
+            spec["endpoint"] = endpoint
+        if region and self.bucket not in _other_region:  # else TensorStore looks it up
+            spec["aws_region"] = region
+        if variables.get("AWS_ACCESS_KEY_ID"):
+            spec["aws_credentials"] = {"type": "environment"}
         return {"driver": "s3", "s3_request_retries": retries, **spec}
 
     def _kvstore(self) -> Any:
@@ -194,11 +196,7 @@ class BucketPath:
                     print(f"{bucket} answers again", file=sys.stderr, flush=True)
                 return result
             _open_kvstore.cache_clear()  # a store remembers its keys, and that it did not find its region
-            code, _, reason = text.partition(": ")  # TensorStore's errors begin with a code
-            reason = re.sub(r"All \d+ retry attempts failed: | \[\w+=.*", "", reason or code, flags=re.DOTALL)
-            status = "".join(re.findall(r"http_response_code='(\d+)'", text)[:1])
-            if status and reason == "Unknown":  # an answer without a body
-                reason = f"HTTP status {status}"
+            code, reason, status = _parse_error(text)
             if not _TRANSIENT_ERROR.fullmatch(code):
                 if _OTHER_REGION.search(text) and self.bucket not in _other_region:
                     _other_region.add(self.bucket)
@@ -226,6 +224,17 @@ class BucketPath:
         if self.scheme == "s3" and status in ("301", "307", "400"):
             reason += ". AWS_REGION may be wrong, or the keys may have expired"
         return BucketError(errno.EIO, f"{self} cannot be used: {reason}")
+
+
+def _parse_error(text: str) -> tuple[str, str, str]:
+    """Splits TensorStore's "CODE: reason [details=...]" into the code, the reason, and the HTTP status or ""."""
+    code, _, reason = text.partition(": ")
+    reason = re.sub(r"All \d+ retry attempts failed: | \[\w+=.*", "", reason or code, flags=re.DOTALL)
+    found = re.search(r"http_response_code='(\d+)'", text)
+    status = found[1] if found else ""
+    if status and reason == "Unknown":  # an answer without a body
+        reason = f"HTTP status {status}"
+    return code, reason, status
 
 
 @functools.cache

@@ -45,7 +45,7 @@ def device_list(devices: list[Any]) -> Any:
 def import_summary_writer() -> Any:
     """Imports tensorboardX's SummaryWriter without torch, which would cost two seconds for a type annotation."""
     if "torch" not in sys.modules:
-        sys.modules["torch"] = None  # type: ignore[assignment]
+        sys.modules["torch"] = None  # type: ignore[assignment]  # makes its import fail
         try:
             try_import("tensorboardX")  # if it needs torch after all, the import below takes the time
         finally:

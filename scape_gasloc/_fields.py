@@ -164,7 +164,8 @@ class Settings:
                 try:
                     value = coerce(getattr(self, field.name), hints[field.name], self._full_name(field.name))
                 except ValueError as error:
-                    sound = require(False, str(error))
+                    record_problem(str(error))
+                    sound = False
                     continue
                 if field.name in self.paths:
                     expand = os.path.expanduser
@@ -218,9 +219,12 @@ class Settings:
                 build(**arguments)
                 return
             except ValueError as error:
-                record_problem(self._full_name(str(error).replace(", got", f"{when}, got", 1)))
-                if arguments.pop(str(error).split()[0], None) is None:
+                message = str(error)
+                record_problem(self._full_name(message.replace(", got", f"{when}, got", 1)))
+                rejected = message.split()[0]  # The libraries' errors begin with the argument's name.
+                if rejected not in arguments:
                     return
+                del arguments[rejected]
 
 
 def to_dict(settings: Settings) -> dict[str, Any]:
@@ -242,6 +246,8 @@ def dotted(settings: Settings, prefix: str = "") -> dict[str, Any]:
 
 def update[T](settings: T, values: Mapping[str, Any], *, prefix: str = "", known: Sequence[str] = ()) -> T:
     """Returns `settings` with the nested or dotted `values` in place of its own.
+    `prefix` and `known` are for the recursion into a section: its dotted name, and all dotted names of the whole.
+
 
     Raises:
       ValueError: names all wrong values at once, and for each unknown key the nearest known one.
@@ -259,7 +265,7 @@ def update[T](settings: T, values: Mapping[str, Any], *, prefix: str = "", known
             head, _, tail = str(key).partition(".")
             if f"{prefix}{key}" == ABOUT and isinstance(value, Mapping):  # which a saved config has
                 continue
-            unknown, name = f"unknown setting {prefix + str(key)!r}.", f"{prefix}{head}"
+            name, unknown = f"{prefix}{head}", f"unknown setting {prefix + str(key)!r}."
             is_section = head in names and isinstance(getattr(settings, head), Settings)
             if head not in names:
                 record_problem(f"{unknown} {_suggest_key(f'{prefix}{key}', known)}")

@@ -35,7 +35,8 @@ def place(path: str | os.PathLike[str] | BucketPath) -> Place:
     url = _URL.fullmatch(text)
     if url is None:
         return pathlib.Path(os.path.expanduser(text))
-    scheme, names = (url[1] or url[2]).lower(), [name for name in url[3].split("/") if name not in ("", ".")]
+    scheme = (url[1] or url[2]).lower()  # The pattern has a group for "://", and one for ":/".
+    names = [name for name in url[3].split("/") if name not in ("", ".")]
     if scheme not in SCHEMES:
         raise ValueError(
             f"{scheme}://{url[3]} cannot be used: only folders on a disk and buckets at s3:// and gs:// can. For another "

@@ -43,11 +43,13 @@ _CHECKOUT = Path(__file__).resolve().parents[1]
 def here(text: str) -> str:
     """Turns commands, written as for an activated environment in a checkout, into those that the user can type."""
     installed = shutil.which("scape-gasloc")
+    # The program in PATH may be missing, or belong to another environment.
     if installed is None or Path(installed).parent != Path(sys.executable).parent:
         program = rf"\bscape-gasloc(?= ({'|'.join(COMMANDS)})\b)"
         text = re.sub(program, lambda _: f"{_python_command()} -m scape_gasloc", text)
     if (_CHECKOUT / "scripts").is_dir() and Path.cwd() == _CHECKOUT:
         return text
+    # Outside the checkout, an extra is installed by the package's name.
     return re.sub(r'-c constraints\.txt -e "\.\[(\w+)\]"', r'"scape-gasloc[\1]"', text)
 
 

@@ -37,7 +37,7 @@ def _is_launcher_pty(file: TextIO | None) -> bool:
         return False
     try:
         if hasattr(os, "tcgetpgrp"):  # not on Windows
-            os.tcgetpgrp(descriptor)
+            os.tcgetpgrp(descriptor)  # raises OSError unless the terminal controls this process
         return os.get_terminal_size(descriptor).columns == 0
     except OSError:
         return True

@@ -58,8 +58,9 @@ class StoredSettings(NamedTuple):
 
 def migrate_settings(document: Mapping[str, Any], name: object) -> StoredSettings:
     """Migrates a run's config.json, or a handwritten file of settings."""
-    about, values = document.get(ABOUT), dict[str, Any]()
+    about = document.get(ABOUT)
     version = about.get("settings_version", 1) if isinstance(about, Mapping) else 1
+    values: dict[str, Any] = {}
     for key, x in document.items():
         if key == ABOUT:
             continue
@@ -78,7 +79,8 @@ def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
         values.setdefault("optimizer.revision", 1)
         migrated = _settings_that_format_1_implied(values)
     if number < 3:
-        revision, is_onebit = values.pop("optimizer.revision", 2), values.get("optimizer.name") == "onebit"
+        revision = values.pop("optimizer.revision", 2)  # Revision 2 is today's rule.
+        is_onebit = values.get("optimizer.name") == "onebit"
         if is_onebit and revision == 1:
             notes.append(
                 "onebit goes on with today's rule, which no longer moves parameters without a gradient"
@@ -86,11 +88,13 @@ def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
         if is_onebit and values.get("optimizer.implementation") == "pallas":
             migrated["optimizer.implementation"] = "auto"  # its kernels are in Triton now
     if number < 4:
-        is_run = number > 1 or values.keys() >= _ALWAYS_IN_FORMAT_1
-        migrated |= _defaults_that_format_3_implied(values) if is_run else {}
-        if values.pop("optimizer.mask_every", 1) != 1 and values.get("optimizer.name", "scape") == "scape":
+        was_written_by_run = number > 1 or values.keys() >= _ALWAYS_IN_FORMAT_1
+        if was_written_by_run:
+            migrated |= _defaults_that_format_3_implied(values)
+        mask_every = values.pop("optimizer.mask_every", 1)
+        if mask_every != 1 and values.get("optimizer.name", "scape") == "scape":
             notes.append("optimizer.mask_every is gone: SCAPE goes on with a new mask in every step")
-        if rule := _replaced_rule(values, is_run):
+        if rule := _replaced_rule(values, was_written_by_run):
             notes.append(f"SCAPE goes on with today's compensated rule, in place of {rule}")
             migrated |= {
                 "optimizer.rule": "compensated",
@@ -109,30 +113,28 @@ def _defaults_that_format_3_implied(stored: Mapping[str, Any]) -> dict[str, Any]
     implied: dict[str, Any] = {
         "optimizer.rule": stored.get("optimizer.rule", "paper") if is_scape else "compensated"
     }
-    is_default = stored.get("optimizer.payload_dtype") == "float32"
     limit, workers = stored.get("optimizer.clip_norm"), stored.get("mesh.data")
-    if (
-        stored.get("optimizer.name") in _CLIPPED_LOCALLY
-        and isinstance(limit, int | float)
-        and isinstance(workers, int)
-    ):
+    clips_locally = stored.get("optimizer.name") in _CLIPPED_LOCALLY
+    if clips_locally and isinstance(limit, int | float) and isinstance(workers, int):  # not checked yet
         # The limit was each worker's, and is now their mean's.
         implied["optimizer.clip_norm"] = limit / max(workers, 1) ** 0.5
-    return implied | ({"optimizer.payload_dtype": "auto"} if is_default else {})
+    if stored.get("optimizer.payload_dtype") == "float32":  # the default of that time
+        implied["optimizer.payload_dtype"] = "auto"
+    return implied
 
 
-def _replaced_rule(stored: Mapping[str, Any], is_run: bool = True) -> str | None:
+def _replaced_rule(stored: Mapping[str, Any], was_written_by_run: bool = True) -> str | None:
     """Describes a rule of SCAPE that format 3 had and that today's compensated one replaces, or returns None."""
     if stored.get("optimizer.name", "scape") != "scape":
         return None
     if stored.get("optimizer.staleness_power"):
         return "optimizer.staleness_power"
-    replaced = {
-        "replay": "the rule replay",
-        "replay_adam": "the rule replay_adam",
-        "compensated": "its top-k in float32" if is_run else None,  # Whoever writes that means today's.
-    }
-    return replaced.get(stored.get("optimizer.rule", "paper"))
+    rule = stored.get("optimizer.rule", "paper")
+    if rule in ("replay", "replay_adam"):
+        return f"the rule {rule}"
+    if rule == "compensated" and was_written_by_run:  # A user who writes that means today's.
+        return "its top-k in float32"
+    return None
 
 
 def _settings_that_format_1_implied(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -144,8 +146,9 @@ def _settings_that_format_1_implied(stored: Mapping[str, Any]) -> dict[str, Any]
     if isinstance(batch, int) and isinstance(accumulate, int):
         implied["eval.batch_size"] = batch // accumulate if accumulate > 1 else 0
     implied = {key: x for key, x in implied.items() if key not in stored}
+    # Before outer.peers existed, these two names stood for today's local_gossip, which mixes after its steps.
     if stored.get("outer.name") in ("dadam", "local_dadam") and "outer.peers" not in stored:
-        implied["outer.name"] = "local_gossip"  # these mixed after their steps
+        implied["outer.name"] = "local_gossip"
     return implied
 
 
@@ -166,7 +169,8 @@ def migrate_checkpoint(meta: Mapping[str, Any], name: object) -> tuple[dict[str,
     current = {"format": RUN_FORMAT, "config": settings.current, "data": data, "totals": totals}
     if version < 4 and _replaced_rule(stored := meta["config"]):
         rule = stored.get("optimizer.rule", "paper")
-        current |= {"stored_rule": rule} if rule != "compensated" or stored["optimizer.sharded"] else {}
+        if rule != "compensated" or stored["optimizer.sharded"]:  # else the state's layout still exists
+            current["stored_rule"] = rule
     return {**meta, **current}, settings.notes
 
 
@@ -175,6 +179,7 @@ def _first_order(identity: Mapping[str, Any]) -> dict[str, Any]:
     checksums = identity["checksum"].split()
     seeds = np.random.SeedSequence(identity["seed"]).generate_state(len(checksums)).tolist()
     epoch_size = -identity["global_batch"] if len(checksums) == 1 else 0  # see `Cursor`
+    # A file that is given several times has a key for each occurrence.
     keys = (f"{x}-{checksums[:i].count(x)}" for i, x in enumerate(checksums))
     # Each cursor is the seed, the epoch size, the rounds of the shuffle and the windows read.
     return {

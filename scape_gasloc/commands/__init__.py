@@ -19,7 +19,7 @@ def run(name: str, function: str = "command") -> NoReturn:
     """Runs a command's `function` with the arguments of this process, which ends with its exit code."""
     # Set before the imports, which take seconds: an exception there would end in a traceback, or be caught.
     signal.signal(signal.SIGINT, _exit_immediately)
-    if name == "train":
+    if name == "train":  # Its peers must hear of a SIGTERM too.
         signal.signal(signal.SIGTERM, _exit_immediately)
     # What imports make lives to the end; searching it for garbage again and again takes a fifth of their time.
     gc.disable()
@@ -33,7 +33,7 @@ def run(name: str, function: str = "command") -> NoReturn:
             sys.exit(command())
     except KeyboardInterrupt:
         print("\nstopped", file=sys.stderr)
-        sys.exit(130)
+        sys.exit(128 + signal.SIGINT)
 
 
 def _exit_immediately(number: int, frame: object) -> None:

@@ -24,7 +24,8 @@ def run(main: Callable[[Any], Any], settings: type, description: str | None) -> 
     Exits with 2 after a ValueError, an OSError or a missing extra, with 130 after Ctrl-C, and with 141 for a closed pipe.
     """
     print_anywhere()
-    arguments, description = respell_values(settings, sys.argv[1:]), description and here(description)
+    arguments = respell_values(settings, sys.argv[1:])
+    description = here(description) if description else description
     try:
         with until_closed():
             given: Any = tyro.cli(settings, args=arguments, prog=program(), description=description)
@@ -54,15 +55,15 @@ def with_paths(settings: Any) -> Any:
     The settings' `in_buckets` names the fields that may be in one. These stay of the type Path, and go through `place`.
     """
 
-    words = [word.split("=", 1)[-1] if word.startswith("--") else word for word in sys.argv]
-    # A Path has one slash where two were typed, so that an address looks like a folder.
-    addresses = [word for word in words if "://" in word]
+    typed = [word.split("=", 1)[-1] if word.startswith("--") else word for word in sys.argv]
+    # A Path has one slash where two were typed, so that an address looks like a folder. The command line still has both.
+    addresses = [word for word in typed if "://" in word]
 
     def resolve_path(given: Path, name: str) -> Path:
         path = next((word for word in addresses if Path(word) == given), str(given))
-        # Without its ./ a missing folder would pass for a name on the hub.
-        is_marked = any(word.startswith("./") and Path(word) == given for word in words)
-        if is_marked and name in _MODELS and is_hub_name(path):
+        # A Path drops a leading ./, without which a missing folder would pass for a name on the hub.
+        had_dot_slash = any(word.startswith("./") and Path(word) == given for word in typed)
+        if had_dot_slash and name in _MODELS and is_hub_name(path):
             return given.absolute()
         if name in getattr(settings, "in_buckets", ()):
             return Path(str(place(path)))

@@ -17,7 +17,7 @@ from scape_gasloc.checkpoint import finished_steps
 from scape_gasloc.config import Config, dotted
 from scape_gasloc.config._config import FLAGS_TO_STAY_LOCAL
 
-_START = "checkpoint.parameters_from"
+_PARAMETERS_FROM = "checkpoint.parameters_from"
 
 
 def require_consent(config: Config, folder: Place, given: Collection[str]) -> None:
@@ -25,10 +25,10 @@ def require_consent(config: Config, folder: Place, given: Collection[str]) -> No
     unasked = {
         key: words
         for key, words in _outward_settings(config, folder).items()
-        if key not in given and not _note(folder, key, words).exists()
+        if key not in given and not _consent_file(folder, key, words).exists()
     }
-    if _START in unasked and finished_steps(folder):  # which is then not read
-        del unasked[_START]
+    if _PARAMETERS_FROM in unasked and finished_steps(folder):  # A run with a checkpoint does not read them.
+        del unasked[_PARAMETERS_FROM]
     if unasked:
         flags = shlex.join(word for key, words in unasked.items() for word in (f"--{key}", *words))
         raise ValueError(
@@ -42,7 +42,7 @@ def note_consent(config: Config, folder: Place) -> None:
     """Notes that this user has started the run in `folder` with these settings."""
     for key, words in _outward_settings(config, folder).items():
         with contextlib.suppress(OSError):  # without a home, each resume repeats the flags
-            note = _note(folder, key, words)
+            note = _consent_file(folder, key, words)
             note.parent.mkdir(0o700, parents=True, exist_ok=True)
             note.touch()
 
@@ -53,10 +53,10 @@ def _outward_settings(config: Config, folder: Place) -> dict[str, list[str]]:
     keys = [key for section in config._sections for key in section.outward_keys()]
     if any(_is_other_bucket(place(source), folder) for source in config.data.sources):
         keys.append("data.source")
-    start = place(values[_START])
+    start = place(values[_PARAMETERS_FROM])
     may_be_on_hub = isinstance(start, Path) and not start.exists()
     if may_be_on_hub or _is_other_bucket(start, folder):
-        keys.append(_START)
+        keys.append(_PARAMETERS_FROM)
     given = {key: values[key] for key in keys if values[key]}
     return {key: [x] if isinstance(x, str) else list(x) for key, x in given.items()}
 
@@ -67,6 +67,6 @@ def _is_other_bucket(source: Place, folder: Place) -> bool:
     return isinstance(folder, Path) or (source.scheme, source.bucket) != (folder.scheme, folder.bucket)
 
 
-def _note(folder: Place, key: str, words: list[str]) -> Path:
+def _consent_file(folder: Place, key: str, words: list[str]) -> Path:
     text = json.dumps([str(folder.resolve() if isinstance(folder, Path) else folder), key, words])
     return config_folder() / "consents" / hashlib.sha256(text.encode()).hexdigest()

@@ -36,7 +36,10 @@ def _print_on_rank_zero(text: str) -> None:
 
 
 def with_model(base: Config, source: str, is_finetune: bool) -> Config:
-    """Returns `base` with the architecture of `source`. A run's shape is used only for `finetune`, Mistral and Qwen."""
+    """Returns `base` with the architecture of `source`, a Hugging Face model or a run.
+
+    A run gives its whole shape only for `finetune`, Mistral and Qwen, and otherwise only what no array's shape reveals.
+    """
     if source and trained.is_hf(source):
         return trained.start_from(place(source), base)
     run, _ = trained._run_and_step(source)
@@ -49,15 +52,18 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
         own, theirs = base.model.build(), model.build()
         names = [x for x in ("rope_theta", "norm_eps") if hasattr(own, x) and hasattr(theirs, x)]
         values = {f"model.{x}": getattr(theirs, x) for x in names if getattr(own, x) != getattr(theirs, x)}
-        return update(
-            base, values | ({"model.rope_scaling": model.rope_scaling} if "rope_theta" in names else {})
-        )
+        if "rope_theta" in names:
+            values["model.rope_scaling"] = model.rope_scaling
+        return update(base, values)
     length = min(base.data.length, model.build().max_length)
     return update(base, {"model": to_dict(model), "data.length": length})
 
 
 def set_up_data(now: Resolution, processes: int, gpu: Device | None = None) -> Resolution:
-    """Tokenizes text sources before the devices start. A run that is only planned for a `gpu` needs no text."""
+    """Tokenizes the text for the model that the run starts from, checks the tokens, and picks the workers of `finetune`.
+
+    It runs before the devices start. A run that is only planned, for the card `gpu`, needs no text.
+    """
     config, is_finetune = now.config, now.preset == "finetune"
     source = config.checkpoint.parameters_from
     has_text = "data.source" in now.given if is_finetune else config.data.sources != ("stdlib",)
@@ -77,43 +83,52 @@ def set_up_data(now: Resolution, processes: int, gpu: Device | None = None) -> R
             )
     of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
     now = now.set(changes(now.config, config), "derived")
-    return now.derive(_autoconfig.pick_workers(config, now.given, processes) if is_finetune else {}, _MACHINE)
+    if not is_finetune:
+        return now
+    return now.derive(_autoconfig.pick_workers(config, now.given, processes), _MACHINE)
 
 
 def fit_to_devices(now: Resolution, gpu: Device | None = None) -> Resolution:
     """Adds the settings that depend on the tokens and the devices."""
+    return _fit_finetune(now, gpu) if now.preset == "finetune" else _fit_preset(now, gpu)
+
+
+def _fit_preset(now: Resolution, gpu: Device | None) -> Resolution:
+    """Adjusts a preset's masking to the tokens, and its recomputation and dtype to the devices."""
     config, source = now.config, now.config.checkpoint.parameters_from
-    if now.preset != "finetune":
-        if not preflight.missing_data(config) and preflight.has_chats(config):
-            now = now.set({"data.mask_documents": True}, "derived", "chats, which never attend to each other")
-        if "model.remat" not in now.given and config.model.build().remat and not _on_cpu(gpu):
-            fits = from_first(
-                lambda: json.dumps(fits_with_checkpoint(update(config, _KEEP_ACTIVATIONS), gpu))
-            )
-            now = now.derive(
-                _KEEP_ACTIVATIONS if json.loads(fits) else {}, "a card that has room for all activations"
-            )
-        may_widen = source and config.model.dtype is None and config.model.build().dtype != "float32"
-        widens = may_widen and _on_cpu(gpu) and trained.is_hf(source)
-        return now.set({"model.dtype": "float32"} if widens else {}, "derived", "a CPU")
+    if not preflight.missing_data(config) and preflight.has_chats(config):
+        now = now.set({"data.mask_documents": True}, "derived", "chats, which never attend to each other")
+    if "model.remat" not in now.given and config.model.build().remat and not _on_cpu(gpu):
+        # The first process decides, since hosts may differ in free memory.
+        fits = from_first(lambda: json.dumps(fits_with_checkpoint(update(config, _KEEP_ACTIVATIONS), gpu)))
+        if json.loads(fits):
+            now = now.derive(_KEEP_ACTIVATIONS, "a card that has room for all activations")
+    is_narrow_by_default = config.model.dtype is None and config.model.build().dtype != "float32"
+    if source and is_narrow_by_default and _on_cpu(gpu) and trained.is_hf(source):
+        now = now.set({"model.dtype": "float32"}, "derived", "a CPU")
+    return now
+
+
+def _fit_finetune(now: Resolution, gpu: Device | None) -> Resolution:
+    """Picks all settings of `finetune` that the user left open, and prints them with an example of the text."""
+    config = now.config
     if problem := preflight.missing_data(config):
         raise ValueError(problem)
-    # Hosts may differ in cores and free memory.
+    # The first process decides, since hosts may differ in cores and free memory.
     with announce_if_slow("picking the settings", _print_on_rank_zero):
         reply = from_first(lambda: json.dumps(_autoconfig.pick_settings(config, now.given, gpu)))
     picked = now.derive(json.loads(reply), _MACHINE)
-    unset = dotted(preset("finetune")) | {
-        "data.global_batch": config.mesh.batch_parts * config.data.accumulate
-    }
+    smallest_batch = config.mesh.batch_parts * config.data.accumulate
+    defaults = dotted(preset("finetune")) | {"data.global_batch": smallest_batch}
 
     def without(keys: Collection[str]) -> Resolution:
         """Returns the settings that would be picked if the user had not given `keys`."""
-        other = dataclasses.replace(now, given=now.given - {*keys}).set(
-            {key: unset[key] for key in keys}, "preset"
-        )
+        other = dataclasses.replace(now, given=now.given - {*keys})
+        other = other.set({key: defaults[key] for key in keys}, "preset")
         return other.derive(_autoconfig.pick_settings(other.config, other.given, gpu), _MACHINE)
 
-    if is_first() and not gpu:
+    is_only_planned = gpu is not None
+    if is_first() and not is_only_planned:
         print(example(tokens_here(config.data.sources[0], config.data.cache)))
         for warning in picked.side_effects(without, now.typed - {"data.source"}):
             print(f"WARNING: {warning}")
@@ -129,15 +144,15 @@ def configure_resume(config: Config, folder: Place) -> Config:
     # A host that joins later has neither the run's settings nor its tokenizer.
     stored = runs.load_config(folder).data.sources if (folder / CONFIG_FILE).is_file() else ()
     if config.data.sources != stored:
-        config = tokenize_sources(
-            config, str(folder) if (folder / KEPT_FOLDER).is_dir() else model, known=stored
-        )
+        tokenizer_from = str(folder) if (folder / KEPT_FOLDER).is_dir() else model
+        config = tokenize_sources(config, tokenizer_from, known=stored)
     source = preflight.lacking_source(config)
-    if source and (not stored or Path(source).parent.name == PREPARED_FOLDER):  # Its text gives them again.
+    # Tokens that the trainer has prepared can be made again from their text.
+    if source and (not stored or Path(source).parent.name == PREPARED_FOLDER):
         raise ValueError(
             f"this host has no tokens in {source}. Add the --data.source with which the run was started."
         )
-    of_all("tokenized", "")  # as in `set_up_data`
+    of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
     return config
 
 
@@ -156,6 +171,7 @@ def tokenize_sources(
         if isinstance(path, Path) and not path.exists():
             raise not_found(path)
         tokenizer = trained.tokenizer_folder(model) if source == "stdlib" or is_text(source) else None
+        # Token files stay as they are, and so does stdlib for the byte tokenizer, which the trainer reads by itself.
         if tokenizer is None or (source == "stdlib" and get_tokenizer(tokenizer).name == "byte"):
             sources.append(source)
             continue

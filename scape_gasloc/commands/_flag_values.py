@@ -23,14 +23,16 @@ def respell_values(settings: type, arguments: Sequence[str]) -> list[str]:
     """Returns the arguments with tyro's spelling of each value that is meant for a field of the dataclass."""
     hints, result = dict(_field_type_hints(settings)), []
     starts = [at for at, word in enumerate(arguments) if word.startswith("--")]
+    # Each slice is a flag with its values, except the first, which has the words before any flag.
     for start, end in itertools.pairwise([0, *starts, len(arguments)]):
         words = list(arguments[start:end])
         flag, equals, attached = (words[0] if words else "").partition("=")
         name = flag_name(flag)
         # A bool outside a section is a flag without a value, and a positional argument may follow it.
         if name in hints and (hints[name] is not bool or "." in name):
-            given = [attached] * bool(equals) + words[1:]
-            if (values := _normalize_flag_values(given, hints[name])) != given:
+            given = [attached, *words[1:]] if equals else words[1:]
+            values = _normalize_flag_values(given, hints[name])
+            if values != given:
                 words = [flag, *values]
         result += words
     return result
@@ -55,9 +57,11 @@ def _normalize_flag_values(words: list[str], hint: Any) -> list[str]:
     """Returns tyro's spelling of a flag's values. A YAML list for a tuple becomes one word for each item."""
     parts = _flatten_hint(hint)
     if all(typing.get_origin(part) is not tuple for part in parts):
+        # The flag has one value, and further words are positional arguments.
         return [_normalize_flag_value(word, parts) for word in words[:1]] + words[1:]
     text = " ".join(words)
-    if text.startswith("[") and text.endswith("]") and not any(map(os.path.lexists, words)):
+    is_file_name = any(map(os.path.lexists, words))
+    if text.startswith("[") and text.endswith("]") and not is_file_name:
         with contextlib.suppress(yaml.YAMLError, RecursionError):
             root = yaml.compose(text)  # It leaves every value a text.
             if root.id == "sequence" and all(item.id == "scalar" for item in root.value):

@@ -21,7 +21,8 @@ def lacks_run(folder: Place, flags: Flags) -> bool:
 
 def settings_of_first(own: Config | None) -> Config:
     """Broadcasts the settings of rank 0, before the devices start."""
-    return update(Config(), json.loads(broadcast_text("settings", json.dumps(own and to_dict(own)))))
+    text = json.dumps(None if own is None else to_dict(own))
+    return update(Config(), json.loads(broadcast_text("settings", text)))
 
 
 def require_same_settings(first: Config, own: Config, flags: Flags) -> None:

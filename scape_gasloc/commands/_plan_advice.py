@@ -18,23 +18,26 @@ def describe_advice(
     search: Search, candidates: Sequence[Candidate], device: str, hosts: Sequence[str]
 ) -> list[str]:
     """Returns the lines on the fastest candidate, or without any on the user's own run. There are none if nothing fits."""
-    if not (runs := candidates or search.as_configured()):
+    runs = candidates or search.as_configured()
+    if not runs:
         return []
     best = fastest(runs)
-    config, machines = best.config, 1 if best.name == ALONE or not candidates else search.plan.num_links
+    config = best.config
+    machines = search.plan.num_links if candidates and best.name != ALONE else 1
     gpus = config.mesh.devices // max(1, config.mesh.workers_per_device)
+    gpu_text, disk_text = f"{gpus} x {device}", _disk_space.describe(config, share=1 / machines)
+    if machines > 1:
+        gpu_text += f", {gpus / machines:g} in each of {machines} machines"
+        disk_text += ", on each machine"
     alone = [f", and {total_time(x)} on one machine" for x in runs if x.name == ALONE and x is not best]
     rows = [
-        (
-            "GPUs",
-            f"{gpus} x {device}" + f", {gpus / machines:g} in each of {machines} machines" * (machines > 1),
-        ),
+        ("GPUs", gpu_text),
         ("method", _describe_method(config)),
         ("batch", f"{config.data.global_batch:,} sequences of {config.data.length:,} tokens"),
         ("tokens", _describe_length(config, search.plan.config)),
         ("rate", f"{config.schedule.learning_rate:g} at its peak"),
         *_memory_row(config, search),
-        ("disk", _disk_space.describe(config, share=1 / machines) + ", on each machine" * (machines > 1)),
+        ("disk", disk_text),
         ("time", total_time(best) + "".join(alone)),
     ]
     return [
@@ -51,15 +54,15 @@ def _describe_method(config: Config) -> str:
     if outer.name != "none":
         rounds = f"{outer.name} every {outer.steps_per_round} steps in {outer.payload_dtype}"
         return f"{optimizer.name} in {config.mesh.worker} islands, and {rounds}"
-    density = f" at density {optimizer.density:g}" * optimizer.has_density
-    return optimizer._title + density + ", with overlap" * optimizer.overlap
+    density = f" at density {optimizer.density:g}" if optimizer.has_density else ""
+    overlap = ", with overlap" if optimizer.overlap else ""
+    return optimizer._title + density + overlap
 
 
 def _describe_length(config: Config, asked: Config) -> str:
     tokens, dense_tokens = (quantity(x.run.steps * x.tokens_per_step) for x in (config, asked))
-    return f"{tokens} in {config.run.steps:,} steps" + f", for the dense loss of {dense_tokens}" * (
-        tokens != dense_tokens
-    )
+    length = f"{tokens} in {config.run.steps:,} steps"
+    return length if tokens == dense_tokens else f"{length}, for the dense loss of {dense_tokens}"
 
 
 def _memory_row(config: Config, search: Search) -> list[tuple[str, str]]:
@@ -76,12 +79,12 @@ def _where_to_start(best: Candidate, machines: int, available: int, hosts: Seque
         )
     if machines == 1:
         return "Start it with:"
-    how = (
-        ""
-        if hosts
-        else " by srun or mpirun, or give --hosts for a command that needs neither and survives a loss"
+    if hosts:
+        return "Start this on each machine:"
+    return (
+        "Start this on each machine by srun or mpirun, or give --hosts for a command that needs neither and survives a "
+        "loss:"
     )
-    return f"Start this on each machine{how}:"
 
 
 def _arguments(best: Candidate, hosts: Sequence[str]) -> list[str]:

@@ -33,6 +33,7 @@ ALONE = "alone"
 _FEWEST_ROUNDS = 10
 _DENSITIES = (0.1, 0.01)
 _GROUP = 4  # workers
+_FEWEST_GROUPS = 4
 _TOO_LARGE = "does not fit"
 _DEFAULTS = dotted(Config())
 # What `finetune` would pick differently for another mesh or machine.
@@ -69,27 +70,36 @@ class Search:
         if nodes == 1 or config.mesh.workers_per_device > 1:  # such a run uses no link
             return []
         name = "adamw" if config.optimizer._method.compresses else config.optimizer.name
-        if self._train_arguments.resume is not None:  # only bits and overlap may change
-            bits = [x for x in (0, 2) if x != config.optimizer.bits and config.outer.name == "none"]
-            ways = {name + "_2bit" * bool(x): Changes({"optimizer.bits": x}) for x in bits}
-            ways = {_method_name(config, ways): Changes()} | ways
-            if config.optimizer.bits and not config.optimizer.overlap:
-                ways[f"{name}_{config.optimizer.bits}bit_overlap"] = {
-                    "optimizer.overlap": True,
-                    "run.steps": round(EXTRA_STEPS * config.run.steps),
-                }
-            return [x for label, changes in ways.items() for x in self._try(label, self.arguments, changes)]
-        runs = list(self._variants_of(name)) or list(self._variants_of("adams"))
-        if not any(x.config.optimizer.bits for x in runs):  # none fits
+        if self._train_arguments.resume is not None:
+            return self._variants_of_resume(name)
+        runs = list(self._variants_of(name))
+        if not runs:  # AdamS has less state, and may fit.
+            runs = list(self._variants_of("adams"))
+        if not any(x.config.optimizer.bits for x in runs):  # no quantized run fits
             runs += self._with_method(str(LITTLE_STATE["optimizer.name"]), nodes, LITTLE_STATE)
         for density in _DENSITIES:
             scape = {"optimizer.name": "scape", "optimizer.rule": "compensated", "optimizer.density": density}
             runs += self._with_method(f"scape_d{density:g}", nodes, scape)
+        # The user's own run comes last, unless it is among the others.
         workers = {key: dotted(config)[key] for key in ("mesh.worker", "mesh.data")}
         steps = {"run.steps": steps_to_loss(config, config.run.steps)}
         label = _method_name(config, {*self.left_out, *(x.name for x in runs)})
         as_given = self._try(label, self.arguments, workers | steps)
         return runs + [x for x in as_given if all(x.config != other.config for other in runs)]
+
+    def _variants_of_resume(self, name: str) -> list[Candidate]:
+        """Returns the resumed run as it is, and with other bits or with overlap: nothing else may change."""
+        config, bits = self.plan.config, self.plan.config.optimizer.bits
+        variants: dict[str, Changes] = {}
+        if config.outer.name == "none":
+            for label, other_bits in ((name, 0), (f"{name}_2bit", 2)):
+                if other_bits != bits:
+                    variants[label] = {"optimizer.bits": other_bits}
+        variants = {_method_name(config, variants): Changes()} | variants
+        if bits and not config.optimizer.overlap:
+            steps = round(EXTRA_STEPS * config.run.steps)
+            variants[f"{name}_{bits}bit_overlap"] = {"optimizer.overlap": True, "run.steps": steps}
+        return [x for label, changes in variants.items() for x in self._try(label, self.arguments, changes)]
 
     def as_configured(self) -> list[Candidate]:
         """Returns the user's own run, in micro-batches that fit, or nothing if there are none."""
@@ -106,45 +116,48 @@ class Search:
             yield from self._with_method(f"{name}_{bits}bit", nodes, dense | {"optimizer.bits": bits})
         overlap = dense | {"optimizer.bits": 2, "optimizer.overlap": True}
         yield from self._with_method(f"{name}_2bit_overlap", nodes, overlap)
-        most = self.plan.config.run.steps // _FEWEST_ROUNDS
-        lengths = [self.local_steps] if self.local_steps else [x for x in ROUND_LENGTHS if x <= most]
-        # Between two workers, gossip is an all-reduce.
-        outers: dict[str, Changes] = {
-            f"{x}_int4": {"outer.name": x} for x in ("diloco", "gasloc")[: 1 + (nodes > 2)]
-        }
-        if nodes >= 4 * _GROUP and nodes % _GROUP == 0:
+        longest = self.plan.config.run.steps // _FEWEST_ROUNDS
+        lengths = [self.local_steps] if self.local_steps else [x for x in ROUND_LENGTHS if x <= longest]
+        outers: dict[str, Changes] = {"diloco_int4": {"outer.name": "diloco"}}
+        if nodes > 2:  # Between two workers, gossip is an all-reduce.
+            outers["gasloc_int4"] = {"outer.name": "gasloc"}
+        if nodes >= _FEWEST_GROUPS * _GROUP and nodes % _GROUP == 0:
             outers["gasloc_groups"] = {"outer.name": "gasloc", "outer.group_size": _GROUP}
         for label, outer in outers.items():
             for length in lengths:
                 rounds = outer | {"outer.payload_dtype": "int4", "outer.local_steps": length}
-                if not (runs := self._with_method(label, nodes, dense | rounds)):
+                runs = self._with_method(label, nodes, dense | rounds)
+                if not runs:  # The method is left out, and its longer rounds with it.
                     break
                 yield from runs
 
     def _with_method(self, label: str, nodes: int, method: Changes) -> list[Candidate]:
         """Tries the run on `nodes` nodes with this optimizer and exchange, in place of those that the user gave."""
         config, mesh, current = self.plan.config, self.plan.config.mesh, dotted(self.plan.config)
-        layout = node_layout(
-            nodes, mesh.workers * mesh.replicas // self.plan.num_links, "outer.name" in method
-        )
-        if mesh.devices_of_worker > 1:
+        devices_per_node = mesh.workers * mesh.replicas // self.plan.num_links
+        layout = node_layout(nodes, devices_per_node, "outer.name" in method)
+        if mesh.devices_of_worker > 1:  # A sharded model has no replicas, so their devices shard it further.
             layout |= {"mesh.fsdp": mesh.fsdp * layout["mesh.replicas"], "mesh.replicas": 1}
         if nodes == 1:  # the micro-batches stay as large
             layout["data.accumulate"] = config.data.accumulate * self.plan.num_links
+        # The user's settings of the exchange and of a particular optimizer give way to `method`.
         replaced = [key for key in current if key.startswith(OF_THE_EXCHANGE) or not allows_bits([key])]
         arguments = _without(self.arguments, replaced)
-        islands = {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes}
         changes = {"optimizer.bits": 0, "optimizer.overlap": False, "outer.name": "none"} | method | layout
+        # The steps depend only on the method and the islands. Any batch that these divide makes a valid config.
+        islands = {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes}
         changes["run.steps"] = steps_to_loss(update(Config(), method | islands), config.run.steps)
-        # A preset or a file may have settings of its own method, which only flags can take back.
-        resets = {key: _DEFAULTS[key] for key in replaced if current[key] != _DEFAULTS[key]}
-        if (runs := self._try(label, arguments, changes)) or self.left_out[label] == _TOO_LARGE:
+        runs = self._try(label, arguments, changes)
+        if runs or self.left_out[label] == _TOO_LARGE:
             return runs
+        # It was refused. A preset or a file may have settings of its own method, which only flags can take back.
+        resets = {key: _DEFAULTS[key] for key in replaced if current[key] != _DEFAULTS[key]}
         return self._try(label, arguments, resets | changes)
 
     def _try(self, label: str, arguments: list[str], changes: Changes) -> list[Candidate]:
-        """Returns the run with these changes, in micro-batches that fit, or nothing if there is no such run."""
+        """Returns the run with these changes, in micro-batches that fit. If there is none, `left_out` gets the reason."""
         now = dotted(self.plan.config)
+        # Flags that change nothing would only lengthen the advised command.
         at_default = {key for key, x in changes.items() if x == now[key] == _DEFAULTS[key]}
         changes = {key: x for key, x in changes.items() if key in _ALWAYS_GIVEN or key not in at_default}
         if self._train_arguments.config == "finetune":
@@ -170,13 +183,20 @@ class Search:
 def _method_name(config: Config, taken: Collection[str]) -> str:
     """Names the user's own run like the other candidates. The table has one row per name, so it avoids `taken`."""
     optimizer, outer = config.optimizer, config.outer
-    if outer.name != "none":
-        name = outer.name + f"_{outer.payload_dtype}" * (outer.payload_dtype != "float32")
-        name = "gasloc_groups" if outer.group_size > 1 else name
+    if outer.name == "none":
+        parts: list[str] = [optimizer.name]
+        if optimizer.has_density and optimizer.density < 1:
+            parts.append(f"d{optimizer.density:g}")
+        if optimizer.bits:
+            parts.append(f"{optimizer.bits}bit")
+        if optimizer.overlap:
+            parts.append("overlap")
+        name = "_".join(parts)
+    elif outer.group_size > 1:
+        name = "gasloc_groups"
     else:
-        name = optimizer.name + f"_d{optimizer.density:g}" * (optimizer.has_density and optimizer.density < 1)
-        name += f"_{optimizer.bits}bit" * bool(optimizer.bits) + "_overlap" * optimizer.overlap
-    return name + "_as_given" * (name in taken)
+        name = outer.name if outer.payload_dtype == "float32" else f"{outer.name}_{outer.payload_dtype}"
+    return f"{name}_as_given" if name in taken else name
 
 
 def config_on(gpu: Device | None, arguments: Sequence[str]) -> Config:
@@ -184,7 +204,7 @@ def config_on(gpu: Device | None, arguments: Sequence[str]) -> Config:
     request, resumed = pretrain._request(pretrain._read_arguments(list(arguments)))
     if resumed:
         return resolve(request).config
-    gpu = gpu or DEVICES["gh200"]
+    gpu = gpu or DEVICES["gh200"]  # the default of --device
     with contextlib.redirect_stdout(io.StringIO()):
         return _finetuning.fit_to_devices(_finetuning.set_up_data(resolve(request), 1, gpu), gpu).config
 

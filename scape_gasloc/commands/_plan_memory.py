@@ -25,18 +25,28 @@ def advice(
 
     run_with: returns the config that further flags give, with its automatic settings, and all flags that `train` needs.
     """
-    # After the same run come the methods of docs/choosing.md that have less state, and then more devices.
-    methods = [LITTLE_STATE if config.optimizer.bits else {"optimizer.name": "adams"}]
-    methods += [LITTLE_STATE | _OFFLOADED] * bool(config.optimizer.bits)
-    sharded = ({"mesh.fsdp": config.mesh.fsdp * n} for n in (2, 4, 8))
-    tries = [*_SAME_RUN, *methods * (config.optimizer.name in ("adamw", "muon")), *sharded]
-    for changes in [{}, *(x | _NO_OVERLAP for x in tries)] if config.optimizer.overlap else tries:
+    for changes in _changes_to_try(config):
         with contextlib.suppress(ValueError):  # The trainer refuses these settings.
             run, flags = run_with(changes)
             if _needed_bytes(run, gpu) > room:
+                # Micro-batches that leave a margin are preferred to those that just fit.
                 split = what_fits(run, _BUDGET * room, gpu) or what_fits(run, room, gpu)
-                run, flags = run_with(changes | split) if split else (run, flags)
+                if split:
+                    run, flags = run_with(changes | split)
             if (needed := _needed_bytes(run, gpu)) <= room:
-                devices = f" on each of {run.mesh.devices} devices" * ("mesh.fsdp" in changes)
+                devices = f" on each of {run.mesh.devices} devices" if "mesh.fsdp" in changes else ""
                 return f"With {as_flags(flags)} it fits ({amount(needed)}{devices})."
     return "Take a smaller model, a shorter --data.length or a larger --device."
+
+
+def _changes_to_try(config: Config) -> list[Changes]:
+    """Lists ways to save memory: the same run, then the methods of docs/choosing.md with less state, then more devices."""
+    optimizer, tries = config.optimizer, list(_SAME_RUN)
+    if optimizer.name in ("adamw", "muon"):
+        tries += (
+            [LITTLE_STATE, LITTLE_STATE | _OFFLOADED] if optimizer.bits else [{"optimizer.name": "adams"}]
+        )
+    tries += [{"mesh.fsdp": config.mesh.fsdp * n} for n in (2, 4, 8)]
+    if optimizer.overlap:  # It is the first thing to give up if smaller micro-batches are not enough.
+        return [{}, *(x | _NO_OVERLAP for x in tries)]
+    return tries

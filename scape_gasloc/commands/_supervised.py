@@ -17,7 +17,8 @@ _EXAMPLE = "--hosts FIRST:12345 SECOND:12345"
 
 def is_asked_for(arguments: list[str]) -> bool:
     flags = {word.partition("=")[0] for word in arguments}
-    return "--hosts" in flags and flags.isdisjoint(("-h", "--help"))
+    asks_for_help = "-h" in flags or "--help" in flags
+    return "--hosts" in flags and not asks_for_help
 
 
 def supervise(arguments: list[str], parse: Callable[[list[str]], Config]) -> int:
@@ -27,23 +28,27 @@ def supervise(arguments: list[str], parse: Callable[[list[str]], Config]) -> int
     parser.add_argument("--process", type=int)
     parser.add_argument("--start-timeout")
     parser.add_argument("--resume", nargs="?", const="")
-    for flag in ("--coordinator", "--processes", "--config", "--run.folder"):
-        parser.add_argument(flag, dest=flag[2:].removeprefix("run."))
+    parser.add_argument("--coordinator")
+    parser.add_argument("--processes")
+    parser.add_argument("--config")
+    parser.add_argument("--run.folder", dest="folder")
     given, settings = parser.parse_known_args(arguments)
     if given.coordinator or given.processes:
         raise ValueError("--hosts replaces --coordinator and --processes. Leave these out.")
     addresses = read_addresses(given.hosts)
-    new = [
-        *(["--config", given.config] if given.config else []),
-        *(["--run.folder", given.folder] if given.folder else []),
-    ]
-    folder = (
-        _new_folder(parse([*new, *settings])) if given.resume is None else _resumed_folder(given.resume, new)
-    )
-    settings += ["--start-timeout", given.start_timeout] if given.start_timeout else []
+    new_run_flags = ["--config", given.config] if given.config else []
+    if given.folder:
+        new_run_flags += ["--run.folder", given.folder]
+    if given.resume is None:
+        folder = _new_folder(parse([*new_run_flags, *settings]))
+    else:
+        folder = _resumed_folder(given.resume, new_run_flags)
+    if given.start_timeout:  # It is for the trainers, but `parse` would not know it.
+        settings += ["--start-timeout", given.start_timeout]
 
     def arguments_of_trainer(resumes: bool) -> list[str]:
-        return [*(["--resume", str(folder)] if resumes or given.resume else new), *settings]
+        start = ["--resume", str(folder)] if resumes or given.resume else new_run_flags
+        return [*start, *settings]
 
     return Supervisor(addresses, _own_index(addresses, given.process), folder, arguments_of_trainer).run()
 
@@ -61,6 +66,7 @@ def read_addresses(words: Sequence[str]) -> list[str]:
 
 
 def _own_index(addresses: list[str], given: int | None) -> int:
+    """Returns this host's place in --hosts: --process if it is `given`, and else that of the only local address."""
     found = [given] if given is not None else [i for i, address in enumerate(addresses) if _is_local(address)]
     if len(found) != 1 or found[0] not in range(len(addresses)):
         raise ValueError(
@@ -70,6 +76,7 @@ def _own_index(addresses: list[str], given: int | None) -> int:
 
 
 def _is_local(address: str) -> bool:
+    """Returns whether the address is one of this machine's, which are the only ones that it can listen on."""
     host, _ = split_address(address)
     try:
         socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
@@ -79,6 +86,7 @@ def _is_local(address: str) -> bool:
 
 
 def _new_folder(config: Config) -> Place:
+    """Returns the folder of a run that the command would start, or raises ValueError if --hosts cannot supervise it."""
     if config._has_other_runs:
         raise ValueError("the other members go on without a lost one by themselves. Leave out --hosts.")
     if not config.run.folder:
@@ -94,11 +102,13 @@ def _new_folder(config: Config) -> Place:
     return folder
 
 
-def _resumed_folder(resume: str, of_new_run: list[str]) -> Place:
-    # A host that returns repeats its command, and would rewind or branch the run again.
-    if not resume or of_new_run or trained._run_and_step(resume)[1] is not None:
-        raise ValueError(
-            "with --hosts, --resume takes a run's folder, and no step, --config or --run.folder. To rewind or branch the "
-            "run, do that without --hosts, stop it after its first step, and then resume it with --hosts."
-        )
-    return trained._run_and_step(resume)[0]
+def _resumed_folder(resume: str, new_run_flags: list[str]) -> Place:
+    """Returns the folder that --resume names. Refuses a rewind or a branch, which a returning host would repeat."""
+    if resume and not new_run_flags:
+        folder, step = trained._run_and_step(resume)
+        if step is None:
+            return folder
+    raise ValueError(
+        "with --hosts, --resume takes a run's folder, and no step, --config or --run.folder. To rewind or branch the "
+        "run, do that without --hosts, stop it after its first step, and then resume it with --hosts."
+    )

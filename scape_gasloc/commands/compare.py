@@ -37,22 +37,28 @@ def console_table(rows: Sequence[tuple[str, ...]], title: str) -> Table:
     shown.add_column("run", overflow="fold")
     for heading in _HEADINGS:
         shown.add_column(heading, justify="right", no_wrap=True)
-    for row in rows:
-        shown.add_row(*row[:-2], row[-1])
+    for *cells, _bytes_of_a_step, times_fewer in rows:
+        shown.add_row(*cells, times_fewer)
     return shown
 
 
 def _show(runs: Sequence[RunResults]) -> None:
     """Prints the table. If it is too wide for the terminal, the runs' settings follow it instead."""
-    console, runs, title = console_on(highlight=False), compare._rank_runs(runs), f"{len(runs)} runs"
-    rows, unlimited = compare.table(runs), console.options.update_width(sys.maxsize)
+    console, title = console_on(highlight=False), f"{len(runs)} runs"
+    runs = compare._rank_runs(runs)
+    rows = compare.table(runs)
+    unlimited = console.options.update_width(sys.maxsize)
     notes = ["The last column compares a worker's bytes in the whole run with dense ones."]
     if console.measure(console_table(rows, title), options=unlimited).maximum > console.width:
         names = _labels.names(runs)
+        # An unfinished run's "40 of 100" steps are shortened to "40*".
         rows = [
-            (name, re.sub(" of .*", "*", row[1]), *row[2:]) for name, row in zip(names, rows, strict=True)
+            (name, re.sub(" of .*", "*", steps), *rest)
+            for name, (_, steps, *rest) in zip(names, rows, strict=True)
         ]
-        notes += ["* The run is unfinished."] * any(not run.summary for run in runs) + [""]
+        if any(not run.summary for run in runs):
+            notes.append("* The run is unfinished.")
+        notes.append("")
         for name, text in zip(names, _labels.descriptions(runs), strict=True):
             notes.append(f"{name:{max(map(len, names))}}  {text}")
     console.print(console_table(rows, title))

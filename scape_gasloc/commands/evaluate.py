@@ -159,13 +159,15 @@ class _Tasks:
 
         # lm-eval warns of every task without examples.
         logging.getLogger("lm_eval").setLevel(logging.ERROR)
-        self.settings, include = settings, [settings.include] if settings.include else []
+        self.settings = settings
+        include = [settings.include] if settings.include else []
         self.names: list[str] = []
         for name in settings.tasks:
             self.names += {"scape16": SCAPE16, "stdlib": local_tasks.TASKS}.get(name, (name,))
         if "stdlib" in settings.tasks:
             include.append(local_tasks.write_tasks(folder))
         folders = [str(path) for path in include]
+        # The folders alone are tried first, since that is fast.
         self.manager = TaskManager(include_path=folders, include_defaults=False)
         # A group in these folders may have members among lm-eval's own tasks.
         if not set(self.names) <= {*self.manager.all_subtasks, *self.manager.all_tags}:
@@ -195,14 +197,19 @@ class _Tasks:
         members = results.get("group_subtasks", {})
 
         def task_metrics(names: Iterable[str]) -> Iterator[tuple[str, dict[str, float]]]:
+            """Yields each name with its numeric metrics, or its members' if it is only a heading."""
             for name in names:
                 numeric = ((k, v) for k, v in results["results"][name].items() if isinstance(v, numbers.Real))
                 scores: dict[str, Any] = {metric.removesuffix(",none"): value for metric, value in numeric}
-                is_heading = members.get(name) and not main_metric(scores)
-                yield from task_metrics(members[name]) if is_heading else [(name, scores)]
+                if members.get(name) and not main_metric(scores):
+                    yield from task_metrics(members[name])
+                else:
+                    yield name, scores
 
-        tops = results["results"].keys() - {name for names in members.values() for name in names}
-        return dict(task_metrics([x for x in self.names if x in tops] + sorted(tops - {*self.names})))
+        top_level = results["results"].keys() - {name for names in members.values() for name in names}
+        named = [name for name in self.names if name in top_level]
+        from_tags = sorted(top_level - set(self.names))
+        return dict(task_metrics(named + from_tags))
 
 
 def main_metric(scores: dict[str, float]) -> str:
@@ -223,9 +230,8 @@ def table(results: dict[str, Any]) -> Table:
     accuracies = []
     for task, scores in columns[0].items():
         main = main_metric(scores)
-        of_models = [
-            column.get(task, {}) for column in columns
-        ]  # The last model may have failed before this task.
+        # The last model may have failed before this task.
+        of_models = [column.get(task, {}) for column in columns]
         is_fraction = all(main in x and not x[main] > 1 for x in of_models)  # Some tasks give per cent.
         if main.partition(",")[0] in _ACCURACY_METRICS and is_fraction:
             accuracies.append([x[main] for x in of_models])

@@ -33,8 +33,8 @@ from scape_gasloc.evaluate import trained
 from scape_gasloc.report import metrics
 from scape_gasloc.report.progress import amount
 
-_OF_A_MODEL = ("config.json", ".safetensors")
-_MARK = ".exported-from"
+_MODEL_FILES = ("config.json", ".safetensors")
+_MARK = ".exported-from"  # holds the digest of the source, by which a later export knows that it may replace this one
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -81,9 +81,9 @@ def check_out(out: Place, flag: str, source: str) -> None:
     if out.exists() and not out.is_dir():
         raise ValueError(f"{flag} must be a folder, but {out} is a file. Name another.")
     is_earlier_export = (out / _MARK).is_file() and (out / _MARK).read_bytes() == _digest(source)
-    if not is_earlier_export and any(
-        name.endswith(_OF_A_MODEL) for name in names_below(out) if "/" not in name
-    ):
+    if is_earlier_export:
+        return
+    if any(name.endswith(_MODEL_FILES) for name in names_below(out) if "/" not in name):
         raise ValueError(
             f"{flag} {out} holds another model, which would be lost. Name a new folder, or remove it."
         )
@@ -112,7 +112,7 @@ def _save_model(model: trained.Trained, out: Path, dtype: Literal["float32", "bf
 
 def _upload_model(model: trained.Trained, out: BucketPath, dtype: Literal["float32", "bfloat16"]) -> int:
     """Exports the model into a temporary folder, uploads that, and returns the size in bytes."""
-    size = models.num_params(model.config) * (4 if dtype == "float32" else 2)
+    size = models.num_params(model.config) * (4 if dtype == "float32" else 2)  # bytes a parameter
     if out.scheme == "s3" and size > MAX_S3_BYTES:
         raise ValueError(
             f"the model has {amount(size)} in {dtype}, and one upload to S3 takes {amount(MAX_S3_BYTES)} at most. Export "

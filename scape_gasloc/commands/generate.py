@@ -75,7 +75,8 @@ class TokenPrinter:
         self.ids += ids
         options = with_special_tokens(self.tokenizer)
         text = self.tokenizer.decode(self.ids, **options)
-        if last or not text.endswith("\ufffd"):
+        is_incomplete = text.endswith("\N{REPLACEMENT CHARACTER}")
+        if last or not is_incomplete:
             self.out.write(text[len(self.text) :])
             self.out.flush()
             self.text = text
@@ -89,11 +90,12 @@ def generate_tokens(
     while count:
         if len(context) >= max_length:
             context = context[-(max_length // 2) :]
+        # This stops early when the context is full.
         for (token,) in models.generate(model.config, model.params, [context], count, sampling, seed=seed):
             yield int(token)
             context.append(int(token))
             count -= 1
-        seed += 1
+        seed += 1  # so that the next stretch has other draws
 
 
 def main(settings: Settings, out: TextIO = sys.stdout) -> str:
@@ -115,9 +117,10 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
     prompt = settings.prompt
     if prompt is None:  # models with the byte tokenizer were trained on source code
         prompt = _CODE if tokenizer.name == "byte" else _PROSE
-    context = (
-        _encode_chat(model, prompt) if settings.chat else model._encode(prompt) or [tokenizer.end_of_text]
-    )
+    if settings.chat:
+        context = _encode_chat(model, prompt)
+    else:
+        context = model._encode(prompt) or [tokenizer.end_of_text]  # An empty prompt starts a new document.
     _log(f"{model.told}: {models.num_params(model.config):,} parameters; compiling")
     printer = TokenPrinter(tokenizer, out)
     printer.add([] if settings.chat else model._encode(prompt, begin=False))
@@ -131,10 +134,10 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
                 break
             if token < tokenizer.vocab_size:  # a model may have more entries than its tokenizer uses
                 printer.add([token])
-    printer.add([], last=True)
+    printer.add([], last=True)  # prints what was held back
     out.write("\n")
     if len(times) > 1:
-        rate = (len(times) - 1) / (times[-1] - times[0])
+        rate = (len(times) - 1) / (times[-1] - times[0])  # The first token includes the compilation.
         _log(f"{end}{len(times)} tokens, the first after {times[0]:.1f} s, then {rate:,.0f} a second")
     return printer.text
 

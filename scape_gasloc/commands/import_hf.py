@@ -50,7 +50,7 @@ def main(settings: Settings) -> None:
     table.columns[1].overflow = "fold"
     table.add_row("parameters", f"{models.num_params(config):,}")
     for name, value in config.to_dict().items():
-        if name not in ("attention", "remat", "scan_unroll", "loss_chunk", "init_std"):
+        if name not in ("attention", "remat", "scan_unroll", "loss_chunk", "init_std"):  # not architecture
             table.add_row(name.replace("_", " "), str(value))
     try:
         tokenizer = get_tokenizer(files)

@@ -60,8 +60,8 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     command = options.command[1:] if options.command[:1] == ["--"] else options.command
-    running: list[Cluster] = []
-    starting = threading.Lock()
+    running: list[Cluster] = []  # the cluster, once it has started
+    starting = threading.Lock()  # A signal during the start waits for the workers, so that none misses it.
 
     def forward_signal(number: int) -> None:
         with starting, contextlib.suppress(RuntimeError):  # the cluster may have just ended

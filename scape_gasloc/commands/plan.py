@@ -104,13 +104,13 @@ class Settings:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Prints the plan; returns the exit code."""
     print_anywhere()
-    arguments, console = sys.argv[1:] if arguments is None else list(arguments), console_on(highlight=False)
+    arguments = sys.argv[1:] if arguments is None else list(arguments)
+    console = console_on(highlight=False)
     try:
         options, config, added = _parse(arguments, explains=True)
         if options.measured is not None:
-            show(
-                "predicted beside measured", report.MEASURED_COLUMNS, measured_rows(options.measured), console
-            )
+            rows = measured_rows(options.measured)
+            show("predicted beside measured", report.MEASURED_COLUMNS, rows, console)
         else:
             _show_plan(arguments, options, config, added, console)
     except (ValueError, OSError, ModuleNotFoundError) as error:
@@ -138,7 +138,8 @@ def _show_plan(
         )
     methods = planning.alternatives(options.densities, config.model.build().n_layers)
     predictions = [plan.predict_configured(), *map(plan.by_node().predict, methods)]
-    name, assumed = config.checkpoint.parameters_from or config.model.preset, f"Assumed: {assumed}."
+    name = config.checkpoint.parameters_from or config.model.preset
+    assumed = f"Assumed: {assumed}."
     title = _describe_run(name, config, plan)
     advised = describe_advice(search, candidates, options.device, options.hosts)
     for line in advised:
@@ -264,15 +265,17 @@ def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Change
     base, in_rounds = _resolver.layer(request._replace(flags={})).unchecked, config.outer.name != "none"
     axis, other_axis = ("mesh.worker", "mesh.data") if in_rounds else ("mesh.data", "mesh.worker")
     workers = options.workers or max(before[axis], options.nodes or 1)
+    # A plan is for GPUs, also if the preset is for CPUs.
     wanted: Changes = {axis: workers, "mesh.platform": config.mesh.platform.replace("cpu", "auto")}
     # If the flags add rounds to a data-parallel configuration, its mesh.data would become each island's size. Use 1 instead.
     adds_rounds = in_rounds and base.outer.name == "none"
-    wanted[other_axis] = (
-        1 if options.workers and adds_rounds and other_axis not in typed else before[other_axis]
-    )
+    resets_other_axis = options.workers and adds_rounds and other_axis not in typed
+    wanted[other_axis] = 1 if resets_other_axis else before[other_axis]
+    # The batch is rounded up to equal shards. These settings are not checked yet, and may be 0.
     shards = max(1, workers * wanted[other_axis] * config.mesh.replicas * config.mesh.fsdp)
-    shards *= max(1, config.data.accumulate) if "data.accumulate" in typed else 1
-    rows_per_shard = -(-config.data.global_batch // shards)
+    if "data.accumulate" in typed:
+        shards *= max(1, config.data.accumulate)
+    rows_per_shard = math.ceil(config.data.global_batch / shards)
     if rows_per_shard > 0 and not asked.picks_batch:  # `finetune` picks its batch later
         wanted["data.global_batch"] = rows_per_shard * shards
         if "data.accumulate" not in typed:
@@ -284,13 +287,16 @@ def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, 
     """Parses the arguments into plan options, the run's config, and the extra flags that `train` would need."""
     options, rest = _split_arguments(arguments)
     request, resumed = pretrain._request(pretrain._read_arguments(rest))
-    gpu, (workers, added) = _gpu_spec(options) or DEVICES["gh200"], _worker_flags(options, request)
+    gpu = _gpu_spec(options) or DEVICES["gh200"]  # The default stands in for an unknown card.
+    workers, added = _worker_flags(options, request)
     # Without the workers, `finetune` would count the GPUs of this machine.
     request = request._replace(flags={**request.flags, **workers, **added})
     now = _resolver.resolve(request)
+    # Kernels that the card cannot run are replaced. `train` needs a flag for that only if the user has named one.
     is_old_gpu, implementation = gpu.capability < MIN_CAPABILITY, now.config.optimizer.implementation
     if is_old_gpu and implementation != "xla":
-        added |= {} if implementation == "auto" else {"optimizer.implementation": "xla"}
+        if implementation != "auto":
+            added["optimizer.implementation"] = "xla"
         now = now.set({"optimizer.implementation": "xla"}, "derived", "a card on which no kernel runs")
     elif implementation == "pallas" and gpu.capability != MOSAIC_CAPABILITY:
         added["optimizer.implementation"] = "auto"
@@ -299,16 +305,19 @@ def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, 
     if explains:
         pretrain._explain(request, now)
     config = now.config
-    if is_old_gpu and config.model.build().dtype != "float32":
+    if is_old_gpu and config.model.build().dtype != "float32":  # It has no units for bfloat16.
         added["model.dtype"] = "float32"
     return with_paths(options), settings.update(config, added), added
 
 
 def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan, str]:
     """Returns the plan, and a description of what it assumes about compute and links."""
-    default_steps = 30 if config.outer.name == "none" else config.outer.steps_per_round
+    default_steps = (
+        30 if config.outer.name == "none" else config.outer.steps_per_round
+    )  # 30 as in GASLoC's paper
     local_steps = default_steps if options.local_steps is None else options.local_steps
-    device, workers = None, options.workers or config.linked_workers
+    workers = options.workers or config.linked_workers
+    device = None  # stays so if the speed was measured
     _validate_options(options, workers, local_steps, config.outer.delay)
     if options.tokens_per_sec is not None:
         token_secs = 1 / options.tokens_per_sec
@@ -323,7 +332,9 @@ def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan
             f"{options.device} at {options.utilisation:.0%} of {device.flops / 1e12:.0f} TFLOP/s (assumed, not measured), "
             f"{quantity(1 / token_secs)} tokens/s of one worker; updates at 80 % of its memory bandwidth"
         )
-    bits = parse_bandwidth(options.bandwidth or "1gbit")  # which a single worker does not use
+    bits = parse_bandwidth(
+        options.bandwidth or "1gbit"
+    )  # Only a single worker may lack one, and sends nothing.
     network = Network(upload_bits=bits, upload_latency_secs=parse_latency(options.latency))
     plan = planning.Plan(config=config, workers=workers, network=network, token_secs=token_secs,
                          device=device, local_steps=local_steps, nodes=options.nodes, card=_gpu_spec(options))  # fmt: skip
@@ -389,10 +400,11 @@ def measured_rows(path: pathlib.Path) -> list[tuple[str, ...]]:
     try:
         cells, task = content["cells"], content["settings"]
         million, workers = task["million"], task["workers"]
-        known = 0 < million < 1e9 and workers > 1 and cells and all(isinstance(cell, dict) for cell in cells)
+        has_cells = bool(cells) and all(isinstance(cell, dict) for cell in cells)
+        is_valid = 0 < million < 1e9 and workers > 1 and has_cells
     except KeyError, TypeError:
-        known = False
-    if not known:
+        is_valid = False
+    if not is_valid:
         raise ValueError(
             f"{requirement}, which lacks settings with million > 0 and workers >= 2, or cells. Run it first."
         )
@@ -406,8 +418,9 @@ def show(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], cons
     """Prints a table; all columns but the first are aligned to the right."""
     table = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
     table.padding = (0, 0, 0, 1)
-    for number, name in enumerate(columns):
-        table.add_column(name.replace(" ", "\n") if number else name, justify="right" if number else "left")
+    table.add_column(columns[0], justify="left")
+    for name in columns[1:]:
+        table.add_column(name.replace(" ", "\n"), justify="right")
     for row in rows:
         table.add_row(*row)
     console.print(table)

@@ -63,35 +63,38 @@ class ProgressLine:
         self._bar = Progress(*columns, console=console)
         self._console = console
         self._task: TaskID | None = None
-        self._phase, self._start, self._last = "", (0.0, 0, 0), 0.0
+        self._phase = ""
+        self._start = (0.0, 0, 0)  # the time, the bytes of text and `State.read` when the phase began
+        self._printed_at = 0.0
         self.speed = ""
 
     def __call__(self, doing: str, state: State, source: Source) -> None:
         now, text_bytes = time.monotonic(), sum(state.text_bytes.values())
         if doing != self._phase:
             # The speed excludes the work of an earlier call, and the first block, which includes the start of processes.
-            self._phase, self._start, self._last = doing, (now, text_bytes, state.read), now
+            self._phase, self._start, self._printed_at = doing, (now, text_bytes, state.read), now
             if self._task is not None:
                 self._bar.remove_task(self._task)
             self._task = self._bar.add_task(doing, total=source.total, text="")
-        secs, rate = now - self._start[0], 0.0
-        self.speed = f"{amount((text_bytes - self._start[1]) / secs)}/s" if secs > 0 else ""
+        start_time, start_text_bytes, start_read = self._start
+        secs = now - start_time
+        self.speed = f"{amount((text_bytes - start_text_bytes) / secs)}/s" if secs > 0 else ""
         parts = [amount(text_bytes)]
         if tokens := sum(state.tokens.values()):
             parts.append(f"{quantity(tokens)} tokens")
         if self.speed:
-            rate = (state.read - self._start[2]) / secs
             parts.append(self.speed)
-        if source.total and rate:
-            parts.append(f"{duration((source.total - state.read) / rate)} left")
+            read_per_sec = (state.read - start_read) / secs
+            if source.total and read_per_sec:
+                parts.append(f"{duration((source.total - state.read) / read_per_sec)} left")
         if left_out := sum(n for reason, n in state.notes.counts.items() if reason not in WARNED):
             parts.append(f"{left_out} left out or repaired")
         line = "  ".join(parts)
         if self._console.is_terminal and self._task is not None:
             self._bar.update(self._task, completed=state.read, text=line)
-        elif now - self._last > _LINE_SECS:
+        elif now - self._printed_at > _LINE_SECS:
             self._console.print(f"{doing}  {line}", soft_wrap=True)
-            self._last = now
+            self._printed_at = now
 
     def __enter__(self) -> ProgressLine:
         if self._console.is_terminal:
@@ -155,7 +158,8 @@ def main(settings: Settings) -> int:
     source, size = quote_path(settings.out), manifest["tokenizer"]["vocab_size"]
     train = f"scape-gasloc train --config demo --data.source {source} --model.vocab_size {size}"
     console.print(here(train), soft_wrap=True)
-    if is_hub_name(settings.tokenizer) or Path(settings.tokenizer or "byte", "config.json").is_file():
+    is_in_model_folder = Path(settings.tokenizer or "byte", "config.json").is_file()
+    if is_hub_name(settings.tokenizer) or is_in_model_folder:
         start = f"--checkpoint.parameters_from {quote_path(settings.tokenizer)} --data.source {source}"
         console.print("Or fine-tune the model that the tokenizer belongs to:")
         console.print(here(f"scape-gasloc train --config finetune {start}"), soft_wrap=True)

@@ -113,7 +113,7 @@ def main(arguments: list[str] | None = None) -> int:
     """Trains and prints a summary; returns the exit code."""
     print_anywhere()
     warnings.filterwarnings("ignore", FLAT_MESH)  # the run says the same with its own flags
-    os.umask(os.umask(0) | 0o002)  # the files of a run must not be writable by everyone
+    os.umask(os.umask(0) | 0o002)  # adds to the mask, so that the files of a run are not writable by everyone
     arguments = sys.argv[1:] if arguments is None else arguments
     try:
         if _supervised.is_asked_for(arguments):
@@ -125,7 +125,7 @@ def main(arguments: list[str] | None = None) -> int:
             request, resumed = _prepare_start(parsed, cluster)
         except (ValueError, OSError) as error:  # perhaps on this host alone, which lacks a file
             _report_error(error)
-            call_off(cluster, str(error), start_secs)
+            call_off(cluster, str(error), start_secs)  # so that the other hosts do not wait for this one
             return 2
         request, processes = _join(request, resumed, parsed, cluster, start_secs)
         config, for_all_hosts = _start_devices(request, resumed, parsed.checkpoint_step, processes)
@@ -135,6 +135,7 @@ def main(arguments: list[str] | None = None) -> int:
             outcome = _train_in_folder(setup, resumed, parsed.checkpoint_step)
     except (ValueError, OSError) as error:
         _report_error(error)
+        # Hosts with unlike devices cannot share a mesh, but they can train as a swarm.
         if isinstance(error, UnlikeDevices) and request and not resumed:
             asked = _resolver.resolve(request)
             _print_error(swarm_commands(asked.config, rest, describe(os.environ, cluster), asked.picks_batch))
@@ -146,9 +147,9 @@ def main(arguments: list[str] | None = None) -> int:
 def _exit_code(error: Exception) -> int:
     if isinstance(error, NotWritten):
         return NOT_WRITTEN
-    # A lost host's lock on a shared folder expires.
-    is_temporary = isinstance(error, Missing) or (isinstance(error, AlreadyLocked) and supervised_members())
-    return EXIT_CODE if is_temporary else 2
+    is_locked_by_lost_host = isinstance(error, AlreadyLocked) and bool(supervised_members())  # which expires
+    is_worth_retrying = isinstance(error, Missing) or is_locked_by_lost_host
+    return EXIT_CODE if is_worth_retrying else 2
 
 
 def _start_devices(
@@ -168,11 +169,8 @@ def _start_devices(
     config = _finetuning.configure_resume(resolution.config, resumed) if resumed else resolution.config
     if resumed and members:
         require_survivable(config, len(members))
-    prepare_for(
-        for_members(config, members),
-        processes,
-        runs.cpu_devices(resumed) if resumed and processes == 1 else None,
-    )
+    stored_cpu_devices = runs.cpu_devices(resumed) if resumed and processes == 1 else None
+    prepare_for(for_members(config, members), processes, stored_cpu_devices)
     if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
         _silence_native_stdout()
     require_same_devices()
@@ -189,12 +187,15 @@ def _start_devices(
             require_survivable(config, len(members))
     if is_first():
         _explain(request, resolution, lay_out_nodes)
-    (compile_once if processes > 1 else keep_programs)(PROGRAMS)
+    if processes > 1:
+        compile_once(PROGRAMS)
+    else:
+        keep_programs(PROGRAMS)
     return for_members(config, members), config
 
 
 def _continue_from(run: Place, step: int | None, config: settings.Config) -> dict[str, Any]:
-    """Returns the settings that follow from checkpoint `step`, by default the newest."""
+    """Returns the settings that follow from checkpoint `step`, by default the newest. Prints a changed schedule."""
     saved = runs.saved_config(run, step)
     if saved is None:
         return {}
@@ -242,8 +243,9 @@ def _report_error(error: Exception) -> None:
 
 def _report_outcome(outcome: Outcome, config: settings.Config) -> None:
     """Prints why a run failed, and its summary if it has one."""
-    if outcome.exit_code == NOT_WRITTEN:
+    if outcome.exit_code == NOT_WRITTEN:  # A write also fails when another process is lost during it.
         _wait_for_lost_peer_report()
+    # Only this process knows that it could not write. Other failures are the same on all, and the first reports them.
     if outcome.failure and (is_first() or outcome.exit_code == NOT_WRITTEN):
         _print_error(f"error: {outcome.failure}")
     if outcome.summary is not None:
@@ -258,7 +260,7 @@ def _watch_first_exchange(config: settings.Config) -> Iterator[None]:
     if (others := peers()) is None:
         yield
         return
-    secs, reporter = config.run.hang_secs, HangReporter(others, lambda: 0)
+    secs, reporter = config.run.hang_secs, HangReporter(others, lambda: 0)  # The step is still 0.
     with (
         StopSignals(lambda number: _exit_immediately(number, None)),
         Watchdog(reporter.report, least_secs=secs, rare_secs=max(secs, _FIRST_EXCHANGE_SECS)) as watchdog,
@@ -268,13 +270,17 @@ def _watch_first_exchange(config: settings.Config) -> Iterator[None]:
 
 
 def _prepare_start(given: _Arguments, flags: Flags) -> tuple[_resolver.Request | None, Place | None]:
-    """Checks the settings and fetches the model. The request is None on a host that lacks the run to resume."""
+    """Checks the settings and fetches the model. Returns the request, and the folder of the run to resume.
+
+    The request is None on a host that lacks that folder.
+    """
     run = None if given.resume in (None, _NEWEST) else trained._run_and_step(str(given.resume))[0]
     if run is not None and _new_host.lacks_run(run, flags):
         return None, run
     request, resumed = _request(given)
     config = _resolver.resolve(request).config
-    if resumed and describe(os.environ, flags).index == 0:  # the others must have its settings
+    # The consent of the first process is enough, since the others must have its settings.
+    if resumed and describe(os.environ, flags).index == 0:
         _consent.require_consent(config, resumed, given={*request.flags, *request.file.values})
     source = config.checkpoint.parameters_from
     if not resumed and source and trained.is_hf(source):
@@ -315,11 +321,15 @@ def _facts_to_compare(
 ) -> dict[str, object]:
     """Returns what this process compares with the others when it joins them. A host without the run has no `config`."""
     resume = {"--resume": resumed is not None, "the step of --resume": arguments.checkpoint_step}
-    # Process 0 derives the settings of a resume anew, whatever an earlier start has left on each disk.
-    if config:
+    if (
+        config
+    ):  # Process 0 derives the settings of a resume anew, whatever an earlier start has left on each disk.
         return {key: x for key, x in settings.dotted(config).items() if key not in OF_A_RESUME} | resume
+    facts: dict[str, object] = {NO_SETTINGS: True}
     is_branch = any(flag.startswith("--run.folder") for flag in arguments.flags)
-    return {NO_SETTINGS: True, **({} if is_branch else {"run.folder": resumed}), **resume}
+    if not is_branch:  # else the others' run.folder is the new one
+        facts["run.folder"] = resumed
+    return facts | resume
 
 
 def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
@@ -367,9 +377,10 @@ def _request(
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
         folder = runs.latest() if resume == _NEWEST else trained._run_and_step(resume)[0]
         stored = stored or _settings_to_resume(folder, arguments.checkpoint_step)
-    start, with_model = stored or arguments.config or "demo", functools.cache(_finetuning.with_model)
+    preset = "" if stored else arguments.config or "demo"
     reached = runs.saved_config(folder, arguments.checkpoint_step) if folder else None
-    without_flags = _resolver.Request(start, arguments.file, {}, with_model, reached)
+    with_model = functools.cache(_finetuning.with_model)  # A request is resolved many times.
+    without_flags = _resolver.Request(preset, stored, arguments.file, {}, with_model, reached)
     flags = _parse_or_show_help(arguments.flags, without_flags)
     if stored and folder:
         _refuse_other_parameters({**arguments.file.values, **flags}, stored, folder)
@@ -448,7 +459,10 @@ def _print_error(text: str) -> None:
 def _wait_for_lost_peer_report() -> None:
     """Gives another thread time to report a lost process and exit, since that may be the real cause of a failure."""
     others = peers()
-    if others is not None and others.lost.wait(_LOST_SECS):
+    if others is None:
+        return
+    is_lost = others.lost.wait(_LOST_SECS)
+    if is_lost:
         time.sleep(_LOST_SECS)
 
 
@@ -457,7 +471,7 @@ def command() -> int:
 
     At a regular exit JAX would wait for the other processes, which wait for this one.
     """
-    code, reason = 2, "its settings, data or memory, as it printed"
+    code, reason = 2, "its settings, data or memory, as it printed"  # The code also stands if `main` raises.
     try:
         code = peers_code = main()
         if code == NOT_WRITTEN:
@@ -474,7 +488,8 @@ def command() -> int:
         reason, peers_code = f"{type(error).__name__}: {str(error)[:300]}", EXIT_CODE
     others = peers()
     if code in (2, NOT_WRITTEN) and others is not None:
-        others.fail(reason, EXIT_CODE if supervised_members() else peers_code)  # which go on without this one
+        # Supervised peers get the code for a lost process, after which they go on without this one.
+        others.fail(reason, EXIT_CODE if supervised_members() else peers_code)
         os._exit(code)
     if code == NOT_WRITTEN:
         os._exit(code)  # at a regular exit, threads that cannot write might be waited for without end

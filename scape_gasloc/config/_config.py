@@ -13,7 +13,7 @@ import math
 from pathlib import Path
 
 from scape_gasloc import models
-from scape_gasloc._fields import Settings, require, to_dict, update
+from scape_gasloc._fields import Settings, record_problem, require, to_dict, update
 from scape_gasloc._files import ABOUT, Place, write_whole
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
@@ -108,23 +108,27 @@ class Config(Settings):
         shards = self.mesh.batch_parts * accumulate
         if min(shards, accumulate, batch) < 1:  # noted by their sections
             return
-        factors = {f"mesh.{key}": getattr(self.mesh, key) for key in ("worker", "data", "replicas", "fsdp")}
-        factors = {key: n for key, n in factors.items() if n > 1 or key == "mesh.data"}
+        # The message names the mesh axes above 1, and always the two settings that every run has.
+        sizes = {f"mesh.{key}": getattr(self.mesh, key) for key in ("worker", "data", "replicas", "fsdp")}
+        factors = {key: n for key, n in sizes.items() if n > 1 or key == "mesh.data"}
         factors["data.accumulate"] = accumulate
+        nearest_batch = max(shards, round(batch / shards) * shards)
         require(
             self.data.padded_batch % shards == 0,
             f"data.global_batch must be divisible by {' x '.join(factors)} = {' x '.join(map(str, factors.values()))}, got "
-            f"{batch}. Use {max(shards, round(batch / shards) * shards)}, or factors that divide {batch}.",
+            f"{batch}. Use {nearest_batch}, or factors that divide {batch}.",
         )
 
     def _check_without_rounds(self) -> None:
         outer, default, workers = self.outer, OuterConfig(), self.mesh.worker
         ignored = outer.ignored_settings()
+        names = ", ".join(f"outer.{key}" for key in ignored)
+        values = ", ".join(str(getattr(outer, key)) for key in ignored)
+        default_flags = " ".join(f"--outer.{key} {getattr(default, key)}" for key in ignored)
         require(
             not ignored,
-            f"{', '.join(f'outer.{key}' for key in ignored)} cannot be "
-            f"{', '.join(str(getattr(outer, key)) for key in ignored)} without an outer optimizer. Set --outer.name "
-            f"gasloc, or go back to {' '.join(f'--outer.{key} {getattr(default, key)}' for key in ignored)}.",
+            f"{names} cannot be {values} without an outer optimizer. Set --outer.name gasloc, or go back to "
+            f"{default_flags}.",
         )
         require(
             workers == 1,
@@ -162,9 +166,9 @@ class Config(Settings):
             f"outer.local_steps must be one number or a list of mesh.worker = {workers} numbers, got {len(steps)}. Give "
             "each worker its own.",
         )
-        if steps and max(steps) >= 1 and self.run.steps >= 1:
-            problem = outer.last_round_problem(0, self.run.steps)
-            require(problem is None, problem or "")
+        has_valid_steps = max(steps, default=0) >= 1 and self.run.steps >= 1  # else their sections complain
+        if has_valid_steps and (problem := outer.last_round_problem(0, self.run.steps)):
+            record_problem(problem)
 
     @property
     def linked_workers(self) -> int:
@@ -181,14 +185,16 @@ class Config(Settings):
 
     @property
     def _density_warmup_steps(self) -> int:
-        follows_switch = self.optimizer.name == "scape" and self.optimizer.switched_at
-        if (self.optimizer._compensates or follows_switch) and not self.optimizer.density_warmup_fraction:
-            start = self.optimizer.switched_at
-            # A short run reaches its density too.
-            default = min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - start, 0) // 2)
-            rate_warmup = round(self.schedule.warmup_fraction * self.run.steps) - start
-            return max(default, rate_warmup) if self.optimizer._compensates else default
-        return round(self.optimizer.density_warmup_fraction * self.run.steps)
+        """Returns the steps in which the density falls to its final value, counted from `optimizer.switched_at`."""
+        optimizer, start = self.optimizer, self.optimizer.switched_at
+        has_switched_to_scape = optimizer.name == "scape" and start != 0
+        needs_warmup = optimizer._compensates or has_switched_to_scape
+        if optimizer.density_warmup_fraction or not needs_warmup:
+            return round(optimizer.density_warmup_fraction * self.run.steps)
+        # It takes at most half of the remaining steps, so that a short run reaches its density too.
+        default = min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - start, 0) // 2)
+        rest_of_rate_warmup = round(self.schedule.warmup_fraction * self.run.steps) - start
+        return max(default, rest_of_rate_warmup) if optimizer._compensates else default
 
     @property
     def _density_warmup_end(self) -> int:
@@ -240,13 +246,15 @@ def division_of(config: Config) -> models.Partitioning | None:
 
 def restarts_optimizer(before: Config, now: Config) -> bool:
     """Returns whether a run goes on with another method, and can do so without losing parameters or gradients."""
-    methods = {
-        (x.name, x._compensates, x.name == "scape" and x.density < 1)
-        for x in (before.optimizer, now.optimizer)
-    }
-    return len(methods) > 1 and all(
-        x.optimizer.name in ("adams", "adamw", "scape")
-        and x.outer.name == "none"
-        and not (x.optimizer.sharded or x.optimizer.overlap)
-        for x in (before, now)
-    )
+
+    def method(optimizer: OptimizerConfig) -> tuple[str, bool, bool]:
+        is_sparse_scape = optimizer.name == "scape" and optimizer.density < 1
+        return optimizer.name, optimizer._compensates, is_sparse_scape
+
+    def can_switch(config: Config) -> bool:
+        optimizer = config.optimizer
+        # With these, the optimizer's state holds parameters or gradients, which a restart would drop.
+        holds_progress = optimizer.sharded or optimizer.overlap or config.outer.name != "none"
+        return optimizer.name in ("adams", "adamw", "scape") and not holds_progress
+
+    return method(before.optimizer) != method(now.optimizer) and can_switch(before) and can_switch(now)

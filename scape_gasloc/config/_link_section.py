@@ -3,7 +3,7 @@
 import dataclasses
 from typing import ClassVar
 
-from scape_gasloc._fields import Settings, require
+from scape_gasloc._fields import Settings, record_problem, require
 from scape_gasloc.launch._bandwidth import parse_bandwidth, parse_latency
 
 
@@ -28,7 +28,9 @@ class LinkConfig(Settings):
 
     @property
     def rates(self) -> tuple[str, ...]:
-        return tuple(filter(None, (self.bandwidth,))) if isinstance(self.bandwidth, str) else self.bandwidth
+        if isinstance(self.bandwidth, str):
+            return (self.bandwidth,) if self.bandwidth else ()
+        return self.bandwidth
 
     @property
     def bits_per_sec(self) -> float | tuple[float, ...]:
@@ -40,11 +42,11 @@ class LinkConfig(Settings):
         return parse_latency(self.latency)
 
     def check(self) -> None:
-        for name, parsed in (("bandwidth", "bits_per_sec"), ("latency", "latency_secs")):
+        for name, parsing_property in (("bandwidth", "bits_per_sec"), ("latency", "latency_secs")):
             try:
-                getattr(self, parsed)
+                getattr(self, parsing_property)
             except ValueError as error:
-                require(False, f"link.{name}: {error}")
+                record_problem(f"link.{name}: {error}")
         self._require_min(0, step_secs="0 measures them.")
         require(
             bool(self.rates) or (self.latency, self.step_secs) == ("0s", 0),

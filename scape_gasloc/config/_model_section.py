@@ -63,17 +63,19 @@ class ModelConfig(Settings):
     """Tokens that each one attends to, itself included (mistral, qwen2 and qwen3 only). None: all before it."""
 
     def check(self) -> None:
+        """Checks the preset's name and each override, and then whether they make a model together."""
         base = self._lookup_preset()
         if base is None:
             return
         known = {field.name for field in dataclasses.fields(base)}
         if isinstance(base, models.LlamaConfig):
-            known |= {"family", "sliding_window"}
+            known |= {"family", "sliding_window"}  # `family` turns it into a class that has a window
         valid = require(
             self.rope_scaling is None or len(self.rope_scaling) in (1, len(_SCALING) + 1),
             f"model.rope_scaling must be one factor or four numbers, got {self.rope_scaling}. Llama 3.1 has 8 1 4 8192: "
             "factor, low, high, original length.",
         )
+        # The loop below refuses a GPT's window.
         valid &= require(
             self.sliding_window is None or base.family == "gpt" or self.family not in (None, "llama"),
             f"model.sliding_window must be left out for a Llama, got {self.sliding_window}. Add --model.family mistral, "
@@ -97,7 +99,7 @@ class ModelConfig(Settings):
         """Builds the model's configuration. Raises ValueError if its dimensions are inconsistent."""
         replaced: dict[str, Any] = {_FIELD.get(key, key): value for key, value in self._overrides().items()}
         if {"width", "n_heads"} & set(replaced):
-            replaced.setdefault("head_dim")  # None derives it from these two, rather than keep the preset's
+            replaced.setdefault("head_dim", None)  # derives it from these two, rather than keep the preset's
         if "rope_scaling" in replaced:
             replaced["rope_scaling"] = _parse_scaling(*replaced["rope_scaling"])
         model = models.config_from_dict(models.preset(self.preset).to_dict() | replaced)
@@ -134,7 +136,8 @@ def _parse_scaling(*numbers: float) -> models.RopeScaling:
 def section_for(model: models.Config, near: str) -> dict[str, Any]:
     """Returns the `model` settings that reproduce an architecture, without compute options such as dtype and remat.
 
-    near: preset to start from; a GPT is replaced for any other model, and any other for a GPT.
+    near: the preset to start from. If it is of another class than the model, the first one of the right class is used.
+    A value of None keeps the preset's.
     """
     if not isinstance(model, type(models.preset(near))):
         near = next(name for name in models.PRESETS if isinstance(model, type(models.preset(name))))
@@ -143,9 +146,12 @@ def section_for(model: models.Config, near: str) -> dict[str, Any]:
     values["family"] = None if model.family == base.family else model.family
     values["sliding_window"] = getattr(model, "sliding_window", None)
     for key in (*_SHAPE, *_SHAPE_OF_LLAMA):
-        value, preset = (getattr(config, _FIELD.get(key, key), None) for config in (model, base))
-        is_default = value == preset or (key in _SHAPE_OF_LLAMA and model.family == "gpt")
+        field = _FIELD.get(key, key)
+        value = getattr(model, field, None)
+        is_fixed_for_gpt = key in _SHAPE_OF_LLAMA and model.family == "gpt"
+        is_default = value == getattr(base, field, None) or is_fixed_for_gpt
         values[key] = None if is_default else value
+    # Left out, the head size would be width / n_heads or the preset's, depending on the other overrides.
     if model.head_size != model.width // model.n_heads or model.head_size != base.head_size:
         values["head_dim"] = model.head_size
     if isinstance(model, models.LlamaConfig) and model.rope_scaling is not None:

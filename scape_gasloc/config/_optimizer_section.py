@@ -116,8 +116,10 @@ class OptimizerConfig(Settings):
     @property
     def _title(self) -> str:
         """Returns the optimizer's display name, such as "whitened adamw in 2 bits"."""
-        bits = f" in {self.bits} bit{'s' * (self.bits > 1)}" if self.bits else ""
-        return "whitened " * self.whiten + self.name + bits + " with overlap" * self.overlap
+        title = f"whitened {self.name}" if self.whiten else self.name
+        if self.bits:
+            title += f" in {self.bits} bits" if self.bits > 1 else f" in {self.bits} bit"
+        return f"{title} with overlap" if self.overlap else title
 
     @property
     def _depends_on_sharding(self) -> bool:
@@ -135,7 +137,7 @@ class OptimizerConfig(Settings):
 
     def decay_warning(self) -> str | None:
         """Returns a warning if the embedding's higher learning rate also speeds up its weight decay, or None."""
-        decays = self.weight_decay and not path_predicate(self.no_decay)("embed/embedding")
+        decays = self.weight_decay != 0 and not path_predicate(self.no_decay)("embed/embedding")
         if self.embedding_factor <= 1 or not decays:
             return None
         return (
@@ -144,15 +146,10 @@ class OptimizerConfig(Settings):
         )
 
     def check(self) -> None:
-        # The optimizer checks the settings that it has. The others must still be ones that SCAPE could take.
-        keys, takes = ("b1", "b2", "density"), self._method.takes
-        accepted = filter(takes, (*keys, "block_size"))
-        when = "" if self._method.build is scape_jax.scape else f" with optimizer.name {self.name}"
-        self._validate_with(functools.partial(self._method.build, 0.0), *accepted, when=when)
-        self._validate_with(functools.partial(scape_jax.scape, 0.0), *(key for key in keys if not takes(key)))
-        if not self._method.has_rows:
+        self._check_by_library()
+        if not self._method.has_rows:  # else the library has checked it
             self._require_min(32, block_size="4096 is usual.")
-        if takes("linger"):
+        if self._method.takes("linger"):
             self._require_min(0, linger="0 disables it.")
         self._require_min(
             0,
@@ -188,6 +185,16 @@ class OptimizerConfig(Settings):
             f"and {self.offload}. Set these, or use --optimizer.overlap False.",
         )
 
+    def _check_by_library(self) -> None:
+        """Lets the optimizer check the settings that it takes. The others must still be ones that SCAPE could take."""
+        method, common = self._method, ("b1", "b2", "density")
+        taken = [key for key in (*common, "block_size") if method.takes(key)]
+        not_taken = [key for key in common if not method.takes(key)]
+        when = "" if method.build is scape_jax.scape else f" with optimizer.name {self.name}"
+        any_rate = 0.0
+        self._validate_with(functools.partial(method.build, any_rate), *taken, when=when)
+        self._validate_with(functools.partial(scape_jax.scape, any_rate), *not_taken)
+
     def _check_bits(self) -> None:
         require(
             self.bits in BITS,
@@ -198,10 +205,12 @@ class OptimizerConfig(Settings):
             f"optimizer.bits needs optimizer.name {_DENSE}, got {self.name}, which compresses in its own way. Choose one of "
             "these, or use --optimizer.bits 0.",
         )
-        allowed = {"payload_dtype": ("auto", "float32"), "dense": (OptimizerConfig.dense,)}
-        for key, default in (("payload_dtype", "auto"), ("dense", " ".join(OptimizerConfig.dense))):
+        for key, allowed, default in (
+            ("payload_dtype", ("auto", "float32"), "auto"),
+            ("dense", (OptimizerConfig.dense,), " ".join(OptimizerConfig.dense)),
+        ):
             require(
-                getattr(self, key) in allowed[key],
+                getattr(self, key) in allowed,
                 f"optimizer.{key} cannot be {getattr(self, key)} with optimizer.bits, which decides how each parameter is "
                 f"sent. Use --optimizer.{key} {default}, or --optimizer.bits 0.",
             )

@@ -14,28 +14,30 @@ from scape_gasloc.config._outer_section import FEW_BITS, WITHOUT_STEP
 
 def make_outer(config: Config) -> gasloc_jax.OuterOptimizer:
     """Builds the outer optimizer that `config.outer` describes, communicating over the worker axis."""
-    o = config.outer
+    settings = config.outer
     exchange: dict[str, Any] = dict(
-        payload_dtype=gasloc_jax.make_payload(o.payload_dtype, random_signs=o.random_signs),
+        payload_dtype=gasloc_jax.make_payload(settings.payload_dtype, random_signs=settings.random_signs),
         # In an island of several devices, each device sends its shard of the parameters.
         island_axis=AXIS_NAME if config.mesh.data > 1 else None,
     )
-    topology, momentum = make_topology(config), o.momentum_in_use
-    if o.name == "diloco":
-        return gasloc_jax.diloco(o.learning_rate, momentum, WORKER_AXIS, **exchange)
-    if o.name == "local_sgd":
+    topology, momentum = make_topology(config), settings.momentum_in_use
+    if settings.name == "diloco":
+        return gasloc_jax.diloco(settings.learning_rate, momentum, WORKER_AXIS, **exchange)
+    if settings.name == "local_sgd":
         return gasloc_jax.local_sgd(WORKER_AXIS, **exchange)
-    if o.name in WITHOUT_STEP or (o.name == "local_dadam" and o.payload_dtype in FEW_BITS and o._averages):
-        return getattr(gasloc_jax, o.name)(topology, WORKER_AXIS, **exchange)
-    if o.name == "local_dadam":
-        chain = optax.sgd(o.learning_rate, momentum=o.momentum, nesterov=True)
+    # Below 8 bits, the complete graph carries pseudo-gradients, which local_dadam takes without an outer step.
+    sends_pseudo_gradients = settings.payload_dtype in FEW_BITS and settings._averages
+    if settings.name in WITHOUT_STEP or (settings.name == "local_dadam" and sends_pseudo_gradients):
+        return getattr(gasloc_jax, settings.name)(topology, WORKER_AXIS, **exchange)
+    if settings.name == "local_dadam":
+        chain = optax.sgd(settings.learning_rate, momentum=settings.momentum, nesterov=True)
         return gasloc_jax.local_dadam(topology, WORKER_AXIS, outer=chain, **exchange)
-    if o.name == "noloco":
+    if settings.name == "noloco":
         return gasloc_jax.noloco(
-            o.learning_rate, momentum, topology=topology, axis_name=WORKER_AXIS, **exchange
+            settings.learning_rate, momentum, topology=topology, axis_name=WORKER_AXIS, **exchange
         )
-    chain = optax.sgd(o.learning_rate, momentum=momentum, nesterov=True)
-    exchange |= {"payload_density": o.payload_density, "group_size": o.group_size}
+    chain = optax.sgd(settings.learning_rate, momentum=momentum, nesterov=True)
+    exchange |= {"payload_density": settings.payload_density, "group_size": settings.group_size}
     return gasloc_jax.gasloc(chain, topology, WORKER_AXIS, **exchange)
 
 
@@ -44,7 +46,9 @@ def make_topology(config: Config) -> gasloc_jax.Topology:
     name = config.outer.topology or "random_pairs"
     if name == "random_ring":
         return gasloc_jax.random_ring(config.run.seed, peers=config.outer.peers)
-    return gasloc_jax.random_pairs(config.run.seed) if name == "random_pairs" else getattr(gasloc_jax, name)()
+    if name == "random_pairs":
+        return gasloc_jax.random_pairs(config.run.seed)
+    return getattr(gasloc_jax, name)()
 
 
 def disagreement_growth(config: Config) -> float | None:
@@ -53,13 +57,13 @@ def disagreement_growth(config: Config) -> float | None:
     None if the workers take the mean of their neighbours as it is, which never lets the disagreement grow, and for
     SPICE, whose mixing depends on the data.
     """
-    o, workers, momentum = config.outer, config.mesh.worker, config.outer.momentum_in_use
-    if o.name in WITHOUT_STEP or o.payload_density < 1:
+    settings, workers, momentum = config.outer, config.mesh.worker, config.outer.momentum_in_use
+    if settings.name in WITHOUT_STEP or settings.payload_density < 1:
         return None
     outer = make_outer(config)
-    if o.name == "noloco":
-        return outer.growth(workers)
-    return outer.pool(workers).growth(*nesterov_recursion(o.learning_rate, momentum))
+    if settings.name == "noloco":
+        return outer.growth(workers)  # It has its own recursion, in place of Nesterov's.
+    return outer.pool(workers).growth(*nesterov_recursion(settings.learning_rate, momentum))
 
 
 def check_stable(config: Config, step: int) -> None:
@@ -78,10 +82,14 @@ def growth_warning(config: Config) -> str | None:
     growth, momentum = disagreement_growth(config), config.outer.momentum_in_use
     if growth is None or growth < 1.0:
         return None
-    growth_at = lambda m: disagreement_growth(update(config, {"outer.momentum": m})) or 0.0  # noqa: E731
-    smaller = (m / 10 for m in range(9, -1, -1) if m / 10 < momentum)
-    lower = next((m for m in smaller if growth_at(m) < 1.0), None)
-    advice = "Use a smaller outer.learning_rate" if lower is None else f"Use outer.momentum {lower}"
+
+    def is_stable_with(other_momentum: float) -> bool:
+        other_growth = disagreement_growth(update(config, {"outer.momentum": other_momentum}))
+        return other_growth is None or other_growth < 1.0
+
+    lower_momenta = (tenths / 10 for tenths in reversed(range(10)) if tenths / 10 < momentum)
+    stable = next(filter(is_stable_with, lower_momenta), None)
+    advice = "Use a smaller outer.learning_rate" if stable is None else f"Use outer.momentum {stable}"
     return (
         f"the squared disagreement of the workers grows by a factor of {growth:.3f} a round, 10^"
         f"{_count_exchanges(config) * math.log10(growth):.1f} over the run, even without local updates. {advice}, or a "

@@ -115,11 +115,12 @@ class OuterConfig(Settings):
         return (self.learning_rate, self.momentum) in ((_RATE, None), PUBLISHED_STEP)
 
     def check(self) -> None:
-        steps = self.steps_of_each(1)
-        if require(
+        steps = self.steps_of_each(workers=1)  # `Config` compares a list's length with the mesh
+        are_steps_valid = require(
             bool(steps) and min(steps) >= 1,
             f"outer.local_steps must be at least 1 for every worker, got {self.local_steps}. 4 to 30 are usual.",
-        ):
+        )
+        if are_steps_valid:
             self._check_steps(steps)
         self._validate_with(gasloc_jax.diloco, "learning_rate", "momentum")
         if self.name in WITHOUT_STEP:
@@ -158,11 +159,12 @@ class OuterConfig(Settings):
         )
 
     def _check_groups(self) -> None:
-        if require(
+        allows_groups = require(
             self.name == "gasloc" and self.topology != "complete" and self.payload_density == 1,
             f"outer.group_size {self.group_size} needs --outer.name gasloc, a sparse topology and all parameters in a "
             "message. Leave it out, or change those.",
-        ):
+        )
+        if allows_groups:
             require(
                 self.payload_dtype == "int4",
                 f"outer.payload_dtype must be int4 with groups, got {self.payload_dtype}. Give --outer.payload_dtype "
@@ -170,11 +172,12 @@ class OuterConfig(Settings):
             )
 
     def _check_few_bits(self) -> None:
-        if require(
+        is_dense = require(
             self.payload_density == 1,
             f"outer.payload_dtype {self.payload_dtype} is too coarse for the parameters that SPICE sends. Use int8, or "
             "leave outer.payload_density out.",
-        ):
+        )
+        if is_dense:
             require(
                 self._averages or self._is_modulo,
                 f"outer.payload_dtype {self.payload_dtype} is too coarse for parameters, which {self.name} exchanges with "
@@ -213,13 +216,16 @@ class OuterConfig(Settings):
 
     def ignored_settings(self) -> list[str]:
         """Names the settings that differ from their defaults without an outer optimizer that would use them."""
-        fields = dataclasses.fields(self) if self.name == "none" else ()
-        preset = ("learning_rate", "momentum") if self._step_is_preset else ()
-        return [f.name for f in fields if getattr(self, f.name) != f.default and f.name not in preset]
+        if self.name != "none":
+            return []
+        exempt = ("learning_rate", "momentum") if self._step_is_preset else ()
+        changed = [f.name for f in dataclasses.fields(self) if getattr(self, f.name) != f.default]
+        return [name for name in changed if name not in exempt]
 
     def step_warning(self) -> str | None:
         """Returns a warning if rounds of one step have the outer step of long rounds, or None."""
-        if self.name not in ("gasloc", "diloco") or self.steps_per_round * self.fragments > 1:
+        steps_between_exchanges = self.steps_per_round * self.fragments  # of any one parameter
+        if self.name not in ("gasloc", "diloco") or steps_between_exchanges > 1:
             return None
         ratio = self.learning_rate / (1 - self.momentum_in_use)
         if ratio <= _RATIO_OF_ONE_STEP:
@@ -232,8 +238,8 @@ class OuterConfig(Settings):
 
     def last_round_problem(self, start: int, total: int) -> str | None:
         """Says if the last round is too short for the delay, or returns None."""
-        last_round = (total - start) % self.steps_per_round
-        if last_round and last_round <= self.delay:
+        last_round = (total - start) % self.steps_per_round  # 0 if the run ends with a whole round
+        if 0 < last_round <= self.delay:
             return (
                 f"run.steps must leave a last round of more than outer.delay = {self.delay} steps, got {last_round}. Use "
                 f"{total - last_round} steps."

@@ -35,7 +35,7 @@ class Resolution:
         """Returns the settings even if they are invalid, and their problems."""
         with gather_problems() as problems:
             result = update(Config(), self.values), problems.copy()
-            problems.clear()
+            problems.clear()  # so that the block does not raise them
         return result
 
     @property
@@ -56,9 +56,9 @@ class Resolution:
         return self.preset == "finetune" and "data.global_batch" not in self.given
 
     def set(self, values: Mapping[str, Any], origin: Origin, why: str = "") -> Resolution:
-        origins = {**self.origins, **dict.fromkeys(values, (origin, why))}
         if not values:
             return self
+        origins = {**self.origins, **dict.fromkeys(values, (origin, why))}
         return dataclasses.replace(self, values={**self.values, **values}, origins=origins)
 
     def derive(self, values: Mapping[str, Any], why: str) -> Resolution:
@@ -67,8 +67,10 @@ class Resolution:
 
     def explain(self) -> Iterator[str]:
         """Yields a line for each reason, with the flags that would give the derived values."""
-        for why in dict.fromkeys(why for _, why in self.origins.values() if why):
-            yield f"Picked for {why}: {as_flags({k: x for k, x in self.values.items() if self.origins[k][1] == why})}"
+        reasons = {key: why for key, (_, why) in self.origins.items() if why}
+        for why in dict.fromkeys(reasons.values()):
+            values = {key: x for key, x in self.values.items() if reasons.get(key) == why}
+            yield f"Picked for {why}: {as_flags(values)}"
 
     def side_effects(
         self, without: Callable[[Collection[str]], Resolution], keys: Collection[str]
@@ -77,28 +79,37 @@ class Resolution:
 
         `without` resolves the same request without some keys.
         """
+        # The outer rate and momentum are picked together, so they are left out together.
         outer_step = [key for key in ("outer.learning_rate", "outer.momentum") if key in keys]
-        for group in filter(None, (outer_step, *([key] for key in sorted(keys) if key not in outer_step))):
+        groups = [outer_step] if outer_step else []
+        groups += [[key] for key in sorted(keys) if key not in outer_step]
+        for group in groups:
             try:
-                lost = changes(self.config, (other := without(group)).config)
+                other = without(group)
+                differences = changes(self.config, other.config)
             except ValueError:  # the run needs this setting
                 continue
-            others = {key: x for key, x in lost.items() if key not in group}
+            affected = {key: x for key, x in differences.items() if key not in group}
+            is_redundant = affected == differences  # The run would have the given value anyway.
             # Any outer step turns the picked one off, which is as surprising next to the picked value as at it.
-            if not others or (others != lost and group is not outer_step):
-                continue
-            # The graph that suits the picked step can diverge with a distant one.
-            current = dotted(self.config)
-            is_near = all(
-                math.isclose(current[k] or 0, lost[k] or 0, rel_tol=0.1) for k in lost if k in group
-            )
-            # What another rule derived in place of the one that is off would change again with `others`.
-            rederived = [
-                key for key in other.values if self.origins[key][1] not in ("", other.origins[key][1])
-            ]
-            flags = as_flags(others | {key: other.values[key] for key in rederived})
-            undo = f"add {flags}" if is_near else "leave the outer step to the run"
-            yield f"giving {' and '.join(group)} also changes {', '.join(others)}. To undo that, {undo}."
+            if affected and (is_redundant or group is outer_step):
+                undo = self._how_to_undo(group, differences, other)
+                yield f"giving {' and '.join(group)} also changes {', '.join(affected)}. To undo that, {undo}."
+
+    def _how_to_undo(self, group: list[str], differences: dict[str, Any], other: Resolution) -> str:
+        """Says how to get back the `differences` that `other`, which was resolved without `group`, has from this."""
+        current = dotted(self.config)
+        # The graph that suits the picked outer step can diverge with a distant one. A momentum may be None.
+        for key in differences.keys() & group:
+            if not math.isclose(current[key] or 0, differences[key] or 0, rel_tol=0.1):
+                return "leave the outer step to the run"
+        affected = {key: x for key, x in differences.items() if key not in group}
+        # What another rule derived in place of the one that is off would change again with these flags.
+        for key, value in other.values.items():
+            (_, why), (_, other_why) = self.origins[key], other.origins[key]
+            if why and why != other_why:
+                affected[key] = value
+        return f"add {as_flags(affected)}"
 
 
 def changes(before: Config, after: Config) -> dict[str, Any]:
@@ -107,5 +118,7 @@ def changes(before: Config, after: Config) -> dict[str, Any]:
 
 
 def as_flags(values: Mapping[str, Any]) -> str:
-    words = ((f"--{key}", *(x if isinstance(x, tuple | list) else [x])) for key, x in values.items())
-    return shlex.join(str(word) for flag in words for word in flag)
+    words = []
+    for key, value in values.items():
+        words += [f"--{key}", *(value if isinstance(value, tuple | list) else [value])]
+    return shlex.join(map(str, words))

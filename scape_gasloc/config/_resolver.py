@@ -41,7 +41,8 @@ class Reached(NamedTuple):
 class Request(NamedTuple):
     """Holds what the user asked for. `with_model` gives a config the architecture of a pretrained model."""
 
-    start: str | Config  # a preset, or the settings of the run to resume
+    preset: str  # "" for a resumed run
+    stored: Config | None  # the settings of the run to resume
     file: StoredSettings
     flags: Mapping[str, Any]
     with_model: Callable[[Config, str, bool], Config]
@@ -49,26 +50,31 @@ class Request(NamedTuple):
 
     def without(self, keys: Collection[str]) -> Request:
         """Returns the request as if the user had not typed these settings. A run's own config.json stays whole."""
-        values, flags = ({k: x[k] for k in x if k not in keys} for x in (self.file.values, self.flags))
-        file = self.file if self.file.is_whole else self.file._replace(values=values)
-        return self._replace(file=file, flags=flags)
+        flags = {key: x for key, x in self.flags.items() if key not in keys}
+        if self.file.is_whole:
+            return self._replace(flags=flags)
+        values = {key: x for key, x in self.file.values.items() if key not in keys}
+        return self._replace(file=self.file._replace(values=values), flags=flags)
 
 
 def resolve(request: Request) -> Resolution:
     """Applies all rules, and raises one ValueError that lists all problems."""
-    now = adapt(layer(request))
-    if isinstance(request.start, Config):
-        now = _keep_batch(now, request.start)
+    now, stored = adapt(layer(request)), request.stored
+    if stored is not None:
+        now = _keep_batch(now, stored)
     now = _tune_peak_early(now, request)
     explained = [_name_cause(problem, request, now) for problem in now.problems]
-    with gather_problems() as problems:
+    with gather_problems() as problems:  # which raises them
         problems += explained
     now = _count_steps(now, request)
-    if isinstance(request.start, Config):
-        return _keep_density_warmup(_follow_switch(now, request.start), request.start)
-    # The config.json of a run that was changed gives a new run the plain settings.
+    if stored is not None:
+        return _keep_density_warmup(_follow_switch(now, stored), stored)
+    # A new run that starts from another's config.json does not inherit what resumes have written into it.
     now = now.set({key: _DEFAULTS[key] for key in OF_A_RESUME if key not in now.typed}, "default")
-    return now if request.file.is_whole or now.preset == "finetune" else _tune_preset(now)
+    # A run's config.json is tuned already, and `finetune` is tuned later, for its text and devices.
+    if request.file.is_whole or now.preset == "finetune":
+        return now
+    return _tune_preset(now)
 
 
 def _tune_peak_early(now: Resolution, request: Request) -> Resolution:
@@ -81,29 +87,30 @@ def _tune_peak_early(now: Resolution, request: Request) -> Resolution:
 
 
 def _count_steps(now: Resolution, request: Request) -> Resolution:
-    """Derives the steps from `run.tokens`, unless they were given later."""
+    """Derives the steps from `run.tokens`, unless they were typed in a higher layer: the flags are above the file."""
     config, reached = now.config, request.reached
     if not config.run.tokens:
         return now
-    is_typed_later = _STEPS in now.typed and (_STEPS in request.flags or _TOKENS not in request.flags)
-    if is_typed_later and _TOKENS in now.typed and (_STEPS in request.flags) == (_TOKENS in request.flags):
-        raise ValueError("run.steps and run.tokens both set the length of the run. Leave one of them out.")
-    if is_typed_later:
-        return now.set({_TOKENS: 0.0}, "default")
-    if isinstance(request.start, Config):
-        before = reached.config if reached else request.start
+    if _STEPS in now.typed:
+        steps_in_flags, tokens_in_flags = _STEPS in request.flags, _TOKENS in request.flags
+        if _TOKENS in now.typed and steps_in_flags == tokens_in_flags:
+            raise ValueError(
+                "run.steps and run.tokens both set the length of the run. Leave one of them out."
+            )
+        if steps_in_flags or not tokens_in_flags:
+            return now.set({_TOKENS: 0.0}, "default")
+    if request.stored is not None:  # A resume with the same tokens and batch keeps its length.
+        before = reached.config if reached else request.stored
         if (before.run.tokens, before.tokens_per_step) == (config.run.tokens, config.tokens_per_step):
             return now.set({_STEPS: before.run.steps}, "file")
     if reached and config.run.tokens < reached.tokens:
         raise ValueError(
             f"run.tokens must be at least the {reached.tokens:,.0f} that the run has trained on. Give more."
         )
-    steps = config._steps_for_tokens(*reached[1:] if reached else ())
-    return (
-        now
-        if steps == config.run.steps
-        else now.set({_STEPS: steps}, "derived", f"{config.run.tokens:,.0f} tokens")
-    )
+    steps = config._steps_for_tokens(reached.step, reached.tokens) if reached else config._steps_for_tokens()
+    if steps == config.run.steps:
+        return now
+    return now.set({_STEPS: steps}, "derived", f"{config.run.tokens:,.0f} tokens")
 
 
 def spread_batch(config: Config, shards: int) -> dict[str, int]:
@@ -116,16 +123,14 @@ def spread_batch(config: Config, shards: int) -> dict[str, int]:
 
 def _keep_batch(now: Resolution, stored: Config) -> Resolution:
     """Lets a run resume with workers that do not divide its batch."""
-    now = now.derive({"data.padding": 0}, "")
+    now = now.derive({"data.padding": 0}, "")  # The stored padding was for the earlier workers.
     mesh, data = now.unchecked.mesh, now.unchecked.data
-    is_open = (
-        mesh.sound
-        and data.global_batch == stored.data.global_batch
-        and "data.global_batch" in _blamed_settings(now)
-    )
-    if not is_open or not 0 < mesh.batch_parts <= data.global_batch:
-        return now
-    return now.derive(spread_batch(stored, mesh.batch_parts), "workers that do not divide the batch")
+    is_same_batch = data.global_batch == stored.data.global_batch
+    is_indivisible = "data.global_batch" in _blamed_settings(now)
+    every_shard_gets_a_row = mesh.sound and 0 < mesh.batch_parts <= data.global_batch
+    if is_same_batch and is_indivisible and every_shard_gets_a_row:
+        return now.derive(spread_batch(stored, mesh.batch_parts), "workers that do not divide the batch")
+    return now
 
 
 def _follow_switch(now: Resolution, stored: Config) -> Resolution:
@@ -152,66 +157,85 @@ def _tune_preset(now: Resolution) -> Resolution:
     # A preset's long density warm-up would send most of the bytes.
     if now.config.optimizer._compensates and now.values[_WARMUP]:
         now = now.derive({_WARMUP: 0.0}, "the rule, which has its own default")
-    if (
-        now.config.mesh.data == 1
-        and now.config.optimizer.name == "scape"
-        and now.config.optimizer.density < 1
-    ):
+    optimizer = now.config.optimizer
+    if now.config.mesh.data == 1 and optimizer.name == "scape" and optimizer.density < 1:
         now = now.derive({"optimizer.density": 1.0}, "a worker that sends no gradients")
     if now.preset == "gasloc-demo":
         now = now.derive(gossip_defaults(now.config, now.given), "gossip in the demo")
     # A preset that has a momentum keeps its step.
     if not now.preset or preset(now.preset).outer.momentum is None:
         now = now.derive(tuning.outer_step(now.config, now.given), "the length and number of the rounds")
-    tuned = whitened_defaults(now.config, now.given) if now.preset in _UNTUNED else {}
-    has_rate = _PEAK in tuned or _PEAK in now.given
+    whitened = whitened_defaults(now.config, now.given) if now.preset in _UNTUNED else {}
+    # The scaling rule is for training from scratch, and yields to any other choice of the rate.
+    has_rate = _PEAK in whitened or _PEAK in now.given
     if now.preset in _FULL_SIZE and not has_rate and not now.config.checkpoint.parameters_from:
         scaled = tuning.scaled_schedule(now.config, preset(now.preset), now.given)
         now = now.derive(scaled, tuning.SCALING_RULE)
-    return now.derive(tuned, "this optimizer, width, batch and length")
+    return now.derive(whitened, "this optimizer, width, batch and length")
 
 
 def layer(request: Request) -> Resolution:
     """Puts the defaults, the preset, the file, a pretrained model's shape and the flags on top of each other."""
-    start, flags, below = request.start, request.flags, _below_flags(request)
-    now = below.set(flags, "flag")
-    if isinstance(start, Config):
-        if start.data.weights and len(now.unchecked.data.sources) != len(start.data.weights):
-            now = now.derive({"data.weights": ()}, "another number of sources")
-    elif (
-        "optimizer.rule" in flags
-        and "optimizer.name" not in now.given
-        and now.values["optimizer.name"] != "scape"
-    ):
-        now = now.derive(
-            {key: _DEFAULTS[key] for key in ("optimizer.name", "optimizer.density")}, "a rule of SCAPE"
-        )
-    # Stored settings are valid, so a problem that no flag caused means an edited file. Its values then count as typed.
-    is_edited = request.file.is_whole and not set(_blamed_settings(below)).isdisjoint(_blamed_settings(now))
-    return dataclasses.replace(now, typed=now.given) if is_edited else now
+    below = _below_flags(request)
+    now = below.set(request.flags, "flag")
+    if request.stored is not None:
+        now = _drop_stale_weights(now, request.stored)
+    elif "optimizer.rule" in request.flags:
+        now = _choose_scape_for_rule(now)
+    # A run's config.json was valid when it was written. So a problem that it has both with and without the flags
+    # means that the user has edited it, and its values then count as typed.
+    if request.file.is_whole and set(_blamed_settings(below)) & set(_blamed_settings(now)):
+        return dataclasses.replace(now, typed=now.given)
+    return now
+
+
+def _drop_stale_weights(now: Resolution, stored: Config) -> Resolution:
+    """Drops a resumed run's sampling weights if there is no longer one for each source."""
+    if stored.data.weights and len(now.unchecked.data.sources) != len(stored.data.weights):
+        return now.derive({"data.weights": ()}, "another number of sources")
+    return now
+
+
+def _choose_scape_for_rule(now: Resolution) -> Resolution:
+    """Replaces the preset's optimizer by SCAPE, the only one that has rules, unless the user has named one."""
+    if "optimizer.name" in now.given or now.values["optimizer.name"] == "scape":
+        return now
+    scape = {key: _DEFAULTS[key] for key in ("optimizer.name", "optimizer.density")}
+    return now.derive(scape, "a rule of SCAPE")
 
 
 def _below_flags(request: Request) -> Resolution:
     """Returns all layers of `layer` but the flags."""
-    start, file, flags = request.start, request.file, request.flags
-    name, given = start if isinstance(start, str) else "", frozenset({*file.values, *flags})
-    base = start if isinstance(start, Config) else _UNTUNED[name]() if name in _UNTUNED else preset(name)
-    now = Resolution(
-        name, values={}, origins={}, given=given, typed=frozenset(flags) if file.is_whole else given
-    )
-    now = now.set(_DEFAULTS, "default").set(changes(Config(), base), "preset" if name else "file")
+    name, file, flags = request.preset, request.file, request.flags
+    given = frozenset({*file.values, *flags})
+    typed = frozenset(flags) if file.is_whole else given
+    now = Resolution(name, values={}, origins={}, given=given, typed=typed).set(_DEFAULTS, "default")
+    if request.stored is not None:
+        now = now.set(changes(Config(), request.stored), "file")
+    else:
+        base = _UNTUNED[name]() if name in _UNTUNED else preset(name)  # `_tune_preset` comes after the flags
+        now = now.set(changes(Config(), base), "preset")
     now = now.set(file.values, "file")
     migrated = {key: x for key, x in file.migrated.items() if x != now.values[key]}
     now = now.set(migrated, "migrated", "a file of an earlier version")
+    # The optimizer of `finetune` has neither of these two settings.
     if name == "finetune" and given & {"optimizer.bits", "optimizer.overlap"} and allows_bits(given):
         now = now.derive({"optimizer.name": "adamw"}, "bits or overlap")
-    if file.is_whole and flags.get("outer.name", "gasloc") not in tuning.PICKED_FOR:
-        # config.json does not mark a derived outer step. Recognize it by its values, and reset it for the new method.
-        step = tuning.outer_step(now.config)
-        if tuple(now.values[key] for key in step) == tuple(step.values()) != PUBLISHED_STEP:
-            now = now.set({key: _DEFAULTS[key] for key in step}, "default")
-    source = flags.get(_SOURCE, now.values[_SOURCE])
-    return _with_shape_of(source, now, request) if name and source and isinstance(source, str) else now
+    if file.is_whole and "outer.name" in flags and flags["outer.name"] not in tuning.PICKED_FOR:
+        now = _reset_derived_outer_step(now)
+    source = flags.get(_SOURCE, now.values[_SOURCE])  # not checked yet, so of any type
+    if request.stored is None and source and isinstance(source, str):
+        return _with_shape_of(source, now, request)
+    return now
+
+
+def _reset_derived_outer_step(now: Resolution) -> Resolution:
+    """Resets an outer step that was derived for another method. config.json does not mark it, so its values tell."""
+    derived = tuning.outer_step(now.config)
+    current = tuple(now.values[key] for key in derived)
+    if current == tuple(derived.values()) and current != PUBLISHED_STEP:  # which is a preset's
+        return now.set({key: _DEFAULTS[key] for key in derived}, "default")
+    return now
 
 
 def _with_shape_of(source: str, now: Resolution, request: Request) -> Resolution:
@@ -226,26 +250,26 @@ def _with_shape_of(source: str, now: Resolution, request: Request) -> Resolution
 def adapt(now: Resolution) -> Resolution:
     """Replaces the values that a new run would refuse although the user did not type them, if the remedy is clear."""
     config = now.unchecked
-    if not (
-        now.preset and now.problems and config.mesh.sound and config.data.sound and config.schedule.sound
-    ):
+    can_compute_remedies = config.mesh.sound and config.data.sound and config.schedule.sound
+    if not now.preset or not now.problems or not can_compute_remedies:
         return now
     remedies = _remedies(now)
     values: dict[str, Any] = {}
     for key in _blamed_settings(now):
         values |= remedies.get(key, {})
     values = {key: x for key, x in values.items() if key not in now.typed and x != now.values[key]}
+    # A remedy may bring another problem to light.
     return adapt(now.set(values, "derived", "the settings that you gave")) if values else now
 
 
 def _remedies(now: Resolution) -> dict[str, dict[str, Any]]:
     """Maps a setting that a problem may blame to the values that solve that problem."""
     config, mesh, data = now.unchecked, now.unchecked.mesh, now.unchecked.data
-    # In rounds, a stored run's topology or delay is part of the experiment.
+    # Only a run without rounds resets these. In rounds, a stored run's topology or delay is part of the experiment.
     unused = [key for key in _DEFAULTS if key.startswith("outer.") and config.outer.name == "none"]
     remedies = {key: {key: _DEFAULTS[key]} for key in ("optimizer.bits", *unused)}
-    remedies[_END] = {_END: config.schedule.learning_rate / 10}
-    if "mesh.worker" not in now.typed:
+    remedies[_END] = {_END: config.schedule.learning_rate / 10}  # the usual ratio to the peak
+    if "mesh.worker" not in now.typed:  # Without rounds, the islands become data-parallel workers.
         remedies["mesh.worker"] = {"mesh.worker": 1, "mesh.data": mesh.workers}
     if model := config.model.shape():
         remedies["data.length"] = {"data.length": model.max_length}
@@ -255,6 +279,7 @@ def _remedies(now: Resolution) -> dict[str, dict[str, Any]]:
         remedies["outer.payload_dtype"] = {"outer.payload_dtype": "int4"}
     if config.outer.name == "dadam":
         remedies["outer.local_steps"] = {"outer.local_steps": 1}
+    # An indivisible batch grows if the run may pick it, and is otherwise cut into fewer micro-batches.
     rows, rest = divmod(data.global_batch, max(mesh.batch_parts, 1))
     if now.picks_batch:
         batch = math.lcm(data.global_batch, mesh.batch_parts * data.accumulate)
@@ -270,16 +295,21 @@ def _blamed_settings(now: Resolution) -> list[str]:
 
 def _settings_at_fault(problem: str) -> list[str]:
     """Returns the settings with which a problem's text begins."""
-    return re.findall(r"\w+\.\w+", re.split(r" (?!and |\w+\.\w)", problem)[0])
+    subject = re.split(r" (?!and |\w+\.\w)", problem)[0]  # up to the first word that is no setting or "and"
+    return re.findall(r"\w+\.\w+", subject)
 
 
 def _name_cause(problem: str, request: Request, now: Resolution) -> str:
     """Puts the user's settings that cause a problem before it, if it begins with others."""
-    if not (blamed := _settings_at_fault(problem)) or now.typed.intersection(blamed):
+    blamed = _settings_at_fault(problem)
+    if not blamed or now.typed.intersection(blamed):
         return problem
-    causes = [
-        key for key in sorted(now.typed) if problem not in adapt(layer(request.without([key]))).problems
-    ]
+
+    def is_solved_without(key: str) -> bool:
+        return problem not in adapt(layer(request.without([key]))).problems
+
+    # If no single setting causes it, all are named.
+    causes = [key for key in sorted(now.typed) if is_solved_without(key)]
     flags = as_flags({key: now.values[key] for key in causes or sorted(now.typed)})
     source = f"--config {now.preset}" if now.preset and not request.file.is_whole else "the stored run"
     return f"{flags} does not go with the settings of {source}: {problem}" if flags else problem

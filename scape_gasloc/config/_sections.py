@@ -155,10 +155,11 @@ class ScheduleConfig(Settings):
 
     def check(self) -> None:
         peak, end = self.learning_rate, self.end_learning_rate
-        if require(
+        is_peak_valid = require(
             0 < peak < math.inf,
             f"schedule.learning_rate must be positive and finite, got {peak}. Try 1e-3, less for a large model.",
-        ):
+        )
+        if is_peak_valid:
             require(
                 0 <= end <= peak,
                 f"schedule.end_learning_rate must be in [0, learning_rate = {peak}], got {end}. A tenth of the "
@@ -283,9 +284,11 @@ class CheckpointConfig(Settings):
         self._require_min(0, every="0 saves only at the end and on a signal.")
         self._require_min(0, keep_every="0 keeps only the newest.")
         self._require_min(1, keep="1 keeps only the newest.")
-        if (worker := self.parameters_worker) is not None:
-            self._require_min(0, parameters_worker="Count the workers from 0.")
-        if worker is not None and worker >= 0:
+        worker = self.parameters_worker
+        if worker is None:
+            return
+        self._require_min(0, parameters_worker="Count the workers from 0.")
+        if worker >= 0:  # else that is problem enough
             advice = f"Name the run from which to take worker {worker}."
             require(
                 bool(self.parameters_from),

@@ -31,6 +31,7 @@ def read_settings(path: str | Place) -> StoredSettings:
         line = data.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} of {path} is not in UTF-8. Save the file in that encoding.") from None
     except (ValueError, yaml.YAMLError, RecursionError) as error:
+        # The parsers got a string, and would call the file by these placeholders.
         problem = str(error).replace('in "<unicode string>", ', "in ").replace("<string>:", "line ")
         raise ValueError(f"{path} is not valid {kind[1:].upper()}. Repair it: {problem}") from None
     if not isinstance(values, dict | None):
@@ -46,6 +47,7 @@ def _parse_json(text: str) -> Any:
 
 
 def _parse_yaml(text: str) -> Any:
+    """Parses YAML that may have tabs or no-break spaces. Refuses duplicate keys, and too many aliases."""
     text = _NO_BREAK.sub(lambda x: x[0].replace("\xa0", " "), text.replace("\t", "  "))
     if sum(isinstance(x, yaml.AliasEvent) for x in yaml.parse(text)) > _MAX_ALIASES:
         raise ValueError(f"it has more than {_MAX_ALIASES} aliases (*)")
@@ -55,10 +57,12 @@ def _parse_yaml(text: str) -> Any:
 
 def _require_unique_keys(node: yaml.Node | None) -> None:
     """Refuses a key that stands twice in a section, of which PyYAML would silently drop the first."""
+    if not isinstance(node, yaml.MappingNode):
+        return
     lines: dict[str, int] = {}
-    for key, value in node.value if isinstance(node, yaml.MappingNode) else ():
-        line = key.start_mark.line + 1
-        if (name := str(key.value)) in lines:
+    for key, value in node.value:
+        name, line = str(key.value), key.start_mark.line + 1
+        if name in lines:
             raise ValueError(f"{name!r} twice in one section, in lines {lines[name]} and {line}")
         lines[name] = line
         _require_unique_keys(value)

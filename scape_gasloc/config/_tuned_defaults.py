@@ -23,18 +23,19 @@ def scaled_schedule(config: Config, base: Config, chosen: Collection[str]) -> di
 
     The rate goes with sqrt(batch / tokens) / width, and batch / tokens is 1 / steps.
     """
-    shorter = base.run.steps / config.run.steps
-    factor = shorter**0.5 * base.model.build().width / config.model.build().width
+    shortening = base.run.steps / config.run.steps
+    factor = shortening**0.5 * base.model.build().width / config.model.build().width
     if factor == 1:
         return {}
     schedule = base.schedule
     peak = min(_round_to_two_digits(factor * schedule.learning_rate), _HIGHEST_RATE)
     end = _round_to_two_digits(schedule.end_learning_rate * peak / schedule.learning_rate)
-    values = {_PEAK: max(peak, config.schedule.end_learning_rate) if _END in chosen else peak, _END: end}
-    if shorter > 1:  # A higher rate needs no fewer steps to warm up.
-        values["schedule.warmup_fraction"] = min(
-            _round_to_two_digits(shorter * schedule.warmup_fraction), _LONGEST_WARMUP
-        )
+    if _END in chosen:  # The peak must not be below the user's end rate.
+        peak = max(peak, config.schedule.end_learning_rate)
+    values = {_PEAK: peak, _END: end}
+    if shortening > 1:  # A higher rate needs no fewer steps to warm up.
+        warmup = _round_to_two_digits(shortening * schedule.warmup_fraction)
+        values["schedule.warmup_fraction"] = min(warmup, _LONGEST_WARMUP)
     return values
 
 
@@ -44,8 +45,9 @@ def outer_step(config: Config, chosen: Collection[str] = ()) -> dict[str, float]
     if outer.name not in (*PICKED_FOR, "noloco"):
         return {}
     optimizer = make_outer(config)
-    # All member runs must pick the same, however many they are.
+    # Runs that train together must all pick the same step, however many they are, so they assume many.
     workers = _MANY if config._has_other_runs else min(config.mesh.worker, _MANY * size)
+    # NoLoCo keeps its rate, and only gets a lower momentum where its own would be unstable.
     if outer.name == "noloco" and (stability := stability_of(optimizer)):
         momentum = stability.stable_momentum(optimizer.pool(workers), outer.momentum_in_use)
         return {_MOMENTUM: momentum} if momentum < outer.momentum_in_use else {}
@@ -69,4 +71,5 @@ def momentum_for(local_steps: int, steps: int) -> float:
     highest = max(momentum for fewest, momentum in _MAX_MOMENTUM.items() if local_steps >= fewest)
     # The run must last 7 times the momentum's memory. Above 0.3, it must also have 200 steps for each round of that memory.
     limit = min(highest, 1 - 7 * local_steps / steps, max(0.3, 1 - 200 / steps))
+    # Rounding keeps a limit such as 0.69999999 from excluding 0.7.
     return max((momentum for momentum in MOMENTA if momentum <= round(limit, 6)), default=0.0)

@@ -19,7 +19,8 @@ def idle_words(config: Config, keys: Collection[str] = ("no_decay", "dense")) ->
     for key in keys:
         words, defaults = getattr(config.optimizer, key), getattr(OptimizerConfig, key)
         # The default has words for every family of models, and so has a list that only adds to it.
-        custom = [word for word in words if word not in defaults or not {*defaults} <= {*words}]
+        extends_defaults = set(defaults) <= set(words)
+        custom = [word for word in words if word not in defaults] if extends_defaults else words
         if "" in words:
             messages.append(
                 f"optimizer.{key} has an empty word, which matches every parameter. For none, write "
@@ -34,12 +35,16 @@ def idle_words(config: Config, keys: Collection[str] = ("no_decay", "dense")) ->
 
 
 def _suggest_patterns(key: str, words: tuple[str, ...], unmatched: list[str], paths: list[str]) -> str:
+    """Suggests the flag that was probably meant, or else lists the words that the model's paths have."""
+
     def matching_parts(word: str) -> list[str]:
         """Returns the parts of a word that match a path, ignoring commas, quotes, wildcards and case."""
         return [x for x in re.findall(r"[\w/]+", word.lower()) if any(map(path_predicate((x,)), paths))]
 
     if all(map(matching_parts, unmatched)):
-        meant = dict.fromkeys(x for w in words for x in (matching_parts(w) if w in unmatched else [w]))
-        return f"Did you mean --optimizer.{key} {shlex.join(meant)}?"
+        meant: list[str] = []
+        for word in words:
+            meant += matching_parts(word) if word in unmatched else [word]
+        return f"Did you mean --optimizer.{key} {shlex.join(dict.fromkeys(meant))}?"
     names = sorted({name for path in paths for name in path.split("/") if not name.isdecimal()})
     return f"The paths of this model consist of {', '.join(names)}."

@@ -29,7 +29,7 @@ def unused_settings(config: Config, given: Collection[str]) -> list[str]:
 
 
 def harmless_settings(config: Config, given: Collection[str]) -> list[str]:
-    """Returns the same for settings that only fail to change the run's speed or log. It trains as its user means."""
+    """Returns messages on settings that only fail to change the run's speed or log. It trains as its user means."""
     outer, rules = config.outer, []
     if not config.eval.every:
         rules.append(("eval.batches", "with eval.every 0. Use --eval.final_batches"))
@@ -38,7 +38,10 @@ def harmless_settings(config: Config, given: Collection[str]) -> list[str]:
     if config.mesh.devices_of_worker > 1:
         why = "on the time with mesh.fsdp or mesh.tensor, whose collectives wait for the exchange"
         rules.append(("optimizer.overlap", why))
-    if not (outer.name in _ALL_TO_ALL or outer.topology in ("ring", "complete") or config.mesh.worker < 3):
+    has_fixed_peers = (
+        outer.name in _ALL_TO_ALL or outer.topology in ("ring", "complete") or config.mesh.worker < 3
+    )
+    if not has_fixed_peers:
         rules.append(
             ("outer.delay", "on the time while the peers change. Use --outer.topology ring or complete")
         )
@@ -46,15 +49,17 @@ def harmless_settings(config: Config, given: Collection[str]) -> list[str]:
 
 
 def _describe(config: Config, given: Collection[str], rules: list[Rule]) -> list[str]:
+    """Returns a message for each rule that covers given settings, except those that are off, as by default."""
     defaults = dotted(Config())
     by_reason: dict[str, list[str]] = {}
     for key, value in dotted(config).items():
         is_left_off = value == defaults[key] and (not value or value in ("none", "auto"))
-        reason = next((why for name, why in rules if name in (key, key.partition(".")[0])), None)
+        section = key.partition(".")[0]
+        reason = next((why for name, why in rules if name in (key, section)), None)
         if key in given and reason and not is_left_off:
             by_reason.setdefault(reason, []).append(key)
     return [
-        f"{', '.join(keys)} {'have' if keys[1:] else 'has'} no effect {why}."
+        f"{', '.join(keys)} {'have' if len(keys) > 1 else 'has'} no effect {why}."
         for why, keys in by_reason.items()
     ]
 
@@ -64,7 +69,8 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
     optimizer = config.optimizer
     for key in dotted(optimizer):
         argument = _ARGUMENTS.get(key, key)
-        is_used = optimizer._method.takes(argument) or (key == "implementation" and config._bits)
+        is_for_quantizer = key == "implementation" and config._bits != 0
+        is_used = optimizer._method.takes(argument) or is_for_quantizer
         # What no optimizer takes is applied by the trainer.
         if not is_used and (others := names_taking(argument)):
             yield f"optimizer.{key}", f"with optimizer.name {optimizer.name}, only with {others}"
@@ -102,6 +108,7 @@ def _of_rounds(config: Config) -> Iterator[Rule]:
 
 
 def _of_run(config: Config) -> Iterator[Rule]:
+    """Yields the other settings that this run ignores, each with the end of the sentence "... has no effect"."""
     schedule = config.schedule
     for key in OF_A_RESUME:
         yield key, "since the trainer sets it"

@@ -82,14 +82,15 @@ def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     if outer.name == "none":
         return {}
     values: dict[str, Any] = {"schedule.learning_rate": 0.0028, "schedule.warmup_fraction": 0.2}
-    # SPICE has no int4, and on the complete graph it would change DAdam's rule. int8 is too coarse for fine-tuning.
+    # SPICE has no int4, and on the complete graph int4 would change DAdam's rule.
     if outer.payload_density == 1 and not ("dadam" in outer.name and outer.topology == "complete"):
         values["outer.payload_dtype"] = "int4"
     if config.optimizer.name == "adamw":
         values |= {"optimizer.whiten": True, "optimizer.b2": 0.999, "optimizer.weight_decay": 0.01}
+    # DAdam has rounds of one step, and a delay or a higher outer.fewest_steps may not fit into a short round.
     if outer.name != "dadam" and not outer.delay and outer.fewest_steps <= _SHORT_ROUND:
         values["outer.local_steps"] = _SHORT_ROUND
-    # With more workers, or with a step that was meant for pairs, this graph may drive the workers apart.
+    # With more workers, or with a step that was meant for pairs, the exponential graph may drive the workers apart.
     is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in OUTER_STEP)
     if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config._has_other_runs:
         values["outer.topology"] = "exponential"

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from scape_gasloc.checkpoint._common_step import Save
 
+REGROUP_PORT = 0  # no host's real port, so that the group takes whoever announces it for a deserter
+
 
 @dataclasses.dataclass(frozen=True)
 class Group:
@@ -39,6 +41,11 @@ class Status:
     group: Group | None = None
     exit_code: int | None = None
 
+    @property
+    def is_regrouping(self) -> bool:
+        """Returns whether it asks its group to end their trainers at once, to take in another host."""
+        return self.port == REGROUP_PORT
+
 
 type Statuses = Mapping[int, Status]
 
@@ -51,7 +58,9 @@ def is_quorum(hosts: Collection[int], total: int) -> bool:
 def next_group(me: int, statuses: Statuses, total: int) -> Group | None:
     """Returns the group that an idle host is invited to, or that it proposes as its lowest member, or None."""
     if groups := [status.group for status in statuses.values() if status.group]:
-        return next((group for group in groups if me in group.hosts and not deserters(group, statuses)), None)
+        invitations = (group for group in groups if me in group.hosts and not deserters(group, statuses))
+        return next(invitations, None)  # While any group trains, no other is proposed.
+    # Take the largest set of hosts that all hear each other.
     hosts = max((connected_with([host], statuses) for host in sorted(statuses)), key=len)
     resumes = any(statuses[host].has_run for host in hosts)
     # A new run waits for all, since a missing host is then more likely a wrong address than a fault.
@@ -69,6 +78,7 @@ def deserters(group: Group, statuses: Statuses) -> list[int]:
     """Returns the hosts of a group that are lost, or have gone on to something else."""
 
     def belongs(status: Status | None, port: int) -> bool:
+        # A host takes a new port after each trainer. With the same port and no group, it has yet to start this one's.
         return status is not None and status.port == port and status.group in (group, None)
 
     return [

@@ -64,6 +64,7 @@ class Roster:
         return json.dumps([self._addresses, host, self._run, __version__]).encode() + b"\n"
 
     def _follow(self, host: int) -> None:
+        """Keeps `_heard` up to date for one host, and reconnects whenever its statuses end."""
         while True:
             try:
                 self.problems[host] = self._receive_from(host)
@@ -78,10 +79,11 @@ class Roster:
         with self._client_tls.wrap_socket(connection) as link, link.makefile("rb") as lines:
             link.settimeout(_SILENCE_SECS)
             # Hosts that count each other differently could form two quorums.
-            if (greeting := lines.readline()) and greeting != self._greeting(host):
+            greeting = lines.readline()
+            if greeting and greeting != self._greeting(host):
                 return "it has other --hosts, another --process or --run.folder, or another version"
             for status in (_parse(json.loads(line)) for line in lines if line.endswith(b"\n")):
-                # An end that this host has not seen coming is that of an earlier command.
+                # If a host's very first status has an exit code, that is left over from an earlier command.
                 if status.exit_code is None or host in self._heard:
                     self._heard[host] = status
         return "its command has ended"
@@ -89,7 +91,8 @@ class Roster:
 
 def _parse(fields: dict[str, Any]) -> Status:
     fields["save"] = Save(*fields["save"])
-    fields["group"] = fields["group"] and Group(**fields["group"])
+    if fields["group"] is not None:
+        fields["group"] = Group(**fields["group"])
     return Status(**fields)
 
 

@@ -14,7 +14,15 @@ from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER
 from scape_gasloc.checkpoint._common_step import Save, newest_save
 from scape_gasloc.distributed._peers import EXIT_CODE
 from scape_gasloc.report import CONFIG_FILE
-from scape_gasloc.supervise._election import Group, Status, Statuses, connected_with, deserters, next_group
+from scape_gasloc.supervise._election import (
+    REGROUP_PORT,
+    Group,
+    Status,
+    Statuses,
+    connected_with,
+    deserters,
+    next_group,
+)
 from scape_gasloc.supervise._roster import PERIOD_SECS, Roster
 from scape_gasloc.supervise._trainer import Trainer
 from scape_gasloc.train import NOT_WRITTEN
@@ -25,7 +33,7 @@ _REFUSES = (2, NOT_WRITTEN)  # exit codes: settings, data or memory, and the fol
 _GATHER_SECS = 10.0  # that a new supervisor waits for all hosts, although a quorum is there
 _LAST_WORDS_SECS = 10.0  # for a trainer to find the error at which another one has ended
 _STANDBY_SECS = 15.0  # after a trainer's start, which the imports of the next one would slow down
-_REGROUP = 0  # in place of a port: asks the others to end their trainers at once
+_REGROUP_SECS = 3 * PERIOD_SECS  # for the others to hear and obey a request to regroup
 _LOOK_SECS, _REMIND_SECS = 1.0, 60.0
 # Starts in a row that save nothing, and the growth of the pause between them. They outlast a lost host's lock on NFS.
 _MAX_FAILURES, _PAUSE_SECS = 7, 5.0
@@ -39,14 +47,13 @@ class Supervisor:
     ):
         self._addresses, self._me, self._folder, self._arguments = addresses, me, folder, arguments
         self._port = _reserve_port()
-        self._roster = Roster(
-            addresses, me, str(folder), Status(self._port.getsockname()[1], *self._read_folder())
-        )
-        self._gathered = time.monotonic() + _GATHER_SECS
+        has_run, save = self._read_folder()
+        self._roster = Roster(addresses, me, str(folder), Status(self._port.getsockname()[1], has_run, save))
+        self._gather_until = time.monotonic() + _GATHER_SECS
         self._trainer: Trainer | None = None
-        self._standby: Trainer | None = None
-        self._saved: Save | None = None  # the newest checkpoint while a host waits to join
-        self._looked = 0.0  # when that was read
+        self._standby: Trainer | None = None  # the next trainer, which imports its modules ahead of time
+        self._last_seen_save: Save | None = None  # the newest checkpoint while a host waits to join
+        self._read_at = 0.0  # when that was read
         self._signal = 0
         self._others_code: int | None = None  # with which the run has ended on another host
 
@@ -66,9 +73,10 @@ class Supervisor:
             self._trainer.send_signal(number)
 
     def _train_with_each_group(self) -> int:
+        """Trains with one group after another, until the run ends or too many starts in a row save nothing."""
         last_hosts, failures, has_saved = set[int](), 0, False
         while group := self._await_group(pause_secs=failures * _PAUSE_SECS):
-            _, before = self._reread_folder()  # A shared one has changed while this host waited.
+            _, before = self._reread_folder()  # A shared folder may have changed while this host waited.
             code = self._train(group)
             if code in _ENDS_RUN:
                 self._announce(exit_code=code)
@@ -77,13 +85,14 @@ class Supervisor:
             self._become_idle()
             made_progress = self._roster.own.save != before
             has_saved |= made_progress
-            if code in _REFUSES and not has_saved:  # Hosts that have trained try again, without this one.
+            # A refusal before any progress is final. After progress, the fault may be another host's, so it tries again.
+            if code in _REFUSES and not has_saved:
                 return code
             failures = 0 if made_progress or last_hosts != set(group.hosts) else failures + 1
             last_hosts = set(group.hosts)
             if failures == _MAX_FAILURES:
                 self._say(f"giving up, since the last {failures} starts have saved nothing")
-                return code if code > 0 else EXIT_CODE
+                return code if code > 0 else EXIT_CODE  # A killed trainer has a negative code.
         if self._others_code is None:
             return 128 + self._signal
         self._say("the run has ended on the other hosts")
@@ -92,16 +101,16 @@ class Supervisor:
     def _await_group(self, pause_secs: float) -> Group | None:
         """Waits until this host is elected, or returns None once it is stopped or the run has ended."""
         total, began = len(self._addresses), time.monotonic()
-        reminder = began + _GATHER_SECS + _LOOK_SECS
+        reminder = began + _GATHER_SECS + _LOOK_SECS  # just after a quorum would have started
         while not self._is_ending():
-            self._standby = self._standby or Trainer(self._addresses[0])
+            self._ensure_standby()
             statuses, now = self._roster.statuses(), time.monotonic()
             self._refuse_fork(statuses)
             group = next_group(self._me, statuses, total)
             is_invited = any(status.group for status in statuses.values())
             ready_at = began + pause_secs
-            if group and len(group.hosts) < total:
-                ready_at = max(ready_at, self._gathered)
+            if group and len(group.hosts) < total:  # The missing hosts may still be starting.
+                ready_at = max(ready_at, self._gather_until)
             if group and (is_invited or now >= ready_at):
                 return group
             if now >= reminder:
@@ -139,51 +148,67 @@ class Supervisor:
     def _train(self, group: Group) -> int:
         """Runs a trainer until it exits or the group changes, and returns its exit code."""
         trainer = self._start_trainer(group)
-        began = was_whole = time.monotonic()
+        began = last_complete_at = time.monotonic()
         while trainer.poll() is None:
             time.sleep(PERIOD_SECS)
             statuses, now = self._roster.statuses(), time.monotonic()
-            gone = [] if self._is_ending() else deserters(group, statuses)
-            if lost := [host for host in gone if host not in statuses]:
-                self._say(f"lost {self._names(lost)}")
+            # When the run ends, hosts leave one by one, and each trainer may finish by itself.
+            departed = [] if self._is_ending() else deserters(group, statuses)
+            if unreachable := [host for host in departed if host not in statuses]:
+                self._say(f"lost {self._names(unreachable)}")
                 break
-            if any(statuses[host].port == _REGROUP for host in gone):
+            if any(statuses[host].is_regrouping for host in departed):
                 break
-            if not gone:
-                was_whole = now
-            elif now >= was_whole + _LAST_WORDS_SECS:
+            # If another host's trainer has ended, this one gets some time to report the same error.
+            if not departed:
+                last_complete_at = now
+            elif now >= last_complete_at + _LAST_WORDS_SECS:
                 break
-            if self._me == group.hosts[0] and self._should_take_in(group, statuses):
-                # Stopped, it keeps its connections, so that the others end without reporting a loss.
-                trainer.send_signal(signal.SIGSTOP)
-                self._announce(port=_REGROUP)
-                time.sleep(3 * PERIOD_SECS)
-                break
+            if self._me == group.hosts[0]:
+                newcomers = self._poll_for_newcomers(group, statuses)
+                if newcomers:
+                    self._ask_to_regroup(trainer)
+                    break
             if now >= began + _STANDBY_SECS:
-                self._standby = self._standby or Trainer(self._addresses[0])
+                self._ensure_standby()
         trainer.end()
         return trainer.returncode
 
-    def _should_take_in(self, group: Group, statuses: Statuses) -> bool:
-        """Returns whether a checkpoint has just been committed while a host waits."""
+    def _ask_to_regroup(self, trainer: Trainer) -> None:
+        """Makes the other hosts end their trainers, before this one's is ended."""
+        # Stopped, it keeps its connections, so that the others end without reporting a loss.
+        trainer.send_signal(signal.SIGSTOP)
+        self._announce(port=REGROUP_PORT)
+        time.sleep(_REGROUP_SECS)
+
+    def _ensure_standby(self) -> None:
+        if self._standby is None:
+            self._standby = Trainer(self._addresses[0])
+
+    def _poll_for_newcomers(self, group: Group, statuses: Statuses) -> list[int]:
+        """Returns and prints the hosts that wait to join, if a checkpoint was just committed, so that little is lost."""
         waiting = connected_with(group.hosts, statuses)[len(group.hosts) :]
         if not waiting:  # Listing a bucket costs money, so the folder is read only while a host waits.
-            self._saved = None
-        if not waiting or time.monotonic() < self._looked + _LOOK_SECS:
-            return False
-        before, self._looked = self._saved, time.monotonic()
-        with contextlib.suppress(OSError):
-            self._saved = newest_save(self._folder / CHECKPOINT_FOLDER)
-        if self._saved is None or before in (None, self._saved) or self._saved.is_final:
-            return False
-        if self._is_ending() or deserters(group, statuses):
-            return False
-        self._say(f"restarting from step {self._saved.step}, to take in {self._names(waiting)}")
-        return True
+            self._last_seen_save = None
+            return []
+        if time.monotonic() < self._read_at + _LOOK_SECS:
+            return []
+        self._read_at = time.monotonic()
+        before = self._last_seen_save
+        with contextlib.suppress(OSError):  # The next poll tries again.
+            self._last_seen_save = newest_save(self._folder / CHECKPOINT_FOLDER)
+        save = self._last_seen_save
+        if before is None or save is None or save == before or save.is_final:
+            return []
+        if self._is_ending() or deserters(group, statuses):  # The group is about to end anyway.
+            return []
+        self._say(f"restarting from step {save.step}, to take in {self._names(waiting)}")
+        return waiting
 
     def _start_trainer(self, group: Group) -> Trainer:
+        """Announces the group, and gives the standby trainer the arguments with which it joins that."""
         self._announce(group=group)
-        self._saved = None
+        self._last_seen_save = None
         self._say(f"training on {self._names(group.hosts)}. The first of them prints the progress.")
         flags = ["--processes", str(len(group.hosts))]
         if len(group.hosts) > 1:
@@ -196,6 +221,7 @@ class Supervisor:
         return self._trainer
 
     def _is_ending(self) -> bool:
+        """Returns whether this host was told to stop, or the run has ended elsewhere, whose exit code it then notes."""
         for status in self._roster.statuses().values():
             if status.exit_code is not None:
                 self._others_code = status.exit_code

@@ -19,11 +19,10 @@ def for_members(config: Config, members: Sequence[bool]) -> Config:
         ("outer.local_steps", config.outer.local_steps),
         ("link.bandwidth", config.link.rates),
     ):
-        if not isinstance(of_each, int) and len(of_each) > 1:
+        if not isinstance(of_each, int) and len(of_each) > 1:  # one value for each worker
             values[key] = tuple(of_each[x] for x in workers)
-    return update(
-        config, values | spread_batch(config, config.mesh.batch_parts // len(members) * sum(members))
-    )
+    shards_left = config.mesh.batch_parts // len(members) * sum(members)
+    return update(config, values | spread_batch(config, shards_left))
 
 
 def require_survivable(config: Config, hosts: int) -> None:
@@ -42,7 +41,8 @@ def require_survivable(config: Config, hosts: int) -> None:
             "with --hosts, optimizer.sharded does not go with mesh.fsdp or mesh.tensor, since the number of workers could "
             "not change. Leave it out."
         )
-    for count in range((hosts + 1) // 2, hosts):
+    smallest_quorum = (hosts + 1) // 2
+    for count in range(smallest_quorum, hosts):
         try:
             fewer = for_members(config, [host < count for host in range(hosts)])
             if fewer.outer.name != "none":

@@ -23,6 +23,7 @@ class Trainer(subprocess.Popen[str]):
     """Is a process that trains once `begin` is called, and that does not outlive this one."""
 
     def __init__(self, first_host: str) -> None:
+        # The supervisor's flags give the process group, in place of these variables.
         environment = {name: x for name, x in os.environ.items() if name not in (ADDRESS, COUNT, INDEX)}
         environment[FIRST_HOST] = first_host
         # Python would warn of the semaphores that it frees after each kill.
@@ -41,7 +42,8 @@ class Trainer(subprocess.Popen[str]):
 
 def await_arguments() -> None:
     """Waits in a trainer for `Trainer.begin`, and makes its arguments those of this process."""
-    if not (line := sys.stdin.readline()):
+    line = sys.stdin.readline()
+    if not line:  # The supervisor has ended.
         sys.exit(EXIT_CODE)
     sys.argv, members = json.loads(line)
     os.environ[MEMBERS] = json.dumps(members)
