@@ -23,7 +23,7 @@ class Pace:
     """
 
     def __init__(self, outer: OuterConfig, pool: gasloc_jax.Pool, own_workers: slice):
-        self._outer, self._pool, self._workers, self._local = (outer, pool, pool.num_workers, own_workers)
+        self._outer, self._pool, self._workers, self._local = outer, pool, pool.num_workers, own_workers
         self.local_steps = outer.steps_of_each(self._workers)
         self._last: tuple[float, float] | None = None  # seconds of the last round's local steps and exchange
         self._rounds, self._next_round, self._every = 0, 0, ADAPT_EVERY
@@ -51,8 +51,10 @@ class Pace:
         if len(self._timings) < self._every:
             return None
         recent = self._timings[-ADAPT_EVERY:]  # a link that became slower in between counts as it is now
-        rounds, self._timings = [number for number, _, _ in recent], []
-        message = self.choose(rounds, self._gather(np.array([times[1:] for times in recent], np.float32)))
+        self._timings = []
+        rounds = [number for number, _, _ in recent]
+        secs = np.array([(step, exchange) for _, step, exchange in recent], np.float32)
+        message = self.choose(rounds, self._gather(secs))
         self._every = ADAPT_EVERY if message else min(2 * self._every, MAX_EVERY)  # back off while stable
         return message
 
@@ -64,15 +66,23 @@ class Pace:
         if not self._link_secs:
             return list(self.local_steps)
         link = np.array(self._link_secs)
-        early_secs = np.where(self._adjacency(self._next_round), link, 0).max(axis=1) - link
+        slowest_link = np.where(self._adjacency(self._next_round), link, 0).max(
+            axis=1
+        )  # its own or a partner's
+        early_secs = slowest_link - link
         fewer = np.rint(early_secs / np.array(self._step_secs)).astype(int)
         return np.maximum(np.array(self.local_steps) - fewer, self._outer.fewest_steps).tolist()
 
     def line(self) -> dict[str, dict[int, float]]:
         """Returns the last round's timings by local worker, or {} in a process's first round, which has compiled."""
+        if self._last is None:
+            return {}
         workers = range(self._workers)[self._local]
-        names = ("local_secs", "exchange_secs")
-        return {name: dict.fromkeys(workers, x) for name, x in zip(names, self._last or (), strict=False)}
+        local_secs, exchange_secs = self._last
+        return {
+            "local_secs": dict.fromkeys(workers, local_secs),
+            "exchange_secs": dict.fromkeys(workers, exchange_secs),
+        }
 
     def choose(self, rounds: list[int], secs: np.ndarray) -> str | None:
         """Chooses local steps from secs (W, rounds, 2) of a step and of an exchange; returns a message if they change.
@@ -80,7 +90,8 @@ class Pace:
         All workers shall reach the exchange when the fastest one has taken the steps of the setting. That time is computed
         again at each choice: kept from an earlier one, or from another machine, it would change everybody's steps.
         """
-        outer, step_secs = self._outer, np.median(secs[:, :, 0], axis=1).tolist()
+        outer = self._outer
+        step_secs = np.median(secs[:, :, 0], axis=1).tolist()
         link_secs = self.link_secs(rounds, secs[:, :, 1]).tolist()
         most = outer.steps_per_round
         adapt = gasloc_jax.AdaptiveLocalSteps(most, outer.fewest_steps, most)
@@ -109,7 +120,7 @@ class Pace:
 
     def get_state(self) -> dict[str, Any]:
         """Returns the state as JSON. All ranks call it after the same round: it gathers up to 320 bytes from each."""
-        times = np.array([times[1:] for times in self._timings], np.float32).reshape(-1, 2)
+        times = np.array([(step, exchange) for _, step, exchange in self._timings], np.float32).reshape(-1, 2)
         return {
             "local_steps": list(self.local_steps),
             "timed_rounds": [number for number, _, _ in self._timings],
@@ -122,11 +133,11 @@ class Pace:
 
     def set_state(self, state: Mapping[str, Any]) -> None:
         if len(state["local_steps"]) != self._workers:
-            return  # of another number of workers, which are measured again
+            return  # The state is from another number of workers, so these are measured anew.
         self.local_steps = list(state["local_steps"])
         self._step_secs, self._link_secs = list(state["step_secs"]), list(state["link_secs"])
         self._next_round, self._every = state["next_round"], state["every"]
-        recent = state["secs"][self._local.start]
+        recent = state["secs"][self._local.start]  # The workers of a process share their timings.
         self._timings = [(number, *secs) for number, secs in zip(state["timed_rounds"], recent, strict=True)]
 
     def _gather(self, recent: np.ndarray) -> np.ndarray:
@@ -134,4 +145,5 @@ class Pace:
         if not recent.size:
             return np.zeros((self._workers, *recent.shape), recent.dtype)
         of_processes = all_gather(recent[None])
-        return of_processes[np.arange(self._workers) * len(of_processes) // self._workers]
+        first_processes = np.arange(self._workers) * len(of_processes) // self._workers
+        return of_processes[first_processes]

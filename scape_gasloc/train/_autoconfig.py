@@ -23,26 +23,37 @@ from scape_jax.methods import METHODS, WHITEN
 _PASSES, _MANY_TOKENS = 2, 20 * 10**6  # over a text with fewer tokens; a larger one is read once
 _STEPS = 300  # are aimed at; member runs, which must agree whatever their text, take them
 _SHORTEST = 32  # tokens of a sequence of plain text
+_FEWEST_BATCHES = 4  # in an epoch
 _CPU_SECS, _CORE_FLOPS = 1800, 4e10  # a run on CPUs should end within that time
 _LINE_SECS = 5  # between two lines of progress on a CPU
 _EVALUATED = 0.05  # tokens of an evaluation, as a share of those that are trained
+_MOST_EVALUATED = 2**21  # tokens
 # The rate times the width, as in muP. It follows the model and the method alone, so that member runs agree.
 _RATE_BY_WIDTH = 0.17
 _PUBLISHED_RULE_RATE = 3  # over AdamW's
 _WHITENING_SHARE = 0.25  # of the time of a step on a GPU
-_OF_EXCHANGE = {"optimizer.name", "optimizer.density", "optimizer.rule", "optimizer.whiten", "optimizer.bits"}
+_EXCHANGE_SETTINGS = {
+    "optimizer.name",
+    "optimizer.density",
+    "optimizer.rule",
+    "optimizer.whiten",
+    "optimizer.bits",
+}
 
 
 def pick_workers(config: Config, chosen: Collection[str], processes: int) -> dict[str, Any]:
-    """Picks one worker per GPU, or per process on CPUs. Call it before `prepare_for`."""
-    mesh, count = config.mesh, processes
-    rows = 0 if "data.global_batch" in chosen else config.data.accumulate  # per device; 0 keeps the batch
-    if not {"mesh.data", "mesh.worker"}.isdisjoint(chosen):  # the user has set the workers
-        return {"data.global_batch": mesh.batch_parts * rows} if rows else {}
-    if devices := count_accelerators(config, processes):
-        count = max(1, devices // (mesh.replicas * mesh.devices_of_worker))
-    picked = {"mesh.data" if config.outer.name == "none" else "mesh.worker": count}
-    return picked | ({"data.global_batch": count * mesh.replicas * mesh.fsdp * rows} if rows else {})
+    """Picks one worker per GPU, or per process on CPUs, and the smallest batch for them. Call it before `prepare_for`."""
+    mesh, picked = config.mesh, {}
+    if "mesh.data" in chosen or "mesh.worker" in chosen:
+        batch_shards = mesh.batch_parts
+    else:
+        devices = count_accelerators(config, processes)
+        workers = max(1, devices // (mesh.replicas * mesh.devices_of_worker)) if devices else processes
+        picked["mesh.data" if config.outer.name == "none" else "mesh.worker"] = workers
+        batch_shards = workers * mesh.replicas * mesh.fsdp
+    if "data.global_batch" not in chosen:
+        picked["data.global_batch"] = batch_shards * config.data.accumulate
+    return picked
 
 
 class _Inputs(NamedTuple):
@@ -57,6 +68,7 @@ def pick_settings(config: Config, chosen: Collection[str], gpu: Device | None = 
     """Picks all settings except the workers, for this machine or for `gpu`. The token files must exist."""
     picked: dict[str, Any] = {}
     inputs, original = _Inputs(_open_data_if_given(config, chosen), chosen, gpu), config
+    # Each pick sees the ones before it, so their order matters.
     of_method = (_pick_optimizer, _pick_lr, _pick_dtype)
     of_run = (_pick_length, _pick_batch, _pick_steps, _pick_end_rate, _pick_outer_step)
     for pick in (*of_method, *of_run, _pick_accumulation, _pick_whitening, _pick_intervals):
@@ -77,10 +89,14 @@ def describe(config: Config, chosen: Collection[str], gpu: Device | None) -> str
     """Says how much of the text the run reads."""
     data = _open_data_if_given(config, chosen)
     passes = config.run.steps * config.tokens_per_step / _epoch_tokens(config, data)
-    text = f"The run reads {f'the text {passes:.1f} times' if passes >= 1 else f'{passes:.1%} of the text'}."
     if data is None:
         text = f"Without a --data.source, this assumes {_MANY_TOKENS / 1e6:.0f} M tokens of plain text."
-    if cut := int(np.sum(_chat_lengths(data) > config.data.length + 1)):
+    elif passes >= 1:
+        text = f"The run reads the text {passes:.1f} times."
+    else:
+        text = f"The run reads {passes:.1%} of the text."
+    row_tokens = config.data.length + 1  # the inputs, and one more target
+    if cut := int(np.sum(_chat_lengths(data) > row_tokens)):
         text += f" {cut:,} chats are longer than --data.length, so their later answers are learned without the beginning."
     if config._has_other_runs:
         text += " All members need the same --run.steps."
@@ -94,18 +110,21 @@ def _pick_optimizer(config: Config, given: _Inputs) -> dict[str, Any]:
     name = config.optimizer.name
     # A worker that is alone has nothing to compress, and neither has an island that was laid out on a node.
     is_node = config.outer.name != "none" and "mesh.data" not in given.chosen
-    if (config.mesh.data == 1 or is_node) and _OF_EXCHANGE.isdisjoint(given.chosen):
+    has_chosen_exchange = any(key in given.chosen for key in _EXCHANGE_SETTINGS)
+    if (config.mesh.data == 1 or is_node) and not has_chosen_exchange:
         name = "adamw"
     elif allows_bits(given.chosen):
         return {"optimizer.name": "adamw", "optimizer.bits": 2}
     if name == "onebit":
         return {"optimizer.name": name, "optimizer.b1": 0.95}
+    if not METHODS[name].takes("density"):
+        return {"optimizer.name": name}
     warmup = 0.0 if config.optimizer._compensates else 0.1  # that rule has a default of its own
-    sparse = {"optimizer.density": 0.1, "optimizer.density_warmup_fraction": warmup}
-    return {"optimizer.name": name} | (sparse if METHODS[name].takes("density") else {})
+    return {"optimizer.name": name, "optimizer.density": 0.1, "optimizer.density_warmup_fraction": warmup}
 
 
 def _pick_lr(config: Config, given: _Inputs) -> dict[str, Any]:
+    """Picks a peak rate that falls with the width from 128 on, in two digits, and not below the end rate."""
     is_published = config.optimizer.name == "scape" and config.optimizer.rule == "paper"
     factor = _PUBLISHED_RULE_RATE if is_published else config.optimizer._method.finetuning_rate
     rate = _RATE_BY_WIDTH * factor / max(config.model.build().width, 128)
@@ -120,15 +139,19 @@ def _pick_dtype(config: Config, given: _Inputs) -> dict[str, Any]:
 
 def _pick_length(config: Config, given: _Inputs) -> dict[str, Any]:
     """Picks a sequence length that fits most chats and, if possible, lets a small text fill a few batches."""
-    default, chats = 256 if _on_cpu(given.gpu) else 1024, _chat_lengths(given.data)
-    shortest = _SHORTEST
-    if chats.size:
+    default = 256 if _on_cpu(given.gpu) else 1024
+    chats, shortest = _chat_lengths(given.data), _SHORTEST
+    if (
+        chats.size
+    ):  # Half of the chats must fit, and 95 % should, unless that takes over four times the default.
         p50, p95 = (2 ** math.ceil(math.log2(x)) for x in np.quantile(chats, (0.5, 0.95), method="higher"))
         shortest = max(p50, min(p95, 4 * default))
-    length, batch = min(max(default, shortest), config.model.build().max_length), config.data.global_batch
-    while length // 2 >= shortest and min(_rows_per_file(given.data, length)) < 4 * batch:
+    length = min(max(default, shortest), config.model.build().max_length)
+    batch = config.data.global_batch
+    while length // 2 >= shortest and min(_rows_per_file(given.data, length)) < _FEWEST_BATCHES * batch:
         length //= 2
-    if "data.length" not in given.chosen and (rows := sum(_rows_per_file(given.data, length))) < batch:
+    rows = sum(_rows_per_file(given.data, length))
+    if "data.length" not in given.chosen and rows < batch:
         raise ValueError(
             f"the text fills only {rows} sequences of {length} tokens, and a step takes {batch}. Give more text, or "
             f"use fewer workers and a --data.global_batch of at most {max(rows, 1)}."
@@ -153,18 +176,20 @@ def _epoch_tokens(config: Config, data: preflight.Data | None) -> int:
 
 
 def _token_budget(config: Config, data: preflight.Data | None) -> float:
-    return config.run.tokens or _epoch_tokens(config, data) * (
-        _PASSES if data and len(data.train) < _MANY_TOKENS else 1
-    )
+    if config.run.tokens:
+        return config.run.tokens
+    is_small_text = data is not None and len(data.train) < _MANY_TOKENS
+    return _epoch_tokens(config, data) * (_PASSES if is_small_text else 1)
 
 
 def _pick_batch(config: Config, given: _Inputs) -> dict[str, Any]:
-    """Picks a power of two of rows per micro-batch that gives about `_STEPS` steps, and at least four in an epoch."""
+    """Picks a power of two of rows per micro-batch that gives about `_STEPS` steps, and a few in an epoch."""
     shards, length = config.mesh.batch_parts * config.data.accumulate, config.data.length
     min_tokens, max_tokens = (512, 1024) if _on_cpu(given.gpu) else (4096, 2**18)
     budget, one_pass = _token_budget(config, given.data), _epoch_tokens(config, given.data)
-    tokens = min(max(budget / _STEPS, min_tokens), max_tokens, one_pass / 4)
-    return {"data.global_batch": shards * 2 ** max(0, math.floor(math.log2(tokens / (shards * length))))}
+    step_tokens = min(max(budget / _STEPS, min_tokens), max_tokens, one_pass / _FEWEST_BATCHES)
+    rows = 2 ** max(0, math.floor(math.log2(step_tokens / (shards * length))))
+    return {"data.global_batch": shards * rows}
 
 
 def _step_flops(config: Config) -> float:
@@ -180,16 +205,21 @@ def _cpu_step_limit(config: Config, gpu: Device | None) -> float:
 def _pick_steps(config: Config, given: _Inputs) -> dict[str, Any]:
     """Picks enough steps for the token budget, within the time limit on a CPU, and in whole rounds if there are any."""
     data, chosen, gpu = given
-    steps = min(math.ceil(_token_budget(config, data) / config.tokens_per_step), _cpu_step_limit(config, gpu))
-    if config.run.tokens:
-        steps = math.ceil(config.run.tokens / config.tokens_per_step)
-    steps = config.run.steps if "run.steps" in chosen else _STEPS if config._has_other_runs else int(steps)
+    if "run.steps" in chosen:
+        steps = config.run.steps
+    elif config._has_other_runs:  # They must agree, whatever their texts.
+        steps = _STEPS
+    else:
+        steps = math.ceil(_token_budget(config, data) / config.tokens_per_step)
+        if not config.run.tokens:  # The user's tokens are trained however long that takes.
+            steps = int(min(steps, _cpu_step_limit(config, gpu)))
     if config.outer.name == "none":
         return {"run.steps": steps}
     # A short run still gets ten rounds, all of full length.
     local = config.outer.steps_per_round if "outer.local_steps" in chosen else min(30, max(1, steps // 10))
-    steps += -steps % local if config.run.tokens else 0
-    return {"run.steps": max(local, steps - steps % local), "outer.local_steps": local}
+    # The user's tokens are a minimum, so their rounds are rounded up.
+    rounds = math.ceil(steps / local) if config.run.tokens else steps // local
+    return {"run.steps": max(1, rounds) * local, "outer.local_steps": local}
 
 
 def _pick_end_rate(config: Config, given: _Inputs) -> dict[str, Any]:
@@ -213,7 +243,8 @@ def _pick_accumulation(config: Config, given: _Inputs) -> dict[str, Any]:
     for values in options:
         if fits_with_checkpoint(update(config, values), given.gpu):
             return values
-    # The least may still fit, without room to spare. It need not have micro-batches, whose sum takes memory too.
+    # The smallest may still fit, without room to spare. It need not have micro-batches, whose sum takes memory too.
+    # Among equals, the reversed order takes the last.
     on_gpu = not _on_cpu(given.gpu)
     return min(options[::-1], key=lambda x: estimate_memory(update(config, x), on_gpu=on_gpu).total_bytes)
 
@@ -227,7 +258,7 @@ def _pick_whitening(config: Config, given: _Inputs) -> dict[str, Any]:
         extra_work = WHITEN.cost(models.abstract_params(model), False).operations / flops
         is_cheap = config.run.steps * (1 + extra_work) <= _cpu_step_limit(config, given.gpu)
     else:
-        gpu = DEVICES["h100"]
+        gpu = DEVICES["h100"]  # stands for any GPU
         is_cheap = stage_secs(gpu, WHITEN, model) <= _WHITENING_SHARE * flops / (UTILISATION * gpu.flops)
     picked = {"optimizer.whiten": True}
     return picked if is_cheap and fits_with_checkpoint(update(config, picked), given.gpu) else {}
@@ -235,13 +266,15 @@ def _pick_whitening(config: Config, given: _Inputs) -> dict[str, Any]:
 
 def _pick_intervals(config: Config, given: _Inputs) -> dict[str, Any]:
     """Picks how often to log, evaluate and checkpoint, and how many batches to evaluate."""
-    steps, tokens = config.run.steps, config._eval_rows * config.data.length
+    steps, batch_tokens = config.run.steps, config._eval_rows * config.data.length
     flops = _CORE_FLOPS * cores()
     line_steps = math.ceil(_LINE_SECS * flops / _step_flops(config)) if _on_cpu(given.gpu) else math.inf
-    fewest = 16 * config.data.length  # A row of a chat may have few targets.
-    batches = math.ceil(min(max(_EVALUATED * steps * config.tokens_per_step, fewest), 2**21) / tokens)
+    fewest_tokens = 16 * config.data.length  # A row of a chat may have few targets.
+    eval_tokens = min(max(_EVALUATED * steps * config.tokens_per_step, fewest_tokens), _MOST_EVALUATED)
+    batches = math.ceil(eval_tokens / batch_tokens)
+    # A run has about four evaluations and checkpoints, and at least 30 lines in its log.
     return {
-        # As many each time, so that the losses can be compared.
+        # Every evaluation takes as many batches as the final one, so that the losses can be compared.
         "eval.batches": config.eval.final_batches if "eval.final_batches" in given.chosen else batches,
         "eval.final_batches": batches,
         "eval.every": max(10, math.ceil(steps / 4)),

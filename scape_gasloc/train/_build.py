@@ -38,15 +38,16 @@ def mesh_of(config: Config, devices: Sequence[jax.Device] | None = None) -> Work
     """Builds the configured worker mesh over the given devices, or over those of all processes."""
     mesh, in_rounds = config.mesh, config.outer.name != "none"
     count = devices_in_use(config) if devices is None else len(devices)
-    if count < mesh.devices:
+    if count < mesh.devices:  # Workers share devices.
         devices = devices or jax.devices()[:count]
         if len(devices) < count:
             raise ValueError(
                 f"mesh.workers_per_device = {mesh.workers_per_device} needs {count} devices, this process has "
                 f"{len(devices)} ({jax.default_backend()}). Set it to 0, so that the workers share these."
             )
-        shape = ({WORKER_AXIS: mesh.worker} if in_rounds else {}) | {AXIS_NAME: mesh.data}
-        return shared_mesh(shape, devices, together=vmaps_workers(config, devices[0].platform != "cpu"))
+        shape = {WORKER_AXIS: mesh.worker, AXIS_NAME: mesh.data} if in_rounds else {AXIS_NAME: mesh.data}
+        on_gpu = devices[0].platform != "cpu"
+        return shared_mesh(shape, devices, together=vmaps_workers(config, on_gpu))
     islands = mesh.worker if in_rounds else None
     return make_mesh(
         mesh.data,

@@ -18,6 +18,7 @@ from scape_jax import wire_bytes
 _NOTABLE_SHARE = 0.2
 _SATURATED_SHARE = 0.85  # with overlap, the link slows a run only if it is nearly always busy
 _WORTHWHILE_GAIN = 0.1  # share of a step that fewer bits must save, since compression takes time too
+_LOWEST_DENSITY_TO_LOWER, _DENSITY_DIVISOR = 0.1, 4  # A power of two keeps onebit's density valid.
 _LINES_BEFORE_ADVICE = 2  # in a row, since a compilation or a late peer may distort one
 
 
@@ -49,7 +50,7 @@ class CommunicationShare:
 
     def _after_delay(self, exchange_secs: float, rounds: int, steps: int, secs: float) -> float:
         """Returns the seconds of the exchanges that the steps of `outer.delay` do not hide."""
-        if not self._config.outer.delay or jax.default_backend() == "cpu":
+        if not self._config.outer.delay or jax.default_backend() == "cpu":  # where a delay hides nothing
             return exchange_secs
         delayed_steps = self._config.outer.delay * rounds
         # The other steps take all of the time in which no exchange runs.
@@ -73,12 +74,15 @@ class CommunicationShare:
             compute_share = min(1.0, record["flops_utilisation"] / UTILISATION)
         else:
             return {}
-        after_start = np.clip((record["step"] - overlap_start(config)) / steps, 0, 1)
-        return {EXPOSED: float(share - after_start * hidden_secs(config, share, compute_share, on_gpu))}
+        share_of_steps_with_overlap = np.clip((record["step"] - overlap_start(config)) / steps, 0, 1)
+        hidden = hidden_secs(config, share, compute_share, on_gpu)  # It takes shares as well as seconds.
+        return {EXPOSED: float(share - share_of_steps_with_overlap * hidden)}
 
     def advice(self, record: Mapping[str, Any]) -> str | None:
         """Returns a line of advice, once, when communication keeps taking a notable share."""
-        config, share = self._config, record.get(EXPOSED, record.get(SHARE, 0.0))
+        config = self._config
+        share = record.get(EXPOSED, record.get(SHARE, 0.0))
+        # During a warm-up the share is higher than it will be.
         warms_up = config.optimizer.has_density and record["step"] <= config._density_warmup_end
         warms_up |= config.optimizer.overlap and record["step"] <= overlap_start(config)
         notable = _SATURATED_SHARE if config.optimizer.overlap and EXPOSED not in record else _NOTABLE_SHARE
@@ -86,45 +90,61 @@ class CommunicationShare:
         if self._has_advised or self._notable_lines < _LINES_BEFORE_ADVICE:
             return None
         self._has_advised = True
-        remedy = (
-            self._remedy_for_steps(record) if config.outer.name == "none" else self._remedy_for_rounds(record)
-        )
-        return f"Communication takes {'about ' * record[ESTIMATED]}{share:.0%} of the time. {remedy}"
+        in_rounds = config.outer.name != "none"
+        remedy = self._remedy_for_rounds(record) if in_rounds else self._remedy_for_steps(record)
+        about = "about " if record[ESTIMATED] else ""
+        return f"Communication takes {about}{share:.0%} of the time. {remedy}"
 
     def _remedy_for_steps(self, record: Mapping[str, Any]) -> str:
-        """Returns advice for a run that exchanges in every step: overlap, fewer bits, a lower density or a larger batch."""
-        config, optimizer, link, sent = self._config, self._config.optimizer, self._link, record["wire_bytes"]
-        assert link is not None
-
-        def gain(fewer_bytes: float) -> float:
-            """Returns the share of the run's time that sending only `fewer_bytes` would save."""
-            shorter = record[SHARE] * (1 - link.exchange_secs(fewer_bytes) / link.exchange_secs(sent))
-            return min(shorter, record.get(EXPOSED, 1.0))
-
-        if not optimizer._method.compresses:
-            bits, params = 1 if optimizer.bits == 2 else 2, models.abstract_params(config.model.build())
-            saved = gain(
-                wire_bytes(params, num_workers=config.mesh.data, method="compress", bits=bits).total_bytes
-            )
-            if optimizer.bits and (hidden := self._overlap_gain(record[SHARE])) >= max(
-                saved, _WORTHWHILE_GAIN
-            ):
-                return f"Stop the run and resume it with --optimizer.overlap True to save up to {hidden:.0%}."
-            if saved >= _WORTHWHILE_GAIN:
-                dtype = " --optimizer.payload_dtype auto" * (optimizer.payload_dtype == "bfloat16")
-                return f"Stop the run and resume it with --optimizer.bits {bits}{dtype} to save up to {saved:.0%}."
-        elif optimizer.has_density and optimizer.density >= 0.1 and gain(sent / 4) >= _WORTHWHILE_GAIN:
-            return f"A new run with --optimizer.density {optimizer.density / 4:g} would send less."
-        data = config.data
+        """Returns advice for a run that exchanges in every step: to compress more if that pays, or else a larger batch."""
+        compresses = self._config.optimizer._method.compresses
+        if remedy := self._lower_density(record) if compresses else self._overlap_or_fewer_bits(record):
+            return remedy
+        data = self._config.data
         return (
             f"A new run with --data.global_batch {2 * data.global_batch} --data.accumulate {2 * data.accumulate} would "
             "exchange half as often per token. The command plan shows whether local steps would be faster still."
         )
 
+    def _overlap_or_fewer_bits(self, record: Mapping[str, Any]) -> str | None:
+        """Advises whichever of the two saves a dense optimizer more, or returns None if neither is worthwhile."""
+        config, optimizer = self._config, self._config.optimizer
+        bits = (
+            1 if optimizer.bits == 2 else 2
+        )  # Two bits are the usual choice, and one is the step after that.
+        params = models.abstract_params(config.model.build())
+        wire = wire_bytes(params, num_workers=config.mesh.data, method="compress", bits=bits)
+        bits_gain = self._gain_of_sending(wire.total_bytes, record)
+        if optimizer.bits:  # A run that does not quantize yet is told to do that first.
+            overlap_gain = self._overlap_gain(record[SHARE])
+            if overlap_gain >= max(bits_gain, _WORTHWHILE_GAIN):
+                return f"Stop the run and resume it with --optimizer.overlap True to save up to {overlap_gain:.0%}."
+        if bits_gain >= _WORTHWHILE_GAIN:
+            flags = f"--optimizer.bits {bits}"
+            if optimizer.payload_dtype == "bfloat16":  # which optimizer.bits refuses
+                flags += " --optimizer.payload_dtype auto"
+            return f"Stop the run and resume it with {flags} to save up to {bits_gain:.0%}."
+        return None
+
+    def _lower_density(self, record: Mapping[str, Any]) -> str | None:
+        """Advises a lower density, or returns None if the optimizer has none to lower, or if that saves little."""
+        optimizer = self._config.optimizer
+        if not optimizer.has_density or optimizer.density < _LOWEST_DENSITY_TO_LOWER:
+            return None
+        if self._gain_of_sending(record["wire_bytes"] / _DENSITY_DIVISOR, record) >= _WORTHWHILE_GAIN:
+            return f"A new run with --optimizer.density {optimizer.density / _DENSITY_DIVISOR:g} would send less."
+        return None
+
+    def _gain_of_sending(self, fewer_bytes: float, record: Mapping[str, Any]) -> float:
+        """Returns the share of the run's time that would be saved if an exchange sent only `fewer_bytes`."""
+        assert self._link is not None
+        ratio = self._link.exchange_secs(fewer_bytes) / self._link.exchange_secs(record["wire_bytes"])
+        return min(record[SHARE] * (1 - ratio), record.get(EXPOSED, 1.0))  # Hidden time cannot be saved.
+
     def _overlap_gain(self, share: float) -> float:
         """Returns the share of the time to a loss that switching overlap on would save."""
         optimizer, on_gpu = self._config.optimizer, jax.default_backend() != "cpu"
-        is_serial = not on_gpu and jax.local_device_count() > 1
+        is_serial = not on_gpu and jax.local_device_count() > 1  # Virtual devices run one program at a time.
         if optimizer.overlap or not optimizer._can_overlap or is_serial:
             return 0.0
         if memory_problem(update(self._config, {"optimizer.overlap": True})):
@@ -136,6 +156,7 @@ class CommunicationShare:
         """Returns advice for a run in rounds: adaptive local steps, a narrower payload or longer rounds."""
         outer, local = self._config.outer, record.get("local_secs", [0.0])
         can_adapt = isinstance(outer.local_steps, int) and outer.local_steps > 1 and not outer.adapt
+        # The shortest exchange has no wait in it, and so is the time of the link.
         if can_adapt and max(local) - min(local) > min(record.get("exchange_secs", [0.0])):
             return (
                 "Most of that is the wait for slower workers, which a resume with --outer.adapt True avoids."

@@ -14,9 +14,8 @@ from scape_gasloc.train._memory import _outer_bytes_per_parameter, _state_bytes_
 
 def checkpoint_bytes(config: Config, share: float = 1.0) -> int:
     """Returns the size of one checkpoint before compression, on a disk that holds this `share` of the workers."""
-    state, outer = (
-        f(config, on_gpu=False)[0] for f in (_state_bytes_per_parameter, _outer_bytes_per_parameter)
-    )
+    state, _ = _state_bytes_per_parameter(config, on_gpu=False)  # On a CPU nothing is offloaded.
+    outer, _ = _outer_bytes_per_parameter(config, on_gpu=False)
     common = config.optimizer._method.replicated_bytes
     # An island stores its float32 parameters, outer state and replicated state once, and the rest for each worker.
     islands, workers = math.ceil(share * config.mesh.worker), share * config.mesh.workers
@@ -34,22 +33,22 @@ def run_bytes(config: Config, step: int = 0, share: float = 1.0) -> int:
     """Returns the most that the checkpoints after `step` add: those that are kept, and the one that is being written."""
     keep_every = config.checkpoint.keep_every
     milestones = max(config.run.steps - step, 0) // keep_every if keep_every else 0
-    newest = 1 if step else config.checkpoint.keep + 1
+    newest = 1 if step else config.checkpoint.keep + 1  # A resumed run's kept ones are on the disk already.
     return checkpoint_bytes(config, share) * min(_count_saves(config, step), newest + milestones)
 
 
 def describe(config: Config, step: int = 0, share: float = 1.0) -> str:
     size, total = checkpoint_bytes(config, share), run_bytes(config, step, share)
-    return f"about {amount(size)} per checkpoint, and up to {amount(total)}{' more' * bool(step)} for the run"
+    more = " more" if step else ""
+    return f"about {amount(size)} per checkpoint, and up to {amount(total)}{more} for the run"
 
 
 def _free_bytes(folder: Place) -> float:
     """Returns the space on the disk that has, or will have, `folder`. It cannot see a user's quota."""
     if not isinstance(folder, Path):
         return math.inf
-    return shutil.disk_usage(
-        next(x for x in (folder.absolute(), *folder.absolute().parents) if x.exists())
-    ).free
+    nearest_existing = next(x for x in (folder.absolute(), *folder.absolute().parents) if x.exists())
+    return shutil.disk_usage(nearest_existing).free
 
 
 def fitting_keep(config: Config, folder: Place, saved: Sequence[int], share: float) -> int:
@@ -62,12 +61,14 @@ def fitting_keep(config: Config, folder: Place, saved: Sequence[int], share: flo
     saves = _count_saves(config, max(saved, default=0))
     if saves * size <= free:
         return config.checkpoint.keep
-    if (least := size * min(saves, 1 if saved else 2)) > free:
+    least = size * min(saves, 1 if saved else 2)  # An old checkpoint goes only after the new one is written.
+    if least > free:
         raise ValueError(
             f"the checkpoints need at least {amount(least)}, but the disk of {folder} has only {amount(free)} free. "
             "Make room, or name a --run.folder on a larger disk."
         )
-    return min(config.checkpoint.keep, len(saved) + int(free // size) - 1)
+    capacity = len(saved) + int(free // size)
+    return min(config.checkpoint.keep, capacity - 1)  # One place is for the checkpoint that is being written.
 
 
 def space_warning(needed: int, folder: Place) -> str | None:

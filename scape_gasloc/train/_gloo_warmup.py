@@ -56,6 +56,7 @@ def pairs_by_axis(setup: Setup) -> dict[str, set[Partition]]:
     """Returns, per mesh axis, the pairs in which gloo exchanges (_scape_common/collectives/gloo.py), and the groups."""
     config, shape = setup.config, setup.mesh.shape
     pairs: dict[str, set[Partition]] = {}
+    # Only an all-reduce in a narrow dtype between an even number of devices is made of exchanges in pairs.
     if config.optimizer.payload_dtype == "bfloat16" and shape[AXIS_NAME] % 2 == 0:
         pairs[AXIS_NAME] = set(tournament(shape[AXIS_NAME]))
     if setup.in_rounds and shape[WORKER_AXIS] > 1:
@@ -72,10 +73,11 @@ def pairs_by_axis(setup: Setup) -> dict[str, set[Partition]]:
 
 
 def _graph_matchings(graph: Any) -> Iterable[Pairs]:
+    """Returns the sets of disjoint pairs in which the graph exchanges, or none if it does not do so in pairs."""
     pairs, matchings = graph.pairs(), graph.matchings()
     if pairs is not None:
         return (pairs,)
-    return () if matchings is None else matchings[0]
+    return () if matchings is None else matchings[0]  # The other entry assigns the messages to them.
 
 
 def partitions(shape: Mapping[str, int], pairs: Mapping[str, Iterable[Partition]]) -> list[Partition]:
@@ -93,9 +95,11 @@ def partitions(shape: Mapping[str, int], pairs: Mapping[str, Iterable[Partition]
     for count in range(len(wide_axes) + 1):
         for chosen in itertools.combinations(wide_axes, count):
             size = math.prod(sizes[axis] for axis in chosen)
+            # With the chosen axes last, each row is one group.
             rows = np.moveaxis(device_ids, chosen, range(-count, 0)).reshape(-1, size)
             unique[tuple(map(tuple, rows.tolist()))] = None
     for name, matchings in pairs.items():
+        # A matching is repeated in each row of devices along its axis.
         rows = np.moveaxis(device_ids, names.index(name), -1).reshape(-1, shape[name])
         for matching in sorted(matchings):
             unique[tuple(tuple(row[list(group)].tolist()) for row in rows for group in matching)] = None
@@ -121,8 +125,10 @@ def _jit_warmup(devices: Sequence[jax.Device], groups: Sequence[Partition]) -> t
 
 def _restart_all(peers: Peers, problem: str) -> None:
     """Makes all processes run their command again, up to _MAX_STARTS times; does not return."""
-    if restart_count() >= _MAX_STARTS or supervised_members():  # a supervisor restarts them itself
-        raise (Missing if supervised_members() else ValueError)(
+    is_supervised = bool(supervised_members())  # A supervisor restarts them itself, after a `Missing`.
+    if is_supervised or restart_count() >= _MAX_STARTS:
+        kind = Missing if is_supervised else ValueError
+        raise kind(
             f"the processes cannot connect to one another for their exchanges: {problem}. Open all TCP ports between their "
             "hosts in the firewalls."
         )

@@ -25,7 +25,8 @@ def share_variable() -> str:
 
 def usable_share(card_bytes: float) -> float:
     """Returns the fraction of a card that the trainer gives to JAX, which is the user's if they have set one."""
-    if not (given := os.environ.get(share_variable())):
+    given = os.environ.get(share_variable())
+    if not given:
         return min(max(1 - _OUTSIDE_BYTES / card_bytes, _JAX_SHARE), _LARGEST_SHARE)
     with contextlib.suppress(ValueError):
         if float(given) > 0:
@@ -43,7 +44,7 @@ def fixed_share() -> Iterator[None]:
     """Gives GPUs that start in this block their `usable_share`, which JAX takes only from the environment."""
     with contextlib.ExitStack() as stack:
         if sizes := _card_sizes():
-            share = usable_share(min(sizes))
+            share = usable_share(min(sizes))  # which also checks a share that the user has set
             if not os.environ.get(share_variable()):
                 os.environ[_VARIABLE] = str(share)
                 stack.callback(os.environ.pop, _VARIABLE)  # A child process may set the other name.
@@ -68,6 +69,12 @@ def _card_sizes() -> list[int]:
     except OSError:
         return []
     count, size = ctypes.c_int(), ctypes.c_size_t()
-    if driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count)):  # JAX reports such an error
+    # The driver's calls return 0 for success. JAX reports their errors itself.
+    if driver.cuInit(0) != 0 or driver.cuDeviceGetCount(ctypes.byref(count)) != 0:
         return []
-    return [size.value for i in range(count.value) if not driver.cuDeviceTotalMem_v2(ctypes.byref(size), i)]
+    sizes = []
+    for device in range(count.value):
+        status = driver.cuDeviceTotalMem_v2(ctypes.byref(size), device)
+        if status == 0:
+            sizes.append(size.value)
+    return sizes

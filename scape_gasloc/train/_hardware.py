@@ -60,9 +60,10 @@ _OUTER_BYTES = 24.0
 
 def device_of(name: str) -> Device:
     """Parses a device name such as rtx4090, 12gb or a100-80gb. Raises ValueError for an unknown one."""
+    # The pattern matches any text, as a card, a size in GB, or both. A part that is missing is "".
     pattern = r"(?s)^(.*?)(?:(?:^|-)([1-9][0-9]*(?:\.[0-9]+)?)gb)?$"
     card, size = re.findall(pattern, name.lower().replace(" ", ""))[0]
-    device = DEVICES.get(card or (size and "rtx4090"))
+    device = DEVICES["rtx4090"] if size and not card else DEVICES.get(card)
     if device is None:
         raise ValueError(
             f"--device must be one of {', '.join(DEVICES)}, got {name!r}.{did_you_mean(card, tuple(DEVICES))} For others "
@@ -74,7 +75,7 @@ def device_of(name: str) -> Device:
 def mfu_per_token(model: models.Config, length: int, kind: str, count: int) -> float | None:
     """Returns the model FLOPs utilization of one token per second, or None if JAX's device `kind` is unknown."""
     device = next((DEVICES[word] for word in re.findall(r"\w+", kind.lower()) if word in DEVICES), None)
-    if device is None or model.dtype != "bfloat16":
+    if device is None or model.dtype != "bfloat16":  # The data sheets' FLOPs are for that dtype.
         return None
     return flops_per_token(model, length) / (count * device.flops)
 
@@ -85,7 +86,8 @@ def peak_memory() -> int:
     used = [x["peak_bytes_in_use"] for x in stats if x and "peak_bytes_in_use" in x]
     if used or resource is None:
         return max(used, default=0)
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    unit_bytes = 1 if sys.platform == "darwin" else 1024  # macOS counts bytes, and Linux KiB
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
 
 
 def flops_per_token(model: models.Config, length: int) -> float:
@@ -94,8 +96,9 @@ def flops_per_token(model: models.Config, length: int) -> float:
     if not model.tied_head:
         multiplied -= model.vocab_size * model.width  # the embedding is only looked up
     window = model.window_in(length) or length
-    seen = window - window * window / (2 * length)  # keys, in the mean over a sequence
-    return 6.0 * multiplied + 12.0 * model.n_layers * model.n_heads * model.head_size * seen
+    mean_keys = window - window * window / (2 * length)  # The first `window` queries see half as many.
+    # Scores and values are two products, each with 6 operations for an entry of a key.
+    return 6.0 * multiplied + 12.0 * model.n_layers * model.n_heads * model.head_size * mean_keys
 
 
 def update_secs(device: Device, optimizer: str, parameters: int) -> float:

@@ -28,10 +28,12 @@ class Health(NamedTuple):
         skipped = int(measured["skipped"])
         recent = [*(x for x in self.recent if x[0] > step - _RECENT_STEPS), (step, float(measured["loss"]))]
         # In rounds, single workers may skip steps while others train: `nothing_sound` says that all of them did.
-        if not measured.get("nothing_sound", skipped > self.skipped):
-            return Health(skipped, step, 0, self.longest_skip, recent)
-        streak = self.skipped_in_row + 1, self.last_good_step
-        return Health(skipped, self.last_good_step, streak[0], max(tuple(self.longest_skip), streak), recent)
+        was_skipped = measured.get("nothing_sound", skipped > self.skipped)
+        if not was_skipped:
+            return self._replace(skipped=skipped, last_good_step=step, skipped_in_row=0, recent=recent)
+        in_row = self.skipped_in_row + 1
+        longest = max(tuple(self.longest_skip), (in_row, self.last_good_step))  # JSON makes it a list.
+        return self._replace(skipped=skipped, skipped_in_row=in_row, longest_skip=longest, recent=recent)
 
     @property
     def recent_loss(self) -> float | None:

@@ -30,7 +30,7 @@ def set_up_folders(setup: Setup, folder: Place, resume: bool, stack: contextlib.
     """
 
     def lock() -> None:
-        if not is_first() and isinstance(folder, Path):
+        if not is_first() and isinstance(folder, Path):  # Rank 0 has its lock already.
             if not resume:
                 runs._require_unused(folder)
             acquire_file_lock(folder, stack)
@@ -52,13 +52,18 @@ def set_up_folders(setup: Setup, folder: Place, resume: bool, stack: contextlib.
 def copy_tokenizer(folder: Path, disks: Disks) -> None:
     """Sends the tokenizer that rank 0 keeps to the disks without one. A host that joins later could not make the same."""
     kept, partial = folder / KEPT_FOLDER, folder / f".{KEPT_FOLDER}"
-    if not disks.are_separate or not any(disks.on_each(lambda: "" if kept.is_dir() else "missing")):
+    if not disks.are_separate:
         return
-    # Latin-1 maps every byte to a character.
-    reply = from_first(
-        lambda: json.dumps({x: (kept / x).read_bytes().decode("latin-1") for x in names_below(kept)})
-    )
-    if (files := json.loads(reply)) and disks.is_primary and not kept.is_dir():
+    answers = disks.on_each(lambda: "" if kept.is_dir() else "missing")
+    if "missing" not in answers:
+        return
+
+    def read_files() -> str:  # Latin-1 maps every byte to a character.
+        return json.dumps({name: (kept / name).read_bytes().decode("latin-1") for name in names_below(kept)})
+
+    files = json.loads(from_first(read_files))
+    if files and disks.is_primary and not kept.is_dir():
+        # The folder gets its name only when it is complete.
         shutil.rmtree(partial, ignore_errors=True)
         for name, text in files.items():
             write_whole(partial / name, text.encode("latin-1"))
@@ -73,7 +78,9 @@ class LogMirror:
 
     def update(self) -> None:
         """Sends what is new since the last call. All processes must call it."""
-        while self._disks.are_separate:
+        if not self._disks.are_separate:
+            return
+        while True:
             piece = from_first(self._read_piece).encode("latin-1")
             if self._disks.is_primary and not is_first():
                 self._write_piece(piece)
@@ -92,7 +99,7 @@ class LogMirror:
         with self._path.open("r+b") as file:
             file.seek(self._sent_bytes)
             file.write(piece)
-            if len(piece) < _PIECE_BYTES:
+            if len(piece) < _PIECE_BYTES:  # the last one
                 file.truncate()
 
 
@@ -104,8 +111,10 @@ def _require_whole_model(setup: Setup, disks: Disks) -> None:
         return blocks_of(leaf, disks.ranks_with(0)) == blocks_of(leaf, range(jax.process_count()))
 
     params = models.abstract_params(setup.model)
-    is_whole = jax.tree.map(is_on_first_disk, params, jax.tree.broadcast(setup.param_shardings, params))
-    if setup.config.optimizer.sharded or not jax.tree.all(is_whole):
+    leaves_on_first_disk = jax.tree.map(
+        is_on_first_disk, params, jax.tree.broadcast(setup.param_shardings, params)
+    )
+    if setup.config.optimizer.sharded or not jax.tree.all(leaves_on_first_disk):
         raise ValueError(
             "hosts over which the parameters are sharded must share the run's folder, but these have separate disks. Give "
             "--run.folder on a shared file system, or in a bucket: --run.folder s3://BUCKET/RUN."

@@ -21,7 +21,7 @@ def record_loss(
     if loss <= best + max(_WORSE * best, _LEAST_RISE):  # never so for NaN
         totals.update({_BEST: min(best, loss), _GOOD: step, _BEFORE: saved[-1] if saved else step})
         return ""
-    if not saved or totals.get(_GOOD) != saved[-1]:
+    if not saved or totals.get(_GOOD) != saved[-1]:  # Only the first bad checkpoint after a good one warns.
         return ""
     return (
         f"WARNING: the training loss is {loss:.4g}, after {best:.4g} at an earlier checkpoint. That of step {saved[-1]} is "

@@ -6,6 +6,7 @@ for its peers only. Links inside an island cost nothing.
 """
 
 import collections
+import math
 import statistics
 from collections.abc import Sequence
 
@@ -31,14 +32,17 @@ class LinkClock:
         self._sharing, self._totals = workers_per_device, totals
         network = Network(upload_bits=link.bits_per_sec, upload_latency_secs=link.latency_secs)
         self._links = Links(network, workers)
-        self._pool = (
-            gasloc_jax.complete().build(workers) if outer.name == "none" else make_outer(config).pool(workers)
-        )
-        self._never_hidden = exposed_despite_delay(config) if outer.delay else 1.0
-        self._round = -(-step // outer.steps_per_round)
-        self._now = np.full(workers, totals.setdefault(SIMULATED, 0.0))
+        if outer.name == "none":  # A step is then an all-reduce among all workers.
+            self._pool = gasloc_jax.complete().build(workers)
+        else:
+            self._pool = make_outer(config).pool(workers)
+        self._never_hidden = exposed_despite_delay(config) if outer.delay else 1.0  # share of an exchange
+        self._round = math.ceil(step / outer.steps_per_round)
+        totals.setdefault(SIMULATED, 0.0)
+        self._now = np.full(workers, totals[SIMULATED])
         self._step_secs: collections.deque[float] = collections.deque(maxlen=_RECENT)
-        self._waiting: list[tuple[np.ndarray, float]] = []  # for the first measurements
+        # The steps and bytes of advances whose time is provisional, since too few steps have been measured.
+        self._provisional: list[tuple[np.ndarray, float]] = []
 
     def add(
         self, local_steps: int | Sequence[int], sent_bytes: float, secs: float | None
@@ -48,17 +52,17 @@ class LinkClock:
         `sent_bytes` are the busiest worker's. `secs` is the measured time, or None if that includes a compilation.
         """
         steps = np.broadcast_to(local_steps, self._now.shape)
-        self._waiting.append((steps, sent_bytes))
+        self._provisional.append((steps, sent_bytes))
         if secs is not None:
             self._step_secs.append(secs / (steps.mean() * self._sharing))
         step_secs = self._given_secs or statistics.median_low(self._step_secs or [0.0])
         before = self._now, self._round
-        for waiting in self._waiting:
-            self._advance_clocks(*waiting, step_secs)
+        for counts, size in self._provisional:
+            self._advance_clocks(counts, size, step_secs)
         self._totals[SIMULATED] = float(self._now.max())
         # The second step may wait for a second program, so the first ones are counted again until three are timed.
         if self._given_secs or len(self._step_secs) >= 3:
-            self._waiting.clear()
+            self._provisional.clear()
         else:
             self._now, self._round = before
         return {SIMULATED: self._totals[SIMULATED]}
@@ -66,12 +70,15 @@ class LinkClock:
     def _advance_clocks(self, steps: np.ndarray, sent_bytes: float, step_secs: float) -> None:
         """Simulates one step or round, in which worker n takes steps[n] steps, and moves the clocks to its end."""
         delay, pool = self._outer.delay, self._pool
+        # With graphs in turn, all fragments use one before the next is taken.
         graph = self._round // self._outer.fragments if pool.in_turn else self._round
+        # A delayed exchange is that of the round before, and starts together with the steps.
         ready = self._now if delay else self._now + steps * step_secs
         done = collectives.gossip_round(self._links, ready, pool, graph, sent_bytes)
         if delay:
             exposed = np.maximum(done - ready - delay * step_secs, (done - ready) * self._never_hidden)
             done = ready + steps * step_secs + exposed
         elif self._config.optimizer.overlap and self._round >= overlap_start(self._config):
-            done = done - hidden_secs(self._config, float(np.min(done - ready)), step_secs, on_gpu=True)
+            link_secs = float(np.min(done - ready))  # of the last worker to arrive, which does not wait
+            done = done - hidden_secs(self._config, link_secs, step_secs, on_gpu=True)
         self._now, self._round = done, self._round + 1

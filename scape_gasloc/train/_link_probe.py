@@ -48,14 +48,16 @@ def measure_link(setup: Setup) -> Link | None:
     All processes call it, and get the same result.
     """
     config, params = setup.config, models.abstract_params(setup.model)
-    if jax.process_count() == 1 or (workers := config.linked_workers) == 1:
+    workers = config.linked_workers
+    if jax.process_count() == 1 or workers == 1:
         return None
     if setup.in_rounds:
         message, scatters = setup.step.wire_bytes(params), False
     else:
         wire = setup.tx.wire(params, num_workers=workers)
         message, scatters = wire.total_bytes, wire.reduce_scatter_operand > 0
-    largest, size = min(max(message, _MIN_BYTES), _MAX_BYTES), float(_FIRST_BYTES)
+    largest = min(max(message, _MIN_BYTES), _MAX_BYTES)
+    size = float(_FIRST_BYTES)
     # An empty exchange measures the latency. Then sizes grow, up to the run's message or until one takes long enough.
     link = Link((0.0,), (_time_exchange(setup, 0, scatters),))
     while link.sent_bytes[-1] < largest and link.secs[-1] - link.secs[0] < _TARGET_SECS / 2:
@@ -78,7 +80,8 @@ def _time_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> float:
 
 def _compile_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> Callable[[], jax.Array]:
     """Builds an all-reduce between the workers, or an all-to-all and an all-gather, which load a link differently."""
-    mesh, workers, axis = setup.mesh, setup.config.linked_workers, setup.mesh.axis_names[0]
+    mesh, workers = setup.mesh, setup.config.linked_workers
+    axis = mesh.axis_names[0]  # the one whose links are slow
     is_narrow = setup.config.optimizer.payload_dtype == "bfloat16" and not setup.in_rounds
     dtype = jnp.dtype("bfloat16" if is_narrow else "float32")
     # An all-reduce sends 2 (W - 1) rows of `entries` numbers from each of a worker's devices.
@@ -88,7 +91,8 @@ def _compile_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> Callab
         # XLA would send only the scalar of a plain broadcast.
         x = (seed + jnp.arange(workers * entries)).astype(dtype).reshape(workers, entries)
         if scatters:
-            return collectives.all_gather(collectives.all_to_all(x, axis).max(0), axis)
+            shard = collectives.all_to_all(x, axis).max(0)  # Any reduction will do.
+            return collectives.all_gather(shard, axis)
         return collectives.all_reduce_sum(x, axis)
 
     spec = PartitionSpec(mesh.axis_names)

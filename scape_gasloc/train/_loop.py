@@ -36,7 +36,7 @@ class Loop:
     ):
         self._run, self._config, self._state, self._method = run, run.setup.config, state, state.method
         self._checkpoints, self._writer = checkpoints, writer
-        self._began = began - state.totals["secs"]
+        self._began = began - state.totals["secs"]  # so that the time of earlier attempts counts
         self._first_step = state.step
         self._replica_checker = ReplicaChecker(run.setup.mesh)
         self._report = LiveReport(run.held.files) if run.held.disks.is_primary else None
@@ -57,6 +57,10 @@ class Loop:
             communication=CommunicationShare(self._config, run.link),
             peak_share=mfu_per_token(run.setup.model, self._config.data.length, kind, mesh.size),
         )
+        self._print_startup()
+
+    def _print_startup(self) -> None:
+        run, state = self._run, self._state
         run.progress.note(startup_text(run.setup, run.folder, state, run.held.disks.share))
         if run.link:
             run.progress.note(f"{'link':<10} {run.link}")
@@ -80,45 +84,62 @@ class Loop:
     def steps(self) -> SkipStreak | None:
         """Takes the remaining steps, until a signal arrives or too many steps in a row were skipped."""
         config, state = self._config, self._state
-        total, save_is_due, comparison_is_due = config.run.steps, False, False
+        total = config.run.steps
+        save_is_due = comparison_is_due = False  # Each stays true until it could be done.
         if config.checkpoint.parameters_from and state.step == 0 and BEFORE not in state.totals:
-            with self._log.pause():
-                start = self._validate(config.eval.final_batches)  # as at the end, to compare the two
-                if start and math.isfinite(start.loss):  # The totals go into checkpoints as JSON.
-                    state.totals[BEFORE] = start.loss
+            self._validate_pretrained()
         while state.step < total and not self._run.stop.should_stop():
             streak = self._skip_streak()
             if streak is not None:
                 self._log.synchronize()
                 return streak
             before = state.step
-            self._write_line(before, self._advance())
+            sent = self._advance()
+            self._write_line(before, sent)
             evaluates = _is_due(config.eval.every, before, state.step)
             if evaluates and state.step < total:
                 with self._log.pause():
                     self._validate(config.eval.batches)
             save_is_due |= _is_due(config.checkpoint.every, before, state.step)
             comparison_is_due |= _is_due(config.run.compare_every, before, state.step)
+            # A comparison makes all processes wait. Where some may run ahead, it is put off until they meet anyway.
             all_meet = not self._method.max_lead or evaluates or save_is_due or state.step == total
             if comparison_is_due and all_meet:
                 self._check_replicas()
                 comparison_is_due = False
-            if save_is_due and state.step < total:
-                with self._log.pause():
-                    # While steps are skipped, a new checkpoint would replace one from before the streak.
-                    if not self._log.health.skipped_in_row and self._skip_streak() is None:
-                        with announce_if_slow("saving", self._run.progress.note):
-                            self._save_checkpoint()
-                        save_is_due = False
+            if save_is_due and state.step < total:  # `end` saves the last step
+                was_saved = self._save_unless_skipping()
+                save_is_due = not was_saved
             if state.step < total and not self._run.stop.should_stop():
                 before = state.step
-                caught_up = self._method.between_advances(state.params, state.opt_state, state.step)
-                state.params, state.opt_state, state.step = caught_up
-                if state.step > before:
-                    self._run.progress.record_jump()
+                self._catch_up()
                 save_is_due |= _is_due(config.checkpoint.every, before, state.step)
         self._log.flush()
         return self._skip_streak()
+
+    def _validate_pretrained(self) -> None:
+        """Notes the loss of the parameters that the run starts from, on the batches of the final evaluation."""
+        with self._log.pause():
+            start = self._validate(self._config.eval.final_batches)
+            if start and math.isfinite(start.loss):  # The totals go into checkpoints as JSON.
+                self._state.totals[BEFORE] = start.loss
+
+    def _save_unless_skipping(self) -> bool:
+        """Returns whether it saved. While steps are skipped, a new checkpoint would replace one from before that."""
+        with self._log.pause():
+            if self._log.health.skipped_in_row or self._skip_streak() is not None:
+                return False
+            with announce_if_slow("saving", self._run.progress.note):
+                self._save_checkpoint()
+            return True
+
+    def _catch_up(self) -> None:
+        """Lets the method jump to a later step, as it does when other runs that it trains with are ahead."""
+        state, before = self._state, self._state.step
+        caught_up = self._method.between_advances(state.params, state.opt_state, state.step)
+        state.params, state.opt_state, state.step = caught_up
+        if state.step > before:
+            self._run.progress.record_jump()
 
     def _advance(self) -> Sent:
         """Takes one step or round."""
@@ -139,12 +160,13 @@ class Loop:
         state, method = self._state, self._method
         state.totals["bytes_sent"] += sent.total_bytes
         state.totals["dense_bytes"] += sent.dense_bytes
-        is_edge = state.step == self._config.run.steps or (method.may_jump and before == self._first_step)
-        if _is_due(self._config.log.every, before, state.step) or is_edge:
+        is_last = state.step == self._config.run.steps
+        may_be_only_line = method.may_jump and before == self._first_step  # It may jump to the end next.
+        if _is_due(self._config.log.every, before, state.step) or is_last or may_be_only_line:
             telemetry = method.telemetry(state.opt_state) if self._config.log.telemetry else {}
             known = {**state.so_far, **sent.line, **method.times(), **telemetry}
             self._log.line(state.step, {**known, "memory_bytes": peak_memory()})
-            self._checkpoints.check_written()
+            self._checkpoints.check_written()  # raises the error of a save in the background
             if self._report is not None and state.step < self._config.run.steps:
                 self._report.refresh_if_old()
 
@@ -162,6 +184,7 @@ class Loop:
             by_source = validate_sources(run.setup, self._state, batches, should_stop) if result else {}
         if result is not None:
             record_validation(self._state, result, self._writer, run.progress, by_source)
+            # At step 0 there is nothing to draw, and the last report is written after the loop.
             if self._report is not None and 0 < self._state.step < self._config.run.steps:
                 self._report.refresh()
         return result
@@ -173,9 +196,8 @@ class Loop:
         if checker.difference((state.params, state.opt_state)) is None:
             return
         self._run.watchdog.begin_phase("resynchronization")  # which takes far longer on a slow link
-        (state.params, state.opt_state), distance, problem = checker.resynchronize(
-            (state.params, state.opt_state)
-        )
+        trees, distance, problem = checker.resynchronize((state.params, state.opt_state))
+        state.params, state.opt_state = trees
         if problem:
             saved = self._checkpoints.steps
             back = f"the checkpoint of step {saved[-1]}: --resume" if saved else "a new run"
@@ -202,7 +224,7 @@ class Loop:
     def _skip_streak(self) -> SkipStreak | None:
         """Returns the streak of skipped steps if it has reached the limit, or None. All ranks get the same result."""
         (skipped, good_step), limit = self._log.health.longest_skip, self._config.run.most_skipped
-        if not 0 < limit <= skipped:
+        if limit == 0 or skipped < limit:  # 0 allows any number
             return None
         text = (
             f"{skipped} {self._run.setup.unit}s in a row were skipped, for a gradient that is not finite or a loss far "

@@ -68,21 +68,23 @@ def estimate_memory(
     """
     on_gpu = jax.default_backend() != "cpu" if on_gpu is None else on_gpu
     parameters, memory = _local_size(config), _estimate_one_worker(config, on_gpu)
-    sharing = -(-config.mesh.devices // (devices or devices_for(config, config.mesh.devices)))
+    sharing = math.ceil(config.mesh.devices / (devices or devices_for(config, config.mesh.devices)))
     if sharing > 1:  # this many workers share a device
         memory = _scale_to_workers(config, memory, sharing, parameters, vmaps_workers(config, on_gpu))
     else:  # The update works in the memory that all but the final gradients have left.
         freed = memory.activations_bytes + memory.gradients_bytes - _F32 * parameters
-        unreused_models = 0 if on_gpu else 3 if memory.outer_bytes else 1  # XLA:CPU reuses less
+        unreused_models = 0
+        if not on_gpu:  # XLA:CPU reuses less, and least in rounds.
+            unreused_models = 3 if memory.outer_bytes else 1
         update_bytes = max(unreused_models * _F32 * parameters, memory.update_bytes - freed)
         memory = dataclasses.replace(memory, update_bytes=update_bytes)
     gaps = _GAPS * (memory.gradients_bytes + memory.update_bytes + memory.activations_bytes)
     if on_gpu and config.optimizer.sharded:  # XLA plans about this much more for the new working copy
         gaps += memory.parameters_bytes / 2
-    of_peers = config._models_of_other_runs
+    models_of_peers = config._models_of_other_runs
     return dataclasses.replace(
         memory,
-        peers_bytes=of_peers * _F32 * models.num_params(config.model.build()),
+        peers_bytes=models_of_peers * _F32 * models.num_params(config.model.build()),
         other_bytes=int(gaps + _WORKSPACE_BYTES) if on_gpu else 0,
         # The predicted parameters, and the exchange's buffers beside the activations.
         overlap_bytes=_OVERLAP_BYTES * sharing * parameters if config.optimizer.overlap else 0,
@@ -95,18 +97,19 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
     state, offloaded = _state_bytes_per_parameter(config, on_gpu)
     outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
     # XLA keeps the zeros that a loop's sums begin with, one array of each shape, for the optimizer's skipped steps.
-    accumulates, zeros = config.data.accumulate > 1, 0
+    zeros = 0
     if on_gpu and optimizer.name != "scape" and not _is_unrolled(config):
         zeros = _F32 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
     # The point at which a worker looks ahead lives as long as its activations.
     point = _F32 * parameters if optimizer._compensates else 0
+    gradient_copies = 2 if config.data.accumulate > 1 else 1  # a micro-batch's, and the sum
+    fetched = int(parameters * max(offloaded, outer_offloaded))  # Offloaded state returns for its update.
     return MemoryEstimate(
         # With optimizer.sharded the masters in float32 are part of the state.
         parameters_bytes=parameters * (_BF16 if optimizer.sharded and model.dtype == "bfloat16" else _F32),
-        gradients_bytes=parameters * _F32 * (2 if accumulates else 1) + zeros,
+        gradients_bytes=parameters * _F32 * gradient_copies + zeros,
         optimizer_bytes=int(parameters * state),
-        update_bytes=max(_scratch_bytes(config, on_gpu), zeros)
-        + int(parameters * max(offloaded, outer_offloaded)),
+        update_bytes=max(_scratch_bytes(config, on_gpu), zeros) + fetched,
         activations_bytes=_activations_bytes(config, on_gpu) + point,
         outer_bytes=parameters * outer,
     )
@@ -137,7 +140,7 @@ def _scale_to_workers(
     state_of_island = int(parameters * (common + members * (state - common)))
     # An island that takes its turn works on a copy of its state. Gradients wait for the exchange, side by side.
     busy_islands, computing = (islands, workers) if together else (1, 1)
-    copies = islands + (islands > 1 and not together)
+    copies = islands + 1 if islands > 1 and not together else islands
     waiting = members if members > 1 and not together else 0
     # So do the points at which the members will look ahead. That of the one that computes is among its activations.
     waiting_points = max(0, waiting - 1) if config.optimizer._compensates else 0
@@ -172,7 +175,8 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
         loss = 3 * _F32 * logits
     else:  # logits in float32, their gradient, and the head's weights as they are multiplied
         loss = logits * (_F32 + itemsize) + itemsize * table
-        backward += itemsize * logits if chunk == length else 0
+        if chunk == length:  # Without chunks, the logits' gradient lives into the backward pass.
+            backward += itemsize * logits
     saved = tokens * model.n_layers * saved_per_token
     if mesh.fsdp > 1:  # one layer at a time is gathered, and embedding and head, each with its gradient
         saved += (one_layer + table * (1 if model.tied_head else 2)) * (itemsize + _F32)
@@ -183,7 +187,8 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
         # master weights.
         reused = weights * (_BF16 if config.outer.name != "none" or config.optimizer.sharded else _F32)
         return int(max(saved + max(loss, backward) - reused, backward))
-    if on_gpu and mesh.fsdp == 1 and (not model.remat or (config.data.accumulate > 1 and chunk == length)):
+    accumulates_unchunked = config.data.accumulate > 1 and chunk == length
+    if on_gpu and mesh.fsdp == 1 and (not model.remat or accumulates_unchunked):
         loss -= _F32 * weights  # Here XLA makes room for the layers' gradients only after the loss.
     return int(saved + max(loss, backward if on_gpu else 0))
 
@@ -197,10 +202,11 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
     # Entries for each token. The tensor axis shards all but the width.
     width, ff, heads = model.width, model.ff_width / tensor, model.n_heads / tensor
     queries, keys = heads * model.head_size, model.kv_heads * model.head_size / tensor
-    normed, is_grouped = queries + keys if model.has_qk_norm else 0, keys < queries
+    normed = queries + keys if model.has_qk_norm else 0
+    is_grouped = keys < queries
     scores = 0 if _has_attention_kernel(config, on_gpu) else heads * config.data.length
-    # `fused` is the bytes of a layer that is recomputed, or that a CPU computes.
-    # `10 * width` below assumes that the heads together are as wide as the model. This adds what wider heads need.
+    # `fused` is the bytes of a layer that is recomputed, or that a CPU computes. Its `10 * width` assumes that the heads
+    # together are as wide as the model, and `beyond_width` adds what wider heads need.
     beyond_width = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
     fused = itemsize * (10 * width + (6 if model.family == "gpt" else 4) * ff + beyond_width + normed)
     if model.remat:  # its input, and on a CPU a share of the one layer that is being recomputed
@@ -224,8 +230,8 @@ def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
     if model.attention is not None:
         return model.attention == "cudnn"
     is_masked = config.data.mask_documents and needs_mask(model, config.data.length)
-    refused = is_masked and config.mesh.together
-    return on_gpu and models.fits_cudnn(model) and not refused and jax.default_backend() != "tpu"
+    is_vmapped_mask = is_masked and config.mesh.together  # which cuDNN refuses
+    return on_gpu and models.fits_cudnn(model) and not is_vmapped_mask and jax.default_backend() != "tpu"
 
 
 def _has_fused_update(config: Config) -> bool:
@@ -250,8 +256,10 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
         per_parameter = 1 + _BF16
     elif kind.compresses and not _has_fused_update(config):
         per_parameter = 8
-    else:  # the parameters that a round receives
-        per_parameter = 1 if config.outer.name == "none" else _F32
+    elif config.outer.name != "none":  # the parameters that a round receives
+        per_parameter = _F32
+    else:
+        per_parameter = 1
     total = sum(cost.scratch_bytes for cost in _stage_costs(config))
     if kind.needs_whole_matrices:  # Muon iterates on all matrices at once, each with three Gram matrices
         stacks = [x.shape for x in jax.tree.leaves(_local_params(config)["layers"]) if x.ndim == 3]
@@ -272,7 +280,9 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
         size = offloadable + _MASK_BYTES + age_bytes
     else:
         size = kind.state_bytes + kind.sharded_bytes / workers + age_bytes
-        offloadable = size - age_bytes - kind.replicated_bytes + (_F32 if config._bits else 0)
+        offloadable = size - age_bytes - kind.replicated_bytes
+        if config._bits:  # the quantizer's residual, which its stage adds to `size` below
+            offloadable += _F32
     size += sum(cost.state_bytes for cost in _stage_costs(config)) / _local_size(config)
     offloaded = offloadable if optimizer.offload != "off" and on_gpu and config.outer.name == "none" else 0
     return size - offloaded, offloaded
@@ -298,8 +308,10 @@ def _outer_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[int, int]:
     """Returns the resident and offloaded bytes per parameter of the outer momentum, residual and anchor."""
     outer = config.outer
     has_trace = outer.momentum_in_use > 0 or outer.momentum == 0  # optax keeps one for a momentum of 0, too
-    size = 0 if outer.name == "none" else _F32 * (1 + has_trace + outer.has_residual)
-    resident = size if config.optimizer.offload == "off" or not on_gpu else min(size, _F32)
+    arrays = 1 + has_trace + outer.has_residual  # There is always the anchor.
+    size = 0 if outer.name == "none" else _F32 * arrays
+    is_offloaded = on_gpu and config.optimizer.offload != "off"
+    resident = min(size, _F32) if is_offloaded else size  # One array stays on the device.
     return resident, size - resident
 
 
@@ -321,9 +333,11 @@ def memory_problem(config: Config) -> str | None:
     if on_cpu:
         count = devices_for(config, config.mesh.devices)
         on_gpu = estimate_memory(config, on_gpu=True).total_bytes
-        gpu = on_gpu / usable_share(on_gpu)
+        card_bytes = on_gpu / usable_share(on_gpu)
         platform = " and --mesh.platform auto" if config.mesh.platform == "cpu" else ""
-        lines.append(f"As it is set it needs a machine with {count} GPUs of {amount(gpu)} or more{platform}.")
+        lines.append(
+            f"As it is set it needs a machine with {count} GPUs of {amount(card_bytes)} or more{platform}."
+        )
     return "\n    ".join(lines)
 
 
@@ -351,7 +365,8 @@ def fits_with_checkpoint(config: Config, gpu: Device | None = None) -> bool:
     if _on_cpu(gpu):
         one = estimate_memory(config, devices=config.mesh.devices)
         needed += config.mesh.devices * (one.parameters_bytes + one.optimizer_bytes + one.outer_bytes)
-    return (available := _memory_limit(gpu)) is None or needed <= _BUDGET * available
+    available = _memory_limit(gpu)
+    return available is None or needed <= _BUDGET * available
 
 
 def _needed_bytes(config: Config, gpu: Device | None = None) -> int:
@@ -369,10 +384,10 @@ def what_fits(config: Config, available: float, gpu: Device | None = None) -> di
     Prefers to keep the number of workers, then to avoid recomputation, then few micro-batches.
     """
     axis = "mesh.worker" if config.mesh.data == 1 else "mesh.data"
-    now, batch = dotted(config) | {"model.remat": config.model.build().remat}, config.data.global_batch
-    for workers, remat in itertools.product(
-        _worker_counts(config, now[axis], gpu), sorted({now["model.remat"], True})
-    ):
+    batch, has_remat = config.data.global_batch, config.model.build().remat
+    now = dotted(config) | {"model.remat": has_remat}
+    remat_choices = [True] if has_remat else [False, True]
+    for workers, remat in itertools.product(_worker_counts(config, now[axis], gpu), remat_choices):
         shards = workers * config.mesh.batch_parts // now[axis]
         for accumulate in range(config.data.accumulate, batch // shards + 1):
             wanted = {axis: workers, "data.accumulate": accumulate, "model.remat": remat}
@@ -386,8 +401,10 @@ def _worker_counts(config: Config, workers: int, gpu: Device | None) -> Iterator
     yield workers
     # With a list of steps or links for each worker, these have to stay as many.
     has_lists = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
-    # Fewer workers leave the load of a device as it is if that is set. A plan keeps its workers.
-    if has_lists or gpu or 1 < config.mesh.workers_per_device < config.mesh.workers:
+    # Where the workers of a device are a set number, fewer workers only mean fewer devices.
+    has_fixed_load = 1 < config.mesh.workers_per_device < config.mesh.workers
+    is_planned = gpu is not None  # A plan keeps its workers.
+    if has_lists or has_fixed_load or is_planned:
         return
     # Fewer workers help only where they share the memory, and must still be spread evenly over the GPUs.
     memories = 1 if _on_cpu(gpu) else _device_count(config, gpu)

@@ -36,20 +36,22 @@ def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolut
     All processes call this before `prepare_for`. The rule itself needs no other process.
     """
     config = now.config
-    is_per_worker = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
-    is_fixed = is_per_worker or config.optimizer.sharded or config._has_other_runs
+    has_per_worker_lists = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
+    has_fixed_workers = has_per_worker_lists or config.optimizer.sharded or config._has_other_runs
     # The hosts of a TPU slice have fast links. Asking JAX for the platform would fix the number of CPU devices.
     finds_tpu = jax.config.jax_platforms != "cpu" and not gpu_models() and package_version("libtpu")
     on_tpu = config.mesh.platform == "tpu" or (config.mesh.platform == "auto" and bool(finds_tpu))
-    if processes == 1 or (nodes := _count_hosts(keeps_layout=is_fixed or on_tpu)) == 1:
+    nodes = 1 if processes == 1 else _count_hosts(keeps_layout=has_fixed_workers or on_tpu)
+    if nodes == 1:
         return lambda run: run
-    is_open = _LAYOUT.isdisjoint(now.given)
     # If only some processes were given a layout, the others must not derive a different one.
-    is_fixed_elsewhere = not all(of_all("layout", "open" if is_open else "")) and is_open
+    is_given_here = bool(_LAYOUT & now.given)
+    answers = of_all("layout", "" if is_given_here else "open")
+    is_given_only_elsewhere = "" in answers and not is_given_here
     devices = _count_devices(config, processes)
 
     def rule(run: Resolution) -> Resolution:
-        if is_fixed_elsewhere or not _LAYOUT.isdisjoint(run.given):
+        if is_given_only_elsewhere or _LAYOUT & run.given:
             return run
         return run.derive(_lay_out(run, nodes, processes, devices), "these nodes")
 
@@ -57,7 +59,10 @@ def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolut
 
 
 def _lay_out(now: Resolution, nodes: int, processes: int, available: int) -> dict[str, int]:
-    """Returns the settings for one worker per node, on all available devices if the batch divides over them."""
+    """Returns the settings for one worker per node: on all available devices, or else on the configured number.
+
+    Returns {} if the batch divides over neither.
+    """
     config, data, picks_batch = now.config, now.config.data, now.picks_batch
     for devices in (available, config.mesh.devices):
         batch = devices * data.accumulate if picks_batch else data.global_batch
@@ -77,7 +82,8 @@ def _count_hosts(keeps_layout: bool) -> int:
     own = _BOOT_ID.read_text() if _BOOT_ID.exists() else socket.gethostname()
     hosts = of_all("host", "" if keeps_layout else own)
     sizes = [len(list(ranks)) for _, ranks in itertools.groupby(hosts)]
-    return len(sizes) if all(hosts) and len(sizes) == len(set(hosts)) and len(set(sizes)) == 1 else 1
+    are_consecutive, are_equally_many = len(sizes) == len(set(hosts)), len(set(sizes)) == 1
+    return len(sizes) if all(hosts) and are_consecutive and are_equally_many else 1
 
 
 def _count_devices(config: Config, processes: int) -> int:
@@ -94,15 +100,17 @@ def flat_mesh_warning(setup: Setup) -> str | None:
         return None
     if setup.in_rounds:
         outer = setup.step.worker.outer
+        # A plain all-reduce crosses each node's link once, however many workers the node has.
         is_wasteful = not (outer.mixer.payload.lossless and outer.pool(workers).all_reduce)
     else:
         is_wasteful = bool(flat_mesh_factor(setup.tx, models.abstract_params(setup.model), workers, nodes))
     if not is_wasteful:
         return None
-    outer, inner = (
-        ("worker", "data") if setup.in_rounds else ("data", "fsdp" if setup.division else "replicas")
-    )
-    flags = as_flags({f"mesh.{outer}": nodes, f"mesh.{inner}": getattr(mesh, inner) * workers // nodes})
+    if setup.in_rounds:
+        between, inside = "worker", "data"
+    else:
+        between, inside = "data", "fsdp" if setup.division else "replicas"
+    flags = as_flags({f"mesh.{between}": nodes, f"mesh.{inside}": getattr(mesh, inside) * workers // nodes})
     return (
         f"{FLAT_MESH}: {workers // nodes} workers of each node send their own messages over it. Start with {flags}, and "
         "give the processes of a node consecutive ranks."

@@ -35,22 +35,23 @@ def explain_out_of_memory(config: Config, folder: Place | None = None) -> Iterat
     except OutOfMemory:
         raise
     except (RuntimeError, ValueError) as error:  # JAX raises either, depending on the path of the call
-        if not (found := _EXHAUSTED.search(str(error))):
+        found = _EXHAUSTED.search(str(error))
+        if not found:
             raise
-        said = found[0].strip()[:300]
-        lines = [f"memory: the {jax.default_backend().upper()} ran out of memory: {said}"]
-        raise OutOfMemory("\n    ".join(lines + _advice(config, said, folder))) from error
+        message = found[0].strip()[:300]  # XLA's errors can run over pages.
+        lines = [f"memory: the {jax.default_backend().upper()} ran out of memory: {message}"]
+        raise OutOfMemory("\n    ".join(lines + _advice(config, message, folder))) from error
 
 
-def _advice(config: Config, said: str, folder: Place | None) -> list[str]:
-    """Returns what to change after XLA has `said` this, in lines."""
+def _advice(config: Config, message: str, folder: Place | None) -> list[str]:
+    """Returns lines that say what to change after XLA's error `message`, and how to resume."""
     flags = ""
-    if _IN_HOST_POOL.search(said):
+    if _IN_HOST_POOL.search(message):
         lines = [
             "It lacks pinned host memory, for checkpoints and offloading. Raise XLA_PJRT_GPU_HOST_MEMORY_LIMIT_GB, which "
             "is 64 by default, or free some of the host's memory."
         ]
-    elif _OUTSIDE_POOL.search(said):
+    elif _OUTSIDE_POOL.search(message):
         lines = [
             "CUDA's libraries lack room beside JAX's share of the card. End other programs that use it, or lower that "
             f"share by {share_variable()}, a fraction such as 0.7."
@@ -64,9 +65,15 @@ def _advice(config: Config, said: str, folder: Place | None) -> list[str]:
         lines = [f"Estimated: {estimate}{room}."]
         # The estimate was too low, at least by as much as the state and the failed buffer exceed the room.
         held = estimate.parameters_bytes + estimate.optimizer_bytes + estimate.outer_bytes
-        target = needed * min(1, (available or needed) / (held + _requested_bytes(said)))
-        fitting = what_fits(config, _BUDGET * target) or what_fits(config, _BUDGET * needed)
-        if flags := as_flags(fitting or what_fits(config, needed - 1) or {}):
+        target = needed * min(1, (available or needed) / (held + _requested_bytes(message)))
+        # Settings with room to spare are preferred, but any that need less are worth naming.
+        fitting = (
+            what_fits(config, _BUDGET * target)
+            or what_fits(config, _BUDGET * needed)
+            or what_fits(config, needed - 1)
+        )
+        if fitting:
+            flags = as_flags(fitting)
             lines.append(f"It needs less with {flags}, or take a smaller --config.")
         else:
             lines.append(
@@ -77,6 +84,6 @@ def _advice(config: Config, said: str, folder: Place | None) -> list[str]:
     return lines
 
 
-def _requested_bytes(said: str) -> float:
-    found = _REQUEST.search(said)
+def _requested_bytes(message: str) -> float:
+    found = _REQUEST.search(message)
     return float(found[1]) * 1024 ** " KMGT".index(found[2]) if found else 0

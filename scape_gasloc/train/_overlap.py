@@ -24,7 +24,8 @@ def hidden_secs(config: Config, exchange_secs: float, compute_secs: float, on_gp
         return min(exchange_secs, compute_secs)
     # The exchange has two halves. The all-to-all overlaps the first half of the micro-batches, or with only one its forward
     # pass, a third of the time. The all-gather overlaps the rest.
-    first_secs = (accumulate // 2 / accumulate or 1 / 3) * compute_secs
+    first_share = accumulate // 2 / accumulate if accumulate > 1 else 1 / 3
+    first_secs = first_share * compute_secs
     return min(exchange_secs / 2, first_secs) + min(exchange_secs / 2, compute_secs - first_secs)
 
 
@@ -34,6 +35,8 @@ def exposed_despite_delay(config: Config) -> float:
     # Nothing overlaps if a conditional chooses the peers, or if the message has to wait for int4's sample.
     if len(pool.graphs) > 1 or config.outer._is_modulo:
         return 1.0
-    is_averaged = pool.all_reduce and config.outer.payload_density == 1
-    # An average takes one collective, or two if it is quantized. Gossip takes one for each message.
-    return 1 - 1 / max(1, 1 + config.outer.has_residual if is_averaged else len(pool.graphs[0].messages))
+    if pool.all_reduce and config.outer.payload_density == 1:
+        collectives = 2 if config.outer.has_residual else 1  # A quantized average takes two.
+    else:  # Gossip takes one for each message.
+        collectives = max(1, len(pool.graphs[0].messages))
+    return 1 - 1 / collectives

@@ -43,13 +43,15 @@ class ReplicaChecker:
         leaves, worst = by_path(tree), 0.0
         for path, problem in self._differences(leaves).items():
             x, sharding = leaves[path], leaves[path].sharding
-            if not jnp.issubdtype(x.dtype, jnp.floating):
+            if not jnp.issubdtype(x.dtype, jnp.floating):  # Only floats can differ by rounding.
                 return like(tree, leaves), np.inf, problem
             on_device = jax.device_put(x, sharding.with_memory_kind("device"))  # it may be offloaded
             first, measured = _make_broadcast(self._mesh, sharding.spec)(on_device)
             distances = np.asarray(measured)
-            leaves[path], worst = jax.device_put(first, sharding), max(worst, float(distances.max()))
-            if np.any(distances > np.maximum(_TOLERANCES, float(jnp.finfo(x.dtype).eps))):
+            leaves[path] = jax.device_put(first, sharding)
+            worst = max(worst, float(distances.max()))
+            tolerances = np.maximum(_TOLERANCES, float(jnp.finfo(x.dtype).eps))  # bfloat16's steps are wider
+            if np.any(distances > tolerances):
                 return like(tree, leaves), worst, f"{problem}, by a relative {distances.max():.1e}"
         return like(tree, leaves), worst, None
 
@@ -70,12 +72,14 @@ class ReplicaChecker:
         digests = digests.reshape(*self._mesh.devices.shape, len(leaves))
         found = {}
         for number, (path, spec) in enumerate(specs.items()):
+            # A leaf is replicated along the mesh axes over which it is not sharded. The majority counts as right.
             equal_along = tuple(i for i, name in enumerate(axes) if name not in axes_in(spec))
             of_leaf = digests[..., number]
             others = np.argwhere(of_leaf != _most_common(of_leaf, equal_along))
             if len(others):
                 places = [" ".join(f"{a} {i}" for a, i in zip(axes, x, strict=True)) for x in others.tolist()]
-                found[path] = f"{path} differs on {', '.join(places[:4])}" + " and others" * (len(places) > 4)
+                more = " and others" if len(places) > 4 else ""
+                found[path] = f"{path} differs on {', '.join(places[:4])}{more}"
         return found
 
 
@@ -86,7 +90,7 @@ def _make_broadcast(mesh: Mesh, spec: PartitionSpec) -> Callable[[jax.Array], tu
 
     def broadcast(x: jax.Array) -> tuple[jax.Array, jax.Array]:
         own = x.astype(jnp.float32)
-        first = lax.psum(jnp.where(lax.axis_index(axes) == 0, own, 0), axes)
+        first = lax.psum(jnp.where(lax.axis_index(axes) == 0, own, 0), axes)  # The others add zeros.
         sizes = jnp.where(jnp.isfinite(first), jnp.abs(first), 0)
         scale = jnp.maximum(sizes.max(), jnp.finfo(jnp.float32).tiny)  # so that no square underflows
         is_equal = (own == first) | (jnp.isnan(own) & jnp.isnan(first))

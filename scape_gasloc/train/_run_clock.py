@@ -35,7 +35,9 @@ def clocked_optimizer(config: Config, schedule: Schedule, settling_steps: int) -
 
     def optimizer_at(now: Any) -> Any:
         def rate(updates: jax.Array) -> jax.Array:
-            return schedule(now) * jnp.minimum(1.0, (updates + 1) / jnp.minimum(now + 1, settling_steps))
+            # A worker that began with the run has made `now` updates, so for it this factor is 1.
+            settled = jnp.minimum(1.0, (updates + 1) / jnp.minimum(now + 1, settling_steps))
+            return schedule(now) * settled
 
         return plain if now is None else make_optimizer(config, rate, AXIS_NAME)
 
@@ -54,7 +56,7 @@ def by_the_clock(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gas
         if CLOCK not in batch:
             return plain.step(params, state, batch, *share)
         batch = dict(batch)
-        now = batch.pop(CLOCK)[0]
+        now = batch.pop(CLOCK)[0]  # All rows have the same.
         bound = tx.with_fields(
             update=functools.partial(tx.update, now=now), apply=functools.partial(tx.apply, now=now)
         )

@@ -56,7 +56,7 @@ def begin_run(
         stop.request_stop(number)
 
     def leave(number: int) -> None:
-        # Until one step is done, everything is on disk already or can be made again.
+        """Exits without saving. Until one step is done, everything is on disk already or can be made again."""
         try:
             hint = resume_hint(folder)
             progress.note(f"stopped before the first {unit} was done: nothing is lost by that; {hint}")
@@ -67,7 +67,7 @@ def begin_run(
         finally:
             os._exit(128 + number)
 
-    signals = StopSignals(on_signal, lambda: progress.console.show_cursor(True))
+    signals = StopSignals(on_signal, on_second=lambda: progress.console.show_cursor(True))
     stop = StopCoordinator(signals, others, leave)
     stop.nothing_to_save(True)
     progress.console.at_closed_pipe = lambda: signals.request(SIGPIPE)  # so that the run is saved

@@ -29,16 +29,23 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
     if mesh.workers_per_device == 1 or _needs_own_devices(config, processes):
         _check_may_share(config, processes)
         try:
-            options = {"islands": mesh.worker, "devices_of_worker": mesh.replicas * mesh.devices_of_worker}
-            prepare_devices(mesh.data, mesh.platform, **options, processes=processes)
+            devices_of_worker = mesh.replicas * mesh.devices_of_worker
+            prepare_devices(
+                mesh.data,
+                mesh.platform,
+                islands=mesh.worker,
+                devices_of_worker=devices_of_worker,
+                processes=processes,
+            )
         except TooFewDevices as error:
             raise ValueError(f"{error} {_why_not_shared(config, processes)}") from None
-        if mesh.batch_parts % processes:
+        if mesh.batch_parts % processes:  # The tensor axis would then span processes.
             raise ValueError(
                 f"mesh.tensor must divide the {mesh.devices // processes} devices of a process, got {mesh.tensor}. Start "
                 "one process per node, or use --mesh.fsdp instead."
             )
         return
+    # The workers share whatever devices there are, so one is enough.
     _make_cpu_devices(_cpu_device_count(config, cpu_devices or cores()))
     prepare_devices(1, mesh.platform)
 
@@ -85,11 +92,11 @@ def devices_for(config: Config, available: int) -> int:
     """
     mesh, size = config.mesh, config.linked_workers
     name = "mesh.data" if config.outer.name == "none" else "mesh.worker"  # what is spread over the devices
-    _check_may_share(config, 1)
-    if mesh.workers_per_device == 1 or _needs_own_devices(config, 1):
+    _check_may_share(config, processes=1)
+    if mesh.workers_per_device == 1 or _needs_own_devices(config, processes=1):
         return mesh.devices
-    possible = [mesh.workers // devices for devices in range(size, 0, -1) if size % devices == 0]
     if mesh.workers_per_device:
+        possible = [mesh.workers // devices for devices in range(size, 0, -1) if size % devices == 0]
         per_device = min(mesh.workers_per_device, mesh.workers)
         if per_device not in possible:
             raise ValueError(
@@ -114,7 +121,9 @@ def devices_in_use(config: Config) -> int:
     _check_may_share(config, jax.process_count())
     if jax.process_count() > 1:
         return config.mesh.devices
-    return (_cpu_device_count if jax.default_backend() == "cpu" else devices_for)(config, jax.device_count())
+    if jax.default_backend() == "cpu":
+        return _cpu_device_count(config, jax.device_count())
+    return devices_for(config, jax.device_count())
 
 
 def vmaps_workers(config: Config, on_gpu: bool) -> bool:
@@ -122,6 +131,7 @@ def vmaps_workers(config: Config, on_gpu: bool) -> bool:
     if config.mesh.together is not None:
         return config.mesh.together
     model, tokens = config.model.build(), config.tokens_per_step // config.data.accumulate
+    # This is a rough count of a token's activations, in the layers, their attention scores, and the logits.
     per_layer = 32 * model.width + 4 * model.n_heads * config.data.length
     of_token = model.n_layers * per_layer + 3 * model.vocab_size
     return not on_gpu and config.outer.name == "none" and tokens * of_token <= _FEW_ACTIVATIONS
@@ -130,7 +140,7 @@ def vmaps_workers(config: Config, on_gpu: bool) -> bool:
 def _cpu_device_count(config: Config, available: int) -> int:
     """Returns how many virtual CPU devices a run uses. Some may stay idle, leaving their cores to the others."""
     if available < config.mesh.workers:
-        is_vmapped = vmaps_workers(config, on_gpu=False)
+        is_vmapped = vmaps_workers(config, on_gpu=False)  # Such a small model is fastest on one device.
         available = 1 if is_vmapped else largest_divisor(config.linked_workers, available)
     return devices_for(config, available)
 

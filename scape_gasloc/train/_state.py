@@ -109,10 +109,11 @@ def _load_pretrained(folder: Place, setup: Setup, loader: BatchLoader) -> tuple[
         return trained.start_params(folder, setup.model, setup.param_shardings), str(folder)
     folder, step = trained._run_and_step(folder)
     runs.load_config(folder)  # raises a clear error if this is no run
-    like = models.init_params(setup.model, 0, setup.param_shardings)
+    like = models.init_params(setup.model, 0, setup.param_shardings)  # for the shapes and shardings
     with Checkpoints(folder) as checkpoints:
         step = trained._intact_step(checkpoints, step, print)
-        trained._require_same_weights(folder, identity_of(meta := checkpoints.read_meta(step)))
+        meta = checkpoints.read_meta(step)
+        trained._require_same_weights(folder, identity_of(meta))
         loader._go_on_after(meta["data"], setup.config.data.skip_batches)
         params = checkpoints.restore_params(like, setup.config, step)
         return params, checkpoints.told_params(setup.config, step)
@@ -132,23 +133,23 @@ def restore(
     setup: Setup,
     checkpoints: Checkpoints,
     note: Callable[[str], Any] = print,
-    back: SkipStreak | None = None,
+    streak: SkipStreak | None = None,
     rewind_to: int | None = None,
 ) -> State:
     """Restores the newest intact checkpoint. An incompatible one is rejected before anything is allocated.
 
-    back: take the newest checkpoint from before this streak, and the data that come after it.
+    streak: take the newest checkpoint from before these skipped steps, and the data that come after them.
     rewind_to: take the checkpoint of this step, and set the later ones aside.
     """
     method = make_method(setup)
-    step = checkpoints.newest_whole(note, None if back is None else back.first_step, only=rewind_to)
+    step = checkpoints.newest_whole(note, None if streak is None else streak.first_step, only=rewind_to)
     saved = _read_checkpoint(setup, method, checkpoints, step)
     method.start_at(saved.step, note)
     loader = _make_loader(setup)
-    if back is None:
+    if streak is None:
         _seek_data(setup, loader, saved, checkpoints.folder.parent)
     else:
-        loader.set_state(back.data_state)
+        loader.set_state(streak.data_state)
     if rewind_to is not None:
         checkpoints._rewind(saved.step, note)
     checkpoints.go_on_from(saved.step, note)
@@ -156,15 +157,15 @@ def restore(
     params, opt_state = method.resume(saved)
     totals = dict(saved.totals)
     changes = []
-    if back is None:
+    if streak is None:
         changes = _changed_settings(setup, saved)
         notes = [f"changed after step {saved.step}: {'; '.join(changes)}"] if changes else []
         notes.append(saved.told)
     else:
-        totals["rollbacks"] = back.rollbacks + 1
-        left_out = back.data_state["step"] - saved.data_state["step"]
+        totals["rollbacks"] = streak.rollbacks + 1
+        left_out = streak.data_state["step"] - saved.data_state["step"]
         rollback = f"rolling back to step {saved.step}, and on without the {left_out} batches since"
-        notes = [f"{back.text}: {rollback}", saved.told]
+        notes = [f"{streak.text}: {rollback}", saved.told]
         if setup.config.optimizer.overlap:
             # The pending gradients may have begun the streak, and must not count towards another.
             params, opt_state = setup.step.flush(params, opt_state)
@@ -178,14 +179,16 @@ def _changed_settings(setup: Setup, saved: Restored) -> list[str]:
     may_have_moved = ("data.cache", "data.source") if is_same_text else ("data.cache",)
     before, now = dotted(saved.config), dotted(setup.config)
     changes = describe_changes(before, now, _OF_THE_RESULT, may_have_moved + OF_A_RESUME)
-    is_new_python = not is_same_text and before["data.source"] == now["data.source"]
-    return changes + ["the built-in text is now that of this Python"] * is_new_python
+    if not is_same_text and before["data.source"] == now["data.source"]:  # Only stdlib may change like that.
+        changes.append("the built-in text is now that of this Python")
+    return changes
 
 
 def _seek_data(setup: Setup, loader: BatchLoader, saved: Restored, folder: Place) -> None:
     """Moves the loader to the checkpoint's position. The data may differ only as far as the user's settings do."""
     before, now = saved.config.data, setup.config.data
-    if (skip := now.skip_batches - before.skip_batches) < 0:
+    skip = now.skip_batches - before.skip_batches
+    if skip < 0:
         raise ValueError(
             f"data.skip_batches counts all batches that the run leaves out, which were {before.skip_batches} by step "
             f"{saved.step}. To skip {now.skip_batches} more, give {before.skip_batches + now.skip_batches}."
@@ -195,22 +198,26 @@ def _seek_data(setup: Setup, loader: BatchLoader, saved: Restored, folder: Place
     files = dict(zip(now.sources, setup.data.train.files, strict=True))
     # Other tokens under an old name are an accident, such as a text that was prepared again. But the built-in text changes
     # with Python, which must not end a run.
-    if all(x.header.checksum in known for name, x in files.items() if name in {*before.sources} - {"stdlib"}):
+    kept_names = (set(before.sources) & files.keys()) - {"stdlib"}
+    if all(files[name].header.checksum in known for name in kept_names):
         may_change += ["checksum", "count"]
-        for file in (x for x in files.values() if x.header.checksum not in known):
-            trained.check_tokens(folder, file)
+        for file in files.values():
+            if file.header.checksum not in known:  # New tokens must be from the run's tokenizer.
+                trained.check_tokens(folder, file)
     loader._go_on_from(saved.data_state, may_change, skip)
 
 
 def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, step: int) -> Restored:
     """Reads a checkpoint with the `optimizer.overlap` that saved it, and then converts it to this run's."""
-    config, overlapped = setup.config, checkpoints.read_meta(step)["config"].get("optimizer.overlap", False)
+    config = setup.config
+    had_overlap = checkpoints.read_meta(step)["config"].get("optimizer.overlap", False)
     like = method.abstract()
-    if overlapped != config.optimizer.overlap:
+    if had_overlap != config.optimizer.overlap:
         with contextlib.suppress(ValueError):  # other settings differ too, which `restore` will name
-            config = update(config, {"optimizer.overlap": overlapped})
-    if config is not setup.config:
-        old_step = make_step(config, setup.schedule, setup.step.workers)[1]
+            config = update(config, {"optimizer.overlap": had_overlap})
+    needs_conversion = config is not setup.config
+    if needs_conversion:
+        _, old_step = make_step(config, setup.schedule, setup.step.workers)
         method = DataParallel(dataclasses.replace(setup, config=config, step=old_step))
         like = method.abstract()
 
@@ -219,14 +226,18 @@ def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, ste
         return method.begin(models.init_params(setup.model, 0, setup.param_shardings))[1]
 
     saved = checkpoints.restore(*like, config, step, method.resize, init)
-    if config is setup.config:
+    if not needs_conversion:
         return saved
-    params, state = (old_step if overlapped else setup.step).flush(saved.params, saved.opt_state)
-    return dataclasses.replace(saved, params=params, opt_state=state.optimizer if overlapped else state)
+    if had_overlap:  # Its pending gradients are applied, and only the optimizer's own state goes on.
+        params, state = old_step.flush(saved.params, saved.opt_state)
+        return dataclasses.replace(saved, params=params, opt_state=state.optimizer)
+    params, state = setup.step.flush(saved.params, saved.opt_state)  # which adds what overlap keeps
+    return dataclasses.replace(saved, params=params, opt_state=state)
 
 
 def save(setup: Setup, state: State, checkpoints: Checkpoints) -> None:
     """Starts to write the whole state; returns as soon as the next step may change it."""
+    # The last checkpoint of a run in rounds also holds the workers' mean model.
     ends_rounds = setup.in_rounds and state.step == setup.config.run.steps
     checkpoints.save(
         state.step,

@@ -36,6 +36,14 @@ class _Interval(NamedTuple):
     simulated: dict[str, float]
 
 
+class _Mark(NamedTuple):
+    """Holds a completed step, the time of its end without pauses, and the tokens until then."""
+
+    step: int
+    secs: float
+    tokens: int
+
+
 class _Window(NamedTuple):
     """Holds the metrics of some steps, which were collected after so many `advances`, and end a line with an `interval`."""
 
@@ -71,14 +79,14 @@ class RunLog:
         self._writer, self._progress, self._max_in_flight = writer, progress, in_flight
         self._collect, self._peak_share, self._clock = collect, peak_share, clock
         self._communication = communication
-        self._sent: list[float] = []  # bytes of each exchange since `_mark`
+        self._sent: list[float] = []  # bytes of each exchange since `_line_start`
         self._simulated: dict[str, float] = {}  # as of the last completed step
         self._tokens_per_step, self._schedule = tokens_per_step, schedule
         self._in_flight: collections.deque[tuple[int, dict[str, Any], float]] = collections.deque()
         self._window: list[tuple[int, dict[str, Any]]] = []  # metrics not yet fetched
         self._fetched: list[dict[str, Any]] = []  # the same on the host, since the last line
         self._due: dict[int, dict[str, Any]] = {}  # extra metrics of steps whose line is not written yet
-        self._on_the_way: collections.deque[_Window] = collections.deque()
+        self._arriving: collections.deque[_Window] = collections.deque()
         self._advances, self._max_lead = 0, max_lead
         self._paused_secs = 0.0
         self._seen_done: dict[int, float] = {}  # when steps in flight were found complete
@@ -86,20 +94,19 @@ class RunLog:
         # Each entry has the number of its window's advances.
         self._health_ahead: collections.deque[tuple[int, Health]] = collections.deque()
         self._began = time.perf_counter()
-        # Each of these is a completed step, the time of its end, and the tokens until then.
-        self._start: tuple[int, float, int] = (start_step, self._began, 0)
-        self._mark: tuple[int, float, int] | None = None  # of the last line
-        self._done = self._start
+        self._start = _Mark(start_step, self._began, 0)
+        self._line_start: _Mark | None = None  # the last line's step, or the first step once that is done
+        self._done = self._start  # the newest completed step
 
     def add(self, step: int, measured: dict[str, Any], sent_bytes: float = 0.0) -> None:
         """Queues a 1-based step's metrics, or a round's under its last step, and waits if too many are in flight."""
         self._in_flight.append((step, measured, sent_bytes))
         self._advances += 1
-        if self._mark is None:  # the first step of this process waits for the compiler
+        if self._line_start is None:  # the first step of this process waits for the compiler
             self._await_oldest_step()
-            self._mark = self._done
+            self._line_start = self._done
             self._progress.note(
-                f"first step after {self._done[1] - self._began:.1f} s, compilation included; a line's loss is the "
+                f"first step after {self._done.secs - self._began:.1f} s, compilation included; a line's loss is the "
                 "mean since the line before"
             )
         self._timestamp_completed()
@@ -110,7 +117,7 @@ class RunLog:
     def line(self, step: int, known: Mapping[str, Any]) -> None:
         """Requests a log line for the step just added, with the extra metrics `known`, which may be on the device."""
         self._due[step] = dict(known)
-        if step <= self._done[0]:
+        if step <= self._done.step:  # else `_await_oldest_step` ends the line
             self._end_line(step)
 
     def flush(self) -> None:
@@ -140,12 +147,17 @@ class RunLog:
         """
         done = []
         for i, (step, measured, _) in enumerate(self._in_flight):
-            if step not in self._seen_done:
-                if not (oldest and i == 0) and not getattr(measured.get("loss"), "is_ready", lambda: False)():
-                    break
-                done.append(step)
+            if step in self._seen_done:
+                continue
+            loss = measured.get(
+                "loss"
+            )  # A round has none, and counts as complete only when it is the oldest.
+            is_complete = (oldest and i == 0) or (hasattr(loss, "is_ready") and loss.is_ready())
+            if not is_complete:
+                break
+            done.append(step)
         if done:
-            last = max(self._seen_done.values(), default=self._done[1])
+            last = max(self._seen_done.values(), default=self._done.secs)
             now = time.perf_counter() - self._paused_secs
             for i, step in enumerate(done):
                 self._seen_done[step] = last + (now - last) * (i + 1) / len(done)
@@ -157,50 +169,53 @@ class RunLog:
         step, measured, sent_bytes = self._in_flight.popleft()
         tokens = measured.get(NEW_TOKENS, self._tokens_per_step)
         now = self._seen_done.pop(step)
+        has_compiled = self._line_start is None  # The first step's time and bytes do not count for a rate.
         if self._clock is not None:
-            secs = None if self._mark is None else now - self._done[1]
+            secs = None if has_compiled else now - self._done.secs
             self._simulated = self._clock.add(measured.get("local_steps", 1), sent_bytes, secs)
-        if self._mark is not None:
+        if not has_compiled:
             self._sent.append(sent_bytes)
-        self._done = (step, now, self._done[2] + tokens)
+        self._done = _Mark(step, now, self._done.tokens + tokens)
         self._window.append((step, measured))
         if step in self._due:
             self._end_line(step)
 
     def _end_line(self, step: int) -> None:
         """Collects the metrics for the line of `step`, and starts the next interval."""
-        self._window[-1] = step, self._window[-1][1] | self._due.pop(step)
-        since = self._mark or self._start
-        if since[0] == step:  # the first step has no other before it: its time includes the compilation
+        _, measured = self._window[-1]
+        self._window[-1] = step, measured | self._due.pop(step)
+        since = self._line_start or self._start
+        if since.step == step:  # the first step has no other before it: its time includes the compilation
             since = self._start
-        secs, tokens = max(self._done[1] - since[1], 1e-9), self._done[2] - since[2]
-        self._collect_window(_Interval(step - since[0], secs, tokens, self._sent, self._simulated))
-        self._mark, self._sent = self._done, []
+        secs = max(self._done.secs - since.secs, 1e-9)  # It is a divisor.
+        tokens = self._done.tokens - since.tokens
+        self._collect_window(_Interval(step - since.step, secs, tokens, self._sent, self._simulated))
+        self._line_start, self._sent = self._done, []
         self._receive(self._max_lead)
 
     def _collect_window(self, interval: _Interval | None) -> None:
+        """Starts to bring the metrics of the completed steps to the host. With an `interval`, they end a line."""
         if self._window:
             steps, measurements = zip(*self._window, strict=True)
-            self._on_the_way.append(
-                _Window(self._advances, steps, self._collect(list(measurements)), interval)
-            )
+            self._arriving.append(_Window(self._advances, steps, self._collect(list(measurements)), interval))
             self._window = []
 
     def _receive(self, lead: int) -> None:
         """Takes in the windows that have arrived, and waits for those that are `lead` advances old."""
-        due, windows = self._advances - lead, self._on_the_way
+        due, windows = self._advances - lead, self._arriving
         while windows and (windows[0].advances <= due or windows[0].metrics.has_arrived()):
             window, health = windows.popleft(), self._newest_health
-            records = window.metrics.records()
+            records = window.metrics.records()  # With a `max_lead`, only rank 0 gets any.
             for step, measured in zip(window.steps, records, strict=bool(records)):
                 health = health.after(step, measured)
-            if self._max_lead:
+            if self._max_lead:  # So the others take its result.
                 health = Health(*json.loads(broadcast_text("health", json.dumps(health))))
             self._newest_health = health
             self._health_ahead.append((window.advances, health))
             self._fetched += records
             if records and window.interval:
                 self._write_record(window.steps[-1], window.interval)
+        # A result takes effect only when it is due, so that all processes act on it after the same advance.
         while self._health_ahead and self._health_ahead[0][0] <= due:
             _, self.health = self._health_ahead.popleft()
 
@@ -208,12 +223,13 @@ class RunLog:
         """Writes the line of `step` from the metrics since the last line."""
         window, self._fetched = self._fetched, []
         last = {name: x for name, x in window[-1].items() if name not in (NEW_TOKENS, "nothing_sound")}
+        # The schedule goes by the optimizer's updates, and a skipped step makes none.
+        updates = int(last.pop("updates", step - int(last["skipped"])))
         record = {
             "step": step,
             "loss": last["loss"],
             "loss_mean": mean_of_finite([float(measured["loss"]) for measured in window]),
-            # The schedule goes by the optimizer's updates, and a skipped step makes none.
-            "lr": self._schedule(int(last.pop("updates", step - int(last["skipped"]))) - 1),
+            "lr": self._schedule(updates - 1),
             "tokens_per_sec": interval.tokens / interval.secs,
             **last,
             **interval.simulated,

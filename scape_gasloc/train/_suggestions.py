@@ -26,7 +26,7 @@ def commands(config: Config, arguments: Sequence[str]) -> str:
             command = f"{quote_path(sys.executable)} -m {install('data')} && {command}"
         lines.append("To prepare the data, which downloads the text and takes an hour or more:")
         lines.append(f"    {command}")
-    trials = _trial_settings(config, source is None)
+    trials = _trial_settings(config, has_data=source is None)
     trial = next((x for x in trials if fits_with_checkpoint(update(config, x))), None)
     if trial is not None:
         now = dotted(config)
@@ -51,11 +51,13 @@ def _trial_settings(config: Config, has_data: bool) -> Iterator[dict[str, Any]]:
         short["schedule.learning_rate"] = short[_END] = config.schedule.end_learning_rate
     short |= {"run.folder": ""}  # The real run still needs its folder.
     short |= {"data.length": min(_LENGTH, config.data.length), "data.accumulate": 1, "data.global_batch": 2}
-    short |= {"outer.local_steps": 2, "mesh.data": 1} if in_rounds else {}
-    for shift in range(layers.bit_length()):
+    if in_rounds:
+        short |= {"outer.local_steps": 2, "mesh.data": 1}
+    for halvings in range(layers.bit_length()):  # down to one layer
         for workers in (2, 1):
             trial = short | {"mesh.worker" if in_rounds else "mesh.data": workers}
-            trial |= {"model.n_layers": layers >> shift} if shift else {}
+            if halvings:
+                trial["model.n_layers"] = layers // 2**halvings
             try:
                 update(config, trial)
             except ValueError:

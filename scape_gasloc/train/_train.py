@@ -73,9 +73,11 @@ def train(
                 result = _attempt(run, resume, rewind_to=rewind_to)
                 # After run.most_skipped skipped steps in a row, the next attempt starts from a checkpoint before them.
                 while isinstance(result, SkipStreak):
-                    result = _attempt(run, resume=True, back=result)
+                    result = _attempt(run, resume=True, streak=result)
             except NotWritten as error:
-                return _write_failure_outcome(folder, (), error)
+                return _write_failure_outcome(
+                    folder, (), error
+                )  # The error names the intact checkpoint itself.
         return _write_results(run, result)
 
 
@@ -85,11 +87,14 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
     if isinstance(result, Outcome):
         outcome = result
     else:
-        outcome = _final_outcome(run.folder, step=result[0].step, loss=result[1].loss)
+        state, evaluation = result
+        outcome = _final_outcome(run.folder, step=state.step, loss=evaluation.loss)
     try:
         if not isinstance(result, Outcome):
             summary = from_first(
-                lambda: _json.dumps(summarise(run.setup, *result, metrics._stream_records(files)), indent=2)
+                lambda: _json.dumps(
+                    summarise(run.setup, state, evaluation, metrics._stream_records(files)), indent=2
+                )
             )
             outcome = dataclasses.replace(outcome, summary=_json.loads(summary) if is_first() else None)
             LogMirror(files, run.held.disks).update()
@@ -145,27 +150,32 @@ def _require_steps(total: int, taken: int) -> None:
 
 
 def _attempt(
-    run: Run, resume: bool, back: SkipStreak | None = None, rewind_to: int | None = None
+    run: Run, resume: bool, streak: SkipStreak | None = None, rewind_to: int | None = None
 ) -> Outcome | SkipStreak | tuple[State, Evaluation]:
-    """Trains from the start or a checkpoint.
+    """Trains from the start or a checkpoint, which after a `streak` of skipped steps is one from before it.
 
     Returns the last state with its evaluation, the skipped steps that call for a rollback, or why the run ends without.
     """
-    began, config, note = time.perf_counter(), run.setup.config, run.progress.note
-    total, is_new = config.run.steps, not resume and not finished_steps(run.folder)
+    began = time.perf_counter()
+    config, note, total = run.setup.config, run.progress.note, run.setup.config.run.steps
+    is_new = not resume and not finished_steps(run.folder)
     with _discard_if_refused(run, is_new):
-        limits = {"keep": _checkpoints_to_keep(run, rewind_to), "keep_every": config.checkpoint.keep_every}
+        keep, keep_every = _checkpoints_to_keep(run, rewind_to), config.checkpoint.keep_every
     with contextlib.ExitStack() as stack:
-        checkpoints = stack.enter_context(Checkpoints(run.folder, **limits, own=True, held=run.held))
+        checkpoints = stack.enter_context(
+            Checkpoints(run.folder, keep=keep, keep_every=keep_every, own=True, held=run.held)
+        )
         _check_starting_point(run, checkpoints, resume, rewind_to)
         with _discard_if_refused(run, is_new), announce_if_slow("setting up the parameters", note):
             if resume and checkpoints.steps:
-                state = restore(run.setup, checkpoints, run.note, back, rewind_to)
+                state = restore(run.setup, checkpoints, run.note, streak, rewind_to)
             else:
                 state = start(run.setup, run.note)
         stack.callback(state.loader.close)
         _require_steps(total, state.step)
-        if state.step == total and (summary := _read_summary(run.held.files)).get("steps") == total:
+        # A run that was stopped after its last step lacks the summary, and goes on to write it.
+        summary = _read_summary(run.held.files) if state.step == total else {}
+        if summary.get("steps") == total:
             note(f"{run.folder} is finished at step {total}; a larger --run.steps continues it.")
             return _final_outcome(
                 run.folder, total, summary["validation_loss"], summary if is_first() else None
@@ -208,11 +218,13 @@ def _check_starting_point(run: Run, checkpoints: Checkpoints, resume: bool, rewi
     if rewind_to is not None:
         from_first(lambda: str(require_step(run.folder, rewind_to)))
         _require_steps(run.setup.config.run.steps, rewind_to)
-    elif resume and run.held.disks.are_separate and not supervised_members():  # They put the newest first.
+    elif resume and run.held.disks.are_separate and not supervised_members():
+        # Supervisors give rank 0 to the host with the newest checkpoint, but a user may not have.
         require_first_is_newest(checkpoints.folder, checkpoints.steps, run.held.disks)
     if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
         run.progress.note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
-        checkpoints.set_aside(-1, run.progress.note)  # another disk may have committed its part of the first
+        # This sets all steps aside, since another disk may have committed its part of the first.
+        checkpoints.set_aside(-1, run.progress.note)
 
 
 def _update_folder(run: Run, state: State, resume: bool) -> None:
@@ -232,15 +244,15 @@ def _update_folder(run: Run, state: State, resume: bool) -> None:
 def _open_metrics(run: Run, state: State, began: float, stack: contextlib.ExitStack) -> metrics.MetricsWriter:
     """Returns the writer of the metrics after `state.step`, which `stack` closes. The attempt started at `began`."""
     config, files = run.setup.config, run.held.files
-    if state.step == 0 and BEFORE not in state.totals:  # an earlier attempt may have evaluated
-        metrics.truncate_after(files / metrics.METRICS_FILE, -1)
+    if state.step == 0 and BEFORE not in state.totals:  # An earlier attempt may have logged step 0.
+        metrics.truncate_after(files / metrics.METRICS_FILE, -1)  # which removes all records
     started = trackers.start(config.log.trackers, files, dotted(config))
-    secs, board = time.perf_counter() - began + state.totals["secs"], config.log.tensorboard
+    secs = time.perf_counter() - began + state.totals["secs"]
     writer = metrics.MetricsWriter(
-        files, start_step=state.step, tensorboard=board, trackers=started, secs=secs
+        files, start_step=state.step, tensorboard=config.log.tensorboard, trackers=started, secs=secs
     )
     stack.enter_context(writer)
-    # They are logged with the first step that they affect, so that a repeated resume replaces the record.
+    # Changed settings are logged with the first step that they affect, so that a repeated resume replaces the record.
     if state.changes:
         writer.write({"step": min(state.step + 1, config.run.steps), "changes": state.changes})
     return writer

@@ -35,7 +35,7 @@ def validate(
     if result is None:
         return None
     del params  # frees memory for the next evaluation
-    all_rows = _validation_batches(setup, batches, 0, 1)
+    all_rows = _validation_batches(setup, batches, process_index=0, process_count=1)
     if counter := _byte_counter(setup.data.validation.tokenizer_name, setup.data.validation.files[0].path):
         result = dataclasses.replace(result, text_bytes=counter.of_batches(all_rows))
     if state.step == 0:  # All workers have the same model.
@@ -59,10 +59,12 @@ def validate_sources(
             alone, math.ceil(share * batches), jax.process_index(), jax.process_count()
         )
         mesh, axes = setup.step.workers, setup.batch_axes
-        if result := evaluate(
+        result = evaluate(
             setup.model, params, rows, mesh, axes, division=setup.division, should_stop=should_stop
-        ):
-            losses[f"validation_loss/{name}{f'-{i}' * (names.count(name) > 1)}"] = result.loss
+        )
+        if result is not None:
+            unique_name = f"{name}-{i}" if names.count(name) > 1 else name
+            losses[f"validation_loss/{unique_name}"] = result.loss
     return losses
 
 
@@ -76,6 +78,7 @@ def _byte_counter(tokenizer_name: str, tokens: Path) -> TextBytes | None:
 
 
 def _validation_batches(setup: Setup, batches: int, process_index: int, process_count: int) -> EvalBatches:
+    """Returns one process's rows of `batches` evaluation batches (0: all), in micro-batches as large as in training."""
     config = setup.config
     micro_batches = eval_batches(
         setup.data.validation,
@@ -112,6 +115,6 @@ def record_validation(
             text += f", single workers {lowest:.4f} to {highest:.4f}"
         text += f", consensus distance {spread['consensus_distance']:.3g}"
     text += "".join(f", {key.partition('/')[2]} {loss:.4f}" for key, loss in by_source.items())
-    for secs in state.simulated_time.values():
+    for secs in state.simulated_time.values():  # none or one
         text += f", after {duration(secs)} over the simulated links"
     progress.note(text)

@@ -46,8 +46,12 @@ class WorkerFigures:
 
         def records() -> list[dict[str, Any]]:
             unhealthy: set[int] = set()
-            by_round = zip(window, zip(*map(json.loads, gathering.texts()), strict=True), strict=False)
-            return [self._reduce_round(measured, parts, unhealthy, note) for measured, parts in by_round]
+            of_processes = [json.loads(text) for text in gathering.texts()]  # empty except on rank 0
+            of_rounds = zip(*of_processes, strict=True)
+            return [
+                self._reduce_round(measured, parts, unhealthy, note)
+                for measured, parts in zip(window, of_rounds, strict=False)
+            ]
 
         return Collected(records, gathering.is_complete)
 
@@ -61,9 +65,9 @@ class WorkerFigures:
             # A worker that skipped all its steps made no update.
             healthy &= metrics["updates"] > self._updates
         self._updates = metrics["updates"]
-        lost_now = np.flatnonzero(~healthy).tolist()
-        unhealthy.update(lost_now)
-        self._warn_once(lost_now, metrics["dropped"], note)
+        unhealthy_now = np.flatnonzero(~healthy).tolist()
+        unhealthy.update(unhealthy_now)
+        self._warn_once(unhealthy_now, metrics["dropped"], note)
         return {
             **_reduce_metrics(metrics, healthy),
             "dropped_workers": sorted(unhealthy),
@@ -73,11 +77,12 @@ class WorkerFigures:
             **{name: x.max() if name == "max_age" else x.mean() for name, x in telemetry.items()},
         }
 
-    def _warn_once(self, lost: list[int], dropped: np.ndarray, note: Callable[[str], Any]) -> None:
+    def _warn_once(self, unhealthy: list[int], dropped: np.ndarray, note: Callable[[str], Any]) -> None:
         """Warns once per worker about a dropped round or skipped steps. metrics.jsonl records every occurrence."""
-        for n in sorted(set(lost) - self._reported):
-            what = "parameters not finite, its round was dropped"
-            if not dropped[n]:
+        for n in sorted(set(unhealthy) - self._reported):
+            if dropped[n]:
+                what = "parameters not finite, its round was dropped"
+            else:
                 what = "a gradient was not finite or a loss far above its recent mean, and its steps were skipped"
             note(f"worker {n}: {what}")
             self._reported.add(n)

@@ -38,9 +38,10 @@ def describe_rates(config: Config, step: int) -> str:
 
 def _transition(before: Config, now: Config, step: int) -> tuple[float, ...]:
     """Returns `schedule.resumed`: the step, the rate to start from, and the steps of a warm-up or 0."""
-    if now.schedule.learning_rate != before.schedule.learning_rate:  # which is the one that the user wants
+    if now.schedule.learning_rate != before.schedule.learning_rate:  # A new peak is meant to apply at once.
         return ()
-    if (now.schedule, now.run.steps) == (dataclasses.replace(before.schedule, resumed=()), before.run.steps):
+    is_same_schedule = now.schedule == dataclasses.replace(before.schedule, resumed=())
+    if is_same_schedule and now.run.steps == before.run.steps:  # An earlier transition then goes on.
         return before.schedule.resumed
     rate = _rate(before, step)
     if math.isclose(rate, _rate(now, step), rel_tol=_MIN_CHANGE):
@@ -65,8 +66,11 @@ def _only_decays(before: Config, now: Config, step: int) -> bool:
         return False
     is_longer = last > (before.schedule.end_step or before.run.steps)
     has_room = _rate(before, step) > (1 + _MIN_CHANGE) * schedule.end_learning_rate
-    is_cooling = before.schedule.resumed[2:] == (0,)
-    return not is_longer or (has_room and (is_cooling or schedule.name != before.schedule.name))
+    if not is_longer:
+        return True
+    # A longer run still cools down if the user has begun that earlier, or asks for it now by another shape.
+    was_cooling = before.schedule.resumed[2:] == (0,)  # a transition without a warm-up
+    return has_room and (was_cooling or schedule.name != before.schedule.name)
 
 
 def _warmup_length(config: Config, step: int) -> int:

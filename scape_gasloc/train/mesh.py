@@ -3,6 +3,7 @@
 The number of CPU devices can only be chosen before JAX starts its backends, so a script calls `prepare_devices` first.
 """
 
+import math
 import os
 from collections.abc import Sequence
 from typing import Literal
@@ -43,7 +44,9 @@ def prepare_devices(
     """
     devices = workers * islands * devices_of_worker
     size, name = (workers, "mesh.data") if islands == 1 else (islands, "mesh.worker")
-    if size % processes and (processes % size or devices % processes):
+    spreads_whole = size % processes == 0
+    spreads_in_parts = processes % size == 0 and devices % processes == 0
+    if not (spreads_whole or spreads_in_parts):
         raise ValueError(
             f"{name} must be divisible by the processes, {processes}, got {size}. Use "
             f"{-(-size // processes) * processes}, or another number of processes."
@@ -79,13 +82,16 @@ def _require_platform(platform: str) -> None:
     gpu_problem = idle_gpus() if kind == "cpu" and platform != "cpu" else None
     if platform == "auto" and gpu_problem:
         raise ValueError(f"{gpu_problem} Or train on the CPU: --mesh.platform cpu.")
-    if platform not in ("auto", kind):
-        advice = {
-            "gpu": f"{gpu_problem or 'Install jax[cuda] on a machine with GPUs.'} Or",
-            "tpu": "Install jax[tpu] on a machine with TPUs. Or",
-        }.get(platform, "Start a new process, or")
-        problem = f"mesh.platform = {platform}, but JAX runs on {kind}."
-        raise ValueError(f"{problem} {advice} use --mesh.platform {kind}.")
+    if platform in ("auto", kind):
+        return
+    if platform == "gpu":
+        cause = gpu_problem or "Install jax[cuda] on a machine with GPUs."
+        advice = f"{cause} Or use --mesh.platform {kind}."
+    elif platform == "tpu":
+        advice = f"Install jax[tpu] on a machine with TPUs. Or use --mesh.platform {kind}."
+    else:
+        advice = f"Start a new process, or use --mesh.platform {kind}."
+    raise ValueError(f"mesh.platform = {platform}, but JAX runs on {kind}. {advice}")
 
 
 def _extend_timeouts() -> None:
@@ -146,7 +152,8 @@ def make_mesh(
         if needed > processes * min(map(len, by_process)):
             advice = "Call prepare_devices before the first use of JAX."
             raise ValueError(_too_few_devices(workers, islands or 1, replicas * fsdp * tensor, advice))
-        devices = [d for local in by_process for d in local[: -(-needed // processes)]][:needed]
+        per_process = math.ceil(needed / processes)
+        devices = [d for local in by_process for d in local[:per_process]][:needed]
     sizes = {axis_name: workers}
     if islands is not None:
         sizes = {WORKER_AXIS: islands, **sizes}

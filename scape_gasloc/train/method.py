@@ -263,7 +263,9 @@ class DataParallel(Method):
         return self._setup.step.telemetry(opt_state)
 
     def times(self) -> dict[str, Any]:
-        secs = self._setup.config.optimizer.overlap and self._setup.step.passes_secs
+        if not self._setup.config.optimizer.overlap:
+            return {}
+        secs = self._setup.step.passes_secs
         return {"passes_secs": secs} if secs else {}
 
     def model(self, params: Params, opt_state: OptState) -> Any:

@@ -26,10 +26,11 @@ def stages_of(config: Config) -> dict[Stage, dict[str, Any]]:
 
 def make_optimizer(config: Config, schedule: Schedule, axis_name: str) -> scape_jax.Optimizer:
     """Builds the optimizer that `config.optimizer` describes, communicating over `axis_name`."""
+    # With bits, the stage that quantizes does the exchange, and the optimizer itself is local.
     tx = _build_base_optimizer(config, schedule, None if config._bits else axis_name)
     if config.optimizer.embedding_factor != 1:
         tx = _with_embedding_factor(tx, config.optimizer.embedding_factor)
-    for stage, settings in reversed(stages_of(config).items()):
+    for stage, settings in reversed(stages_of(config).items()):  # Each goes before the ones so far.
         tx = chain_with_metadata(stage.build(axis_name=axis_name, **settings), tx)
     return tx.with_fields(exchanges_over=axis_name)
 
@@ -48,12 +49,13 @@ def _with_embedding_factor(tx: Any, factor: float) -> scape_jax.Optimizer:
         new, state = tx.apply(grads, state, params, **extra)
         return new | {"embed": jax.tree.map(scale_step, params["embed"], new["embed"])}, state
 
-    return tx.with_fields(update=update, apply=tx.apply and apply)
+    return tx.with_fields(update=update, apply=None if tx.apply is None else apply)
 
 
 def _build_base_optimizer(config: Config, schedule: Schedule, axis_name: str | None) -> Any:
     """Builds the optimizer named by `optimizer.name`, passing it only the settings that it takes."""
     settings = config.optimizer
+    # The settings turn something off by 0 or "auto", and the library by None.
     arguments = dataclasses.asdict(settings) | dict(
         weight_decay_mask=decay_mask(settings),
         clip_norm=settings.clip_norm or None,

@@ -22,14 +22,16 @@ def make_round(
     config: Config, schedule: Schedule, mesh: Workers, workers: Any = None, settling_steps: int = 1
 ) -> tuple[scape_jax.Optimizer, gasloc_jax.Round]:
     """Builds the inner optimizer and the round that applies it. `workers` exchange, by default those of the mesh."""
-    replica, tx = replica_of(config, mesh), clocked_optimizer(config, schedule, settling_steps)
+    replica = replica_of(config, mesh)
+    tx = clocked_optimizer(config, schedule, settling_steps)
     if replica is not None:
         tx = scape_jax.on_parts(tx, replica)
     loss_fn = models.loss_fn(config.model.build(), division_of(config))
     step_of = functools.partial(local_step, loss_fn, accumulate=config.data.accumulate)
     outer = make_outer(config)
     if stability := stability_of(outer):
-        stability.checked.add(config.mesh.worker)  # by `check_stable`, which knows the rounds and the flags
+        # The library can skip its check: `check_stable` does it, which knows the rounds and can name flags.
+        stability.checked.add(config.mesh.worker)
     run_round = gasloc_jax.make_round(
         by_the_clock(tx, step_of),
         outer,

@@ -34,7 +34,7 @@ class LacksMemoryOrData(ValueError):
 
 def check(config: Config) -> None:
     """Raises one ValueError that lists everything missing. The devices must exist."""
-    lacks = memory_problem(config), missing_data(config)
+    lacks = memory_problem(config), missing_data(config)  # which a smaller trial could avoid
     results = *lacks, missing_kernel(config), old_gpu(config), trackers.missing(config.log.trackers)
     problems = [problem for problem in results if problem]
     if problems:
@@ -62,15 +62,19 @@ def missing_data(config: Config) -> str | None:
     if source is None:
         return None
     folder, missing, vocabulary = place(source), _missing_files(source), config.model.build().vocab_size
-    if isinstance(folder, Path) and (others := _unprepared_files(folder)):
+    others = _unprepared_files(folder) if isinstance(folder, Path) else []
+    if others:
         command = f"scape-gasloc prepare --source {quote_path(folder)} --out {quote_path(f'{folder}-tokens')}"
+        listed = ", ".join(others if len(others) <= 3 else [*others[:3], "..."])
         return (
-            f"--data.source must be a folder that scape-gasloc prepare made, but {folder} has {', '.join(others[:3])}"
-            f"{', ...' * (len(others) > 3)}.\n    Convert text, or the token files of nanoGPT, llm.c or Megatron, "
+            f"--data.source must be a folder that scape-gasloc prepare made, but {folder} has {listed}"
+            ".\n    Convert text, or the token files of nanoGPT, llm.c or Megatron, "
             f"with a --tokenizer of at most {vocabulary} ids, and then name the result:\n    {here(command)}"
         )
-    is_local = isinstance(folder, Path)
-    out, copy = (quote_path(folder), "") if is_local else ("FOLDER", f" Then copy FOLDER to {folder}.")
+    if isinstance(folder, Path):
+        out, copy = quote_path(folder), ""
+    else:  # `prepare` cannot write into a bucket.
+        out, copy = "FOLDER", f" Then copy FOLDER to {folder}."
     command = here(f"scape-gasloc prepare --source TEXT --out {out}")
     return (
         f"there is no {' and no '.join(missing)} in {folder}, which --data.source names.\n    "
@@ -81,14 +85,14 @@ def missing_data(config: Config) -> str | None:
 
 def _unprepared_files(source: Path) -> list[str]:
     """Lists the files at a path or prefix, unless it is a folder that `prepare` has written to."""
-    if not source.is_dir():
+    if not source.is_dir():  # It may be a file, or the common prefix by which Megatron names its files.
         matches = source.parent.glob(f"{glob.escape(source.name)}*")
         return sorted(x.name for x in matches if x == source or x.suffix == ".bin")
-    some = itertools.islice(source.rglob("*"), 1000)
+    some = itertools.islice(source.rglob("*"), 1000)  # enough for a message, in a folder of any size
     names = [x.name for x in some if x.is_file() and not x.name.startswith(".")]
     if (source / ".unfinished").exists() or any(name.endswith(".tokens") for name in names):
         return []
-    return sorted(names, key=lambda name: (not name.endswith((".bin", ".idx")), name))
+    return sorted(names, key=lambda name: (not name.endswith((".bin", ".idx")), name))  # token files first
 
 
 def missing_kernel(config: Config) -> str | None:
@@ -104,11 +108,11 @@ def missing_kernel(config: Config) -> str | None:
     if platform != "gpu":
         return f"{asked}needs CUDA devices, this run has {platform} devices. {advice}"
     try:
-        make_optimizer(config, lambda step: 0.0, "data")
+        make_optimizer(config, lambda step: 0.0, "data")  # only to see whether the library refuses it
     except NotImplementedError as error:
         return f"{asked}cannot run with these settings: {error} {advice}"
     reason = old_gpu_reason() or unavailable_reason(name)
-    return reason and f"{asked}cannot run here: {reason}. {advice}"
+    return f"{asked}cannot run here: {reason}. {advice}" if reason else None
 
 
 def require_same_tokens(config: Config, data: Data) -> None:
@@ -119,10 +123,11 @@ def require_same_tokens(config: Config, data: Data) -> None:
     others = [index for index, checksum in enumerate(checksums) if checksum != checksums[0]]
     if not others:
         return
-    python = f" (Python {python_version()})" * ("stdlib" in config.data.sources)
+    uses_stdlib = "stdlib" in config.data.sources
+    python = f" (Python {python_version()})" if uses_stdlib else ""
     found = of_all("tokens", f"{len(data.train):,} tokens in {data.train} on {socket.gethostname()}{python}")
     advice = "Give every host the same files by --data.source."
-    if python:
+    if uses_stdlib:
         advice = here(
             "The built-in text is the source code of each host's own Python. Prepare it once, by "
             "scape-gasloc prepare --source stdlib --out FOLDER, and give every host that folder by --data.source."

@@ -94,11 +94,9 @@ class Rounds(Method):
 
     def _describe_message(self) -> list[tuple[str, str]]:
         count, size = self._outer.fragments, amount(self._round_bytes)
-        return (
-            [("fragments", f"{count}, of which a round sends one: {size} in place of the above")]
-            if count > 1
-            else []
-        )
+        if count == 1:
+            return []
+        return [("fragments", f"{count}, of which a round sends one: {size} in place of the above")]
 
     def start_at(self, step: int, note: Callable[[str], Any]) -> None:
         self._check_workers_and_last_round(step)
@@ -138,7 +136,8 @@ class Rounds(Method):
         self._counts = [min(count, steps) for count in self._pace.steps_of_next_round()]
         if steps != self._outer.steps_per_round and self._step + steps == self._config.run.steps:
             self._note(f"the last round takes the {steps} steps that are left")
-        most, max_steps, local = max(self._counts), self._outer.steps_per_round, self._local_workers
+        most = max(self._counts)
+        max_steps, local = self._outer.steps_per_round, self._local_workers
         batches = self._next_batches(loader, most)
         rows = len(batches[0]["tokens"]) // local  # of a worker in a step, in this process
         if self._is_clocked:
@@ -190,16 +189,16 @@ class Rounds(Method):
     ) -> tuple[gasloc_jax.RoundState, dict[str, Any]]:
         """Runs a round in its two halves and waits for the end of each, so that this process can time them."""
         jax.block_until_ready(state)
-        number = int(state.round.addressable_data(0)[0])
+        number = int(state.round.addressable_data(0)[0])  # of the round; all workers have the same
         began = time.perf_counter()
         state, measured = self._round.local(state, batch, counts)
         jax.block_until_ready(state)
         stepped = time.perf_counter()
         state = self._round.exchange(state)
         jax.block_until_ready(state)
-        new_steps = self._pace.add(number, counts, stepped - began, time.perf_counter() - stepped)
-        if new_steps:
-            self._note(new_steps)
+        message = self._pace.add(number, counts, stepped - began, time.perf_counter() - stepped)
+        if message:
+            self._note(message)
         return state, measured
 
     def collect(self, window: list[dict[str, Any]]) -> Collected:
@@ -209,6 +208,7 @@ class Rounds(Method):
         return 0  # Each worker keeps a local count, which `collect` adds up.
 
     def failure(self, step: int, opt_state: OptState) -> str | None:
+        """Returns an error message if no worker has made any progress. All processes must call it."""
         counts = (opt_state.round, opt_state.skipped, opt_state.steps, skipped_steps(opt_state))
         rounds, dropped, steps, skipped = all_gather(np.stack([own_bits(x) for x in counts], axis=1)).T
         if np.any((dropped < rounds) & (skipped < steps)):  # some worker has made progress
@@ -291,7 +291,7 @@ class Rounds(Method):
         state, outer = saved.opt_state._replace(params=saved.params), self._round.worker.outer
         pool = outer.pool(self._workers)
         before, now = ((x.local_steps, x.adapt, x.fewest_steps) for x in (saved.config.outer, self._outer))
-        if before != now:
+        if before != now:  # The adapted steps of the checkpoint were for other settings.
             self._pace = Pace(self._outer, pool, self._local_slice)
         # Workers whose step counts differ from the run's need the run's clock for their schedules (_run_clock.py).
         self._is_clocked |= bool(np.any(all_gather(own_bits(state.steps)) != saved.step))

@@ -46,12 +46,13 @@ def make_schedule(config: ScheduleConfig, steps: int) -> Schedule:
         if config.name == "cosine":
             progress = (update - warmup) / max(1, steps - warmup)
             return end + (peak - end) * 0.5 * (1 + jnp.cos(jnp.pi * jnp.clip(progress, 0, 1)))
+        # What is left is wsd, which keeps the peak until its linear decay.
         decay = min(decay_steps(config, steps), max(1, steps - warmup))
         progress = jnp.clip((update - (steps - decay)) / decay, 0, 1)
         return peak + (end - peak) * progress
 
     def planned(count):
-        update = jnp.asarray(count, jnp.float32) + (1 - first)
+        update = jnp.asarray(count, jnp.float32) + (1 - first)  # counted from 1 at the schedule's start
         rate = after_warmup(update)
         if warmup:
             rate = jnp.where(update < warmup, low + (peak - low) * jnp.maximum(update, 0) / warmup, rate)
@@ -78,6 +79,7 @@ def _resumed(planned: Schedule, end: float, step: float, rate: float, warmup: fl
         count = jnp.maximum(jnp.asarray(count, jnp.float32), step)  # which is behind after skipped steps
         if warmup:
             return rate + (planned(count) - rate) * jnp.minimum((count - step) / warmup, 1)
+        # The planned decay is scaled, so that it starts from `rate` and still reaches `end`.
         return end + (planned(count) - end) * (rate - end) / jnp.maximum(planned(step) - end, _TINY)
 
     return schedule

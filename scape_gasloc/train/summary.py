@@ -34,13 +34,8 @@ def startup_text(setup: Setup, folder: Place, state: State, disk_share: float = 
     """Describes the run that is about to start, in a few aligned lines. This disk holds `disk_share` of the workers."""
     config, step, mesh = setup.config, state.step, setup.config.mesh
     density = f", density {config.optimizer.density:g}" if config.optimizer.has_density else ""
-    title = dataclasses.replace(config.optimizer, bits=config._bits)._title
-    optimizer, device = title + density, setup.mesh.devices.flat[0].device_kind
-    sharding = f"(fsdp {mesh.fsdp} x tensor {mesh.tensor}) " if mesh.devices_of_worker > 1 else ""
-    sharding += f"({mesh.replicas} replicas) " * (mesh.replicas > 1)
-    devices = f" x {sharding}{device}"
-    if setup.workers_per_device > 1:
-        devices = f", sharing {setup.mesh.size} x {device}; bytes are those that they would send"
+    optimizer = dataclasses.replace(config.optimizer, bits=config._bits)._title + density  # the bits in use
+    devices = _describe_devices(setup)
     start = config.checkpoint.parameters_from
     name = start or config.model.preset
     dtype = f", computed in {setup.model.dtype}" if start else ""
@@ -75,6 +70,16 @@ def startup_text(setup: Setup, folder: Place, state: State, disk_share: float = 
     return "\n".join(f"{name:<10} {text}" for name, text in rows)
 
 
+def _describe_devices(setup: Setup) -> str:
+    """Returns the text that follows the number of workers, such as " x (2 replicas) NVIDIA H100"."""
+    mesh, kind = setup.config.mesh, setup.mesh.devices.flat[0].device_kind
+    if setup.workers_per_device > 1:
+        return f", sharing {setup.mesh.size} x {kind}; bytes are those that they would send"
+    if mesh.devices_of_worker > 1:
+        return f" x (fsdp {mesh.fsdp} x tensor {mesh.tensor}) {kind}"
+    return f" x ({mesh.replicas} replicas) {kind}" if mesh.replicas > 1 else f" x {kind}"
+
+
 def _describe_length(setup: Setup, state: State) -> str:
     """Says how many tokens and epochs the run will have trained on at its end."""
     steps_left = setup.config.run.steps - state.step
@@ -103,32 +108,29 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[s
             ("outer step", f"learning rate {outer.learning_rate:g}, momentum {outer.momentum_in_use:g}")
         )
     rows += [("WARNING", warning) for warning in (growth_warning(config), outer.step_warning()) if warning]
-    if (
-        data == 1
-        and config.optimizer.has_density
-        and (config.optimizer.density < 1 or config.optimizer.name != "scape")
-    ):
-        rows.append(
-            (
-                "WARNING",
-                f"in islands of one device nothing is sent inside, so {config.optimizer.name} holds entries back and saves "
-                "no bytes. Use --optimizer.name adamw, or islands of more devices (--mesh.data).",
-            )
+    inner = config.optimizer
+    is_dense_scape = inner.name == "scape" and inner.density >= 1
+    if data == 1 and inner.has_density and not is_dense_scape:
+        warning = (
+            f"in islands of one device nothing is sent inside, so {inner.name} holds entries back and saves "
+            "no bytes. Use --optimizer.name adamw, or islands of more devices (--mesh.data)."
         )
+        rows.append(("WARNING", warning))
     return rows
 
 
 def worse_warning(summary: dict[str, Any], config: Config) -> str | None:
     """Returns a warning if the run ended with a higher loss than it started with."""
     before, after = summary.get(BEFORE), summary["validation_loss"]
-    if before is None or after < before + 5e-5:
+    if before is None or after < before + 5e-5:  # A smaller rise would not show in the four decimals below.
         return None
+    schedule = config.schedule
+    lower_rates = f"--schedule.learning_rate {schedule.learning_rate / 4:.2g}"
+    if schedule.end_learning_rate:  # It must stay below the peak.
+        lower_rates += f" --schedule.end_learning_rate {schedule.end_learning_rate / 4:.2g}"
     return (
         f"WARNING: the model got worse: its validation loss rose from {before:.4f} to {after:.4f}. Start again with "
-        f"--schedule.learning_rate {config.schedule.learning_rate / 4:.2g}"
-        + f" --schedule.end_learning_rate {config.schedule.end_learning_rate / 4:.2g}"
-        * bool(config.schedule.end_learning_rate)
-        + ", or with fewer --run.steps if the loss fell at first."
+        f"{lower_rates}, or with fewer --run.steps if the loss fell at first."
     )
 
 
@@ -196,9 +198,11 @@ def _training_columns(
     columns = {
         key: array.array("d") for key in ("step", "loss_mean", "tokens_per_sec", SHARE, EXPOSED, ESTIMATED)
     }
-    for last in (record for record in records if "loss_mean" in record):
-        for key in columns.keys() & last.keys():
-            columns[key].append(last[key])
+    for record in records:
+        if "loss_mean" in record:
+            last = record
+            for key in columns.keys() & record.keys():
+                columns[key].append(record[key])
     return last, columns
 
 
