@@ -44,8 +44,11 @@ class StoredArray:
 
     def sum_workers(self, block: Block) -> np.ndarray:
         """Sums a block over its first axis in float32. It holds one chunk at a time, the least that can be decompressed."""
-        sizes: Any = self.open().chunk_layout.read_chunk.shape
-        edges = [[a, *range(a - a % n + n, b, n), b] for (a, b), n in zip(block, sizes, strict=True)]
+        chunk_shape: Any = self.open().chunk_layout.read_chunk.shape
+        edges = []  # along each axis: the block's bounds, and the chunks' boundaries between them
+        for (start, stop), size in zip(block, chunk_shape, strict=True):
+            first_boundary = start - start % size + size
+            edges.append([start, *range(first_boundary, stop, size), stop])
         total = np.zeros(shape_of(block[1:]), np.float32)
         for chunk in itertools.product(*map(itertools.pairwise, edges)):
             for row in self.read(chunk):
@@ -77,7 +80,8 @@ def open_item(item: Place) -> Iterator[Callable[[str, tuple[int, ...], np.dtype]
         if (item / INDEX).is_file():
             return _retry(item, lambda: ts.KvStore.open({"driver": "ocdbt", "base": spec}).result())
         # Earlier versions wrote no index below a folder with brackets in its name.
-        return _retry(item, lambda: _merge_databases(spec, _ocdbt_names(names_below(item))))[0]
+        merged, _ = _retry(item, lambda: _merge_databases(spec, _ocdbt_names(names_below(item))))
+        return merged
 
     @functools.cache
     def open_array(path: str, shape: tuple[int, ...], dtype: np.dtype) -> ts.TensorStore:
@@ -85,7 +89,9 @@ def open_item(item: Place) -> Iterator[Callable[[str, tuple[int, ...], np.dtype]
         options: dict[str, Any] = {"kvstore": database() + f"{path}/", "dtype": dtype}
         return _retry(item, lambda: ts.open(spec, open=True, read=True, shape=shape, **options).result())
 
-    with contextlib.ExitStack() as stack:
+    with (
+        contextlib.ExitStack() as stack
+    ):  # It keeps the path of `database` valid, which is opened on first use.
         yield lambda *array: StoredArray(item, functools.partial(open_array, *array))
 
 
@@ -111,6 +117,7 @@ def _merge_databases(spec: Mapping[str, Any], names: Iterable[str]) -> tuple[ts.
     layers = [{"base": {**spec, "path": f"{spec['path']}{name}/"}, "prefix": f"{name}/"} for name in names]
 
     def database(path: str, **options: Any) -> ts.KvStore:
+        """Opens the database at `path`, in a view in which all but the processes' folders are in memory."""
         base = {"driver": "kvstack", "layers": [{"base": memory}, *layers], "path": path}
         return ts.KvStore.open({"driver": "ocdbt", "base": base, **options}, context=context).result()
 
@@ -137,6 +144,7 @@ def safe_path(folder: Path) -> Iterator[Path]:
     if not _UNSUPPORTED_PATH.search(str(folder)) or not os.path.isdir("/proc/self/fd"):
         yield folder
         return
+    # The name of an open descriptor has none of the troublesome characters.
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         yield Path(f"/proc/self/fd/{descriptor}")

@@ -41,14 +41,15 @@ def is_branch(origin: Place, config: Config) -> bool:
 def require_step(run: Place, step: int | None) -> int:
     """Returns `step`, by default the newest, and raises ValueError if the run has no such checkpoint."""
     steps = finished_steps(run)
-    if step in steps or (steps and step is None):
-        return steps[-1] if step is None else step
-    nearest = sorted(sorted(steps, key=lambda x: abs(x - (step or 0)))[:_SHOWN])
-    advice = (
-        f"It has those of steps {nearest}{' and more' * (nearest != steps)}: name one."
-        if steps
-        else "Resume it in its own folder first."
-    )
+    if step is None and steps:
+        return steps[-1]
+    if step is not None and step in steps:
+        return step
+    advice = "Resume it in its own folder first."
+    if steps:
+        nearest = sorted(steps, key=lambda x: abs(x - (step or 0)))[:_SHOWN]
+        more = " and more" if len(steps) > _SHOWN else ""
+        advice = f"It has those of steps {sorted(nearest)}{more}: name one."
     which = "" if step is None else f" of step {step}"
     raise ValueError(f"{run} has no checkpoint{which}. {advice}")
 
@@ -61,7 +62,8 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
     source, store = origin / CHECKPOINT_FOLDER / str(branch_step), open_store(folder / CHECKPOINT_FOLDER)
 
     def claim() -> None:
-        if (folder / CONFIG_FILE).exists() or not (folder / _UNFINISHED).exists():
+        is_interrupted_branch = (folder / _UNFINISHED).exists() and not (folder / CONFIG_FILE).exists()
+        if not is_interrupted_branch:
             runs._require_unused(folder)
         write_whole(folder / _UNFINISHED, b"")
 
@@ -99,6 +101,7 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
     try:
         yield folder
     except ValueError as error:
+        # The run has refused to start. The folder stays if another run holds it, or if this one has saved since.
         is_ours = disks.is_primary and not isinstance(error, AlreadyLocked)
         if is_ours and store.committed_steps() in ([branch_step], []):
             _remove_branch(folder, branch_step)
@@ -116,6 +119,6 @@ def _remove_branch(folder: Place, step: int) -> None:
         (folder / name).unlink(missing_ok=True)
     for name in names_below(folder / KEPT_FOLDER):
         (folder / KEPT_FOLDER / name).unlink(missing_ok=True)
-    if isinstance(folder, Path):
+    if isinstance(folder, Path):  # On a disk the empty folders are left.
         shutil.rmtree(folder / KEPT_FOLDER, ignore_errors=True)
     runs.discard(folder)

@@ -83,14 +83,15 @@ class Checkpoints:
         if held is not None:
             self.folder = held.guard_writes(self.folder)
         self._store = open_store(self.folder)
-        self._held, self._disks = held, held.disks if held else Disks()
+        self._held = held
+        self._disks = held.disks if held else Disks()
         # The ranks on a disk share the reading of checksums. Without the lock the disks are unknown, and rank 0 reads alone.
-        is_known = held is not None or isinstance(self.folder, BucketPath)
-        self._verifiers = self._disks.ranks_with(jax.process_index()) if is_known else [0]
+        are_disks_known = held is not None or isinstance(self.folder, BucketPath)
+        self._verifiers = self._disks.ranks_with(jax.process_index()) if are_disks_known else [0]
         self._not_on_this_disk: set[int] = set()
         self._was_scattered = False  # the restored checkpoint, over several disks
         self._disks.on_each(lambda: self._prepare_folder(own))
-        if isinstance(self.folder, Path) and not is_first():
+        if isinstance(self.folder, Path) and not is_first():  # A network file system may show it late.
             _shared_fs.wait_for_files(self.folder.parent, {CHECKPOINT_FOLDER: 0})
         self.steps: list[int] = []
         self._has_room = False  # for a copy of the state; once there was, it is not asked again
@@ -98,7 +99,9 @@ class Checkpoints:
             self.folder, lambda: self.steps, keep=keep, keep_every=keep_every, own=own, held=held
         )
         self.look()
-        self._ancestry: dict[str, Any] = {}
+        self._ancestry: dict[
+            str, Any
+        ] = {}  # metadata that orders this start's checkpoints after the earlier ones
         if own:
             text = from_first(lambda: json.dumps(newest_save(self.folder).successor(first_of_hosts())))
             self._ancestry = json.loads(text)
@@ -166,19 +169,21 @@ class Checkpoints:
         run, files = self.folder.parent, self._held.files
 
         def name_folder() -> str:
+            """Returns the N of the folder, or "" if nothing comes after `step`."""
             has_more = self.steps[-1] > step or metrics._goes_beyond(files, step)
             return first_unused(run / _REWOUND_FOLDER).name if has_more else ""
 
         def copy() -> None:
-            copy_history(files, aside, sys.maxsize)
+            copy_history(files, aside, sys.maxsize)  # all of the metrics
             # Without a later checkpoint the undo needs this one, which the run is going to prune.
             if self._store.committed_steps()[-1:] == [step]:
                 open_store(aside / CHECKPOINT_FOLDER).copy_in(self.folder / str(step), step)
             write_whole(aside / CONFIG_FILE, (files / CONFIG_FILE).read_bytes())
 
-        aside = run / _REWOUND_FOLDER / (number := from_first(name_folder))
+        number = from_first(name_folder)
         if not number:
             return
+        aside = run / _REWOUND_FOLDER / number
         with self._writer.clearly(then=_REPEAT):  # A resume would go on without the rewind.
             self._disks.on_each(copy)
         self._set_aside(step, note, aside, lambda later: aside / CHECKPOINT_FOLDER / str(later))
@@ -187,6 +192,7 @@ class Checkpoints:
         self, after: int, note: Callable[[str], Any], aside: Place, target: Callable[[int], Place]
     ) -> None:
         """Moves the checkpoints after step `after` to their `target` in `aside` on every disk, and out of `steps`."""
+        # With separate disks, another one may have later steps than those that rank 0 has listed.
         if not self._disks.are_separate and all(step <= after for step in self.steps):
             return
 
@@ -199,13 +205,15 @@ class Checkpoints:
             steps = [x for x in self._store.committed_steps() if x >= first]
             for step in steps:
                 self._store.move(step, target(step))
-            which = f"checkpoint{'s' * (len(steps) > 1)} {', '.join(map(str, steps))}"
-            disk = f" on the disk of process {jax.process_index()}" * self._disks.are_separate
-            return f"moved {which} to {aside}{disk}" if steps else ""
+            if not steps:
+                return ""
+            noun = "checkpoints" if len(steps) > 1 else "checkpoint"
+            disk = f" on the disk of process {jax.process_index()}" if self._disks.are_separate else ""
+            return f"moved {noun} {', '.join(map(str, steps))} to {aside}{disk}"
 
         with self._writer.clearly(then=_REPEAT):
             moves = self._disks.on_each(move)
-        for text in filter(None, dict.fromkeys(moves)):
+        for text in filter(None, dict.fromkeys(moves)):  # The ranks of a disk have the same message.
             note(text)
         self.steps = [step for step in self.steps if step <= after]
 
@@ -249,7 +257,7 @@ class Checkpoints:
         }
         if self._disks.are_separate:
             meta[FOLLOWS] = None if is_first() else max(self.steps, default=-1)
-        self._writer.wait()
+        self._writer.wait()  # for the save before, so that only one copy of the state is held
         leaves = [x for item in arrays.values() for x in item.values()]
         self._has_room = self._has_room or has_room_for_copies(leaves)
         to_write = copy_to_host if self._has_room else without_replicas
@@ -318,6 +326,7 @@ class Checkpoints:
             restored["opt_state"] = like(opt_state, by_path(restored["opt_state"]) | restarted)
             if saved.changes_workers(config):
                 notes.append(saved.resize_note(config))
+        # A run that switches to SCAPE keeps its momentum. `saved` was adapted above, so the metadata is read anew.
         if saved.restarts_optimizer(config) and config.optimizer.name == "scape":
             with self._explain_read_errors(saved.step):
                 as_saved = self._open(self._load_metadata(saved.step))
@@ -388,7 +397,7 @@ class Checkpoints:
         step = max(self.steps) if step is None else step
         folder = self.folder / str(step)
         with self._explain_read_errors(step):
-            if self._disks.are_separate:
+            if self._disks.are_separate:  # This disk may lack the step, so all take rank 0's metadata.
                 return Saved(self.folder, step, json.loads(from_first((folder / META).read_text)))
             if isinstance(folder, Path) and not is_first():
                 _wait_until_visible(folder)
@@ -396,6 +405,7 @@ class Checkpoints:
         return Saved(self.folder, step, meta)
 
     def _open(self, saved: Saved, replaces: bool = False) -> Reader:
+        """Returns a reader, which fetches shards from the other processes if this one may not see all of them."""
         if not self._disks.are_separate and SHARDS not in saved.meta:
             return Reader(saved, None)
         own = None if saved.step in self._not_on_this_disk else json.loads((saved.folder / META).read_bytes())
@@ -440,9 +450,9 @@ def finished_steps(folder: Place) -> list[int]:
 
 def _wait_until_visible(folder: Path) -> None:
     """Waits until this host sees the files of a checkpoint that the first process has found."""
-    missing = _shared_fs.wait_for_files(folder, {META: 1})
-    missing = missing or _shared_fs.wait_for_files(
-        folder, {name: size for name, (size, _) in _integrity.read_checksums(folder).items()}
-    )
+    missing = _shared_fs.wait_for_files(folder, {META: 1})  # at least one byte
+    if missing is None:
+        sizes = {name: size for name, (size, _) in _integrity.read_checksums(folder).items()}
+        missing = _shared_fs.wait_for_files(folder, sizes)
     if missing is not None:
         raise FileNotFoundError(f"process {jax.process_index()} does not see {missing}")

@@ -43,14 +43,16 @@ class Save(NamedTuple):
     def successor(self, first_host: str) -> dict[str, Any]:
         """Returns the metadata for the checkpoints of a trainer that starts from this one."""
         lineage = list(self.lineage)
-        if not (first_host and lineage and lineage[-1][1] == first_host):
+        has_same_first_host = bool(first_host and lineage) and lineage[-1][1] == first_host
+        if not has_same_first_host:
             lineage.append([self.generation + 1, first_host])
         return {GENERATION: self.generation + 1, LINEAGE: lineage}
 
     def has_forked_from(self, other: Save) -> bool:
         """Returns whether the two have trained on apart. Of the two it is true for one that a person has started anew."""
-        mine, theirs = self.lineage, other.lineage
-        return mine > theirs and [start for start in mine if start[0] <= other.generation] != theirs
+        # If `other` is an ancestor of this one, it has all of this one's starts up to its own generation.
+        starts_until_other = [start for start in self.lineage if start[0] <= other.generation]
+        return self.lineage > other.lineage and starts_until_other != other.lineage
 
 
 def newest_save(folder: Place) -> Save:
@@ -67,8 +69,9 @@ def verify(saved: Place, disks: Disks, ranks: Sequence[int], parameters_only: bo
     """Returns for each rank the problem of a checkpoint on its disk, or "". On this disk, `ranks` share the reading."""
 
     def files_of(rank: int, names: list[str]) -> list[str]:
+        """Returns the share of the checkpoint's files that `rank` verifies."""
         names = names[ranks.index(rank) :: len(ranks)]
-        # If it cannot be read, its checksum will tell.
+        # If the metadata cannot be read, its checksum will tell. Sharded parameters are in the optimizer's state.
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
             if parameters_only and not _parameters.are_sharded(_read_meta(saved)):
                 return [name for name in names if not name.startswith("opt_state/")]
@@ -84,7 +87,7 @@ def verify(saved: Place, disks: Disks, ranks: Sequence[int], parameters_only: bo
 
     rank = jax.process_index()
     is_intact = rank in ranks and (saved / _integrity.FILE).is_file() and not damage(rank)
-    passed = of_all("checksums", "passed" * is_intact)
+    passed = of_all("checksums", "passed" if is_intact else "")
     return disks.on_each(first_problem)
 
 
@@ -93,15 +96,16 @@ def require_first_is_newest(folder: Place, steps: Sequence[int], disks: Disks) -
     newest = max(steps, default=-1)
 
     def step_ahead() -> str:
+        """Returns this disk's newest intact step after rank 0's, or -1, as a text for `on_each`."""
         later = [step for step in open_store(folder).committed_steps() if step > newest]
         for step in reversed(later):
-            if not (_integrity.why_unfinished(saved := folder / str(step)) or _integrity.find_damage(saved)):
-                meta = _read_meta(saved)
-                # It is harmless if it is the very next save after rank 0's newest: the run died between the two commits.
-                was_interrupted = (
-                    step == later[0] and "attempt" in meta and meta.get(FOLLOWS, newest) == newest
-                )
-                return "-1" if was_interrupted else str(step)
+            saved = folder / str(step)
+            if _integrity.why_unfinished(saved) or _integrity.find_damage(saved):
+                continue
+            meta = _read_meta(saved)
+            # It is harmless if it is the very next save after rank 0's newest: the run died between the two commits.
+            was_interrupted = step == later[0] and "attempt" in meta and meta.get(FOLLOWS, newest) == newest
+            return "-1" if was_interrupted else str(step)
         return "-1"
 
     ahead = [int(step) for step in disks.on_each(step_ahead)]
@@ -133,16 +137,21 @@ def newest_common(
         return "" if problem else identity_of(_read_meta(saved))
 
     lacking: dict[int, list[int]] = {}
-    ids, newest = {}, steps[-1]
+    of_first: dict[int, str] = {}  # the identity of each step on rank 0's disk
+    newest = steps[-1]
     for step in reversed(steps):
         saved = folder / str(step)
-        ids[step] = disks.on_each(functools.partial(identify, saved, problems(saved)[jax.process_index()]))
-        lacking[step] = [rank for rank, save in enumerate(ids[step]) if not save or save != ids[step][0]]
+        own_problem = problems(saved)[jax.process_index()]
+        identities = disks.on_each(functools.partial(identify, saved, own_problem))
+        of_first[step] = identities[0]
+        lacking[step] = [rank for rank, x in enumerate(identities) if not x or x != of_first[step]]
         # It is sent to those that lack it if it is complete on a single disk (see `identity_of`), or if they have been away.
-        if step == newest and (not lacking[step] or ids[step][0].startswith("whole") or supervised_members()):
+        can_be_sent = of_first[step].startswith("whole") or bool(supervised_members())
+        if step == newest and (not lacking[step] or can_be_sent):
             break
-        if step not in steps[-2:] and ids[step][0] not in ("", ids[newest][0]):
-            break  # a host that was away since an earlier attempt must not take the run back that far
+        is_of_earlier_attempt = of_first[step] not in ("", of_first[newest])
+        if is_of_earlier_attempt and step not in steps[-2:]:
+            break  # a host that was away since then must not take the run back that far
         if not lacking[step]:
             note(
                 f"the checkpoint of step {newest} is missing or damaged on the disk of {format_ranks(lacking[newest])}; "

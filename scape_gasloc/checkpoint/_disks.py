@@ -46,7 +46,7 @@ class Disks:
         """Calls `make` once on each disk, and returns for every rank the result of its disk. All raise if one does."""
         if not self.are_separate:
             return [from_first(make)] * jax.process_count()
-        results = from_all(make if self.is_primary else str)
+        results = from_all(make if self.is_primary else lambda: None)
         return [results[primary] for primary in self.primaries]
 
 
@@ -63,9 +63,11 @@ def find_disks(folder: Place) -> Disks:
     write_marker = functools.partial(write_whole, folder / markers[rank], b"")
 
     def probe() -> None:
+        """Writes this rank's marker. A disk may be another than rank 0's, but a bucket must be the same."""
         try:
             # It waits first, since a network file system may not show the folder itself yet.
-            if sees(folder, markers[0]) or isinstance(folder, Path):
+            sees_first_marker = sees(folder, markers[0])
+            if sees_first_marker or isinstance(folder, Path):
                 return write_marker()
             problem = "a file that process 0 wrote there does not appear"
         except OSError as error:
@@ -84,7 +86,7 @@ def find_disks(folder: Place) -> Disks:
 
     from_first(write_marker)
     try:
-        from_all(str if is_first() else probe)
+        from_all((lambda: None) if is_first() else probe)
         return Disks(tuple(map(int, from_all(lowest_visible))))
     finally:
         with contextlib.suppress(OSError):  # which must not hide why it could not be written

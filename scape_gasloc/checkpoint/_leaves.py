@@ -44,6 +44,7 @@ def parse_leaf(leaf: Any, text: str) -> jax.ShapeDtypeStruct:
     sharding, mesh = leaf.sharding, getattr(leaf.sharding, "mesh", None)
     if mesh is not None and shape != leaf.shape:
         axis = next((i for i, n in enumerate(shape) if n and n % mesh.size == 0), None)
+        # Any even split spreads the leaf's memory over the devices. Without one it is replicated.
         spec = PartitionSpec() if axis is None else PartitionSpec(*[None] * axis, tuple(mesh.axis_names))
         sharding = NamedSharding(mesh, spec)
     return jax.ShapeDtypeStruct(shape, jnp.dtype(dtype), sharding=sharding)

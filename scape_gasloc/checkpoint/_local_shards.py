@@ -27,16 +27,11 @@ def write(
     leaves = [x for item in arrays.values() for x in item.values()]
     if disks.are_separate:
         ranks = disks.ranks_with(index)
-        earlier = ranks[: ranks.index(index)]
         shards = {
             name: {p: sorted(blocks_of(x, ranks)) for p, x in xs.items()} for name, xs in arrays.items()
         }
         meta = {**meta, SHARDS: shards}
-        arrays = {
-            name: unwritten
-            for name, xs in arrays.items()
-            if (unwritten := {p: x for p, x in xs.items() if blocks_of(x, [index]) - blocks_of(x, earlier)})
-        }
+        arrays = _not_written_by(ranks[: ranks.index(index)], arrays)
     single_process = ocp.options.MultiprocessingOptions(primary_host=index, active_processes={index})
     handlers = ocp.handlers.DefaultCheckpointHandlerRegistry()
     replica = None if disks.are_separate else 0  # with None, Orbax writes whichever replica is here
@@ -64,6 +59,18 @@ def write(
     ):
         everything = ocp.args.Composite(**items, meta=ocp.args.JsonSave(dict(meta)))
         checkpointer.save(parent / folder.name, everything)
+
+
+def _not_written_by(
+    others: Sequence[int], arrays: Mapping[str, Mapping[str, jax.Array]]
+) -> dict[str, dict[str, jax.Array]]:
+    """Returns the arrays of which this process has a shard that the `others` lack, without items that are left empty."""
+    own = [jax.process_index()]
+    items = {
+        name: {path: x for path, x in item.items() if blocks_of(x, own) - blocks_of(x, others)}
+        for name, item in arrays.items()
+    }
+    return {name: item for name, item in items.items() if item}
 
 
 def _array_handler(

@@ -26,7 +26,8 @@ Read = Callable[[str, dict[str, Any], range | None], dict[str, Any]]
 
 def restore(saved: Saved, read: Read, params: Params, config: Config) -> Any:
     """Restores parameters shaped and sharded like `params`: of checkpoint.parameters_worker, or the workers' mean."""
-    workers, worker, wanted = saved.workers, config.checkpoint.parameters_worker, by_path(params)
+    workers, worker = saved.workers, config.checkpoint.parameters_worker
+    wanted = by_path(params)
     sharded = are_sharded(saved.meta)
     if sharded:
         wanted = _with_saved_dtypes(saved.meta, wanted)
@@ -65,15 +66,18 @@ def _with_saved_dtypes(meta: Mapping[str, Any], params: Mapping[str, Any]) -> di
 
 
 def _restore_masters(read: Read, meta: Mapping[str, Any], params: Mapping[str, Any]) -> dict[str, jax.Array]:
-    """Reads the float32 master weights by path, with the shapes and shardings of `params`."""
+    """Reads the float32 master weights by path, with the shapes and shardings of `params`.
+
+    Those that decay are stored divided by one common scale.
+    """
     saved = meta["leaves"]["opt_state"]
     paths = {path: name for path in params for name in saved if name.endswith(f"master/{path}")}
     if not paths:
         return {}
     (scale,) = (name for name in saved if name.split("/")[-1] == "scale" and "float32[]" == saved[name])
-    first = next(iter(params.values()))
+    any_param = next(iter(params.values()))  # for its mesh
     wanted = {name: parse_leaf(params[path], saved[name]) for path, name in paths.items()}
-    wanted[scale] = parse_leaf(first, saved[scale])
+    wanted[scale] = parse_leaf(any_param, saved[scale])
     arrays = read("opt_state", wanted, None)
     config = meta["config"]
     skips_decay = path_predicate(tuple(config["optimizer.no_decay"]))
@@ -86,8 +90,8 @@ def _restore_masters(read: Read, meta: Mapping[str, Any], params: Mapping[str, A
     def assemble(arrays: dict[str, jax.Array]) -> dict[str, jax.Array]:
         result = {}
         for path, name in paths.items():
-            phi = _unshard_rows(arrays[name], full_shapes[path], splits[path])
-            result[path] = arrays[scale] * phi if path in decaying else phi
+            master = _unshard_rows(arrays[name], full_shapes[path], splits[path])
+            result[path] = arrays[scale] * master if path in decaying else master
         return result
 
     return assemble(arrays)
@@ -113,11 +117,14 @@ def _saved_splits(saved: Mapping[str, Any], paths: Iterable[str]) -> dict[str, S
 
 def _unshard_rows(rows: jax.Array, shape: tuple[int, ...], splits: Splits) -> jax.Array:
     """Reassembles a parameter from its sharded rows, of shape (W, devices * rows per owner)."""
-    shards, local = [n for _, n in splits], list(shape)
+    shards = [n for _, n in splits]
+    local = list(shape)  # the shape of one device's shard
     for axis, n in splits:
         local[axis] //= n
+    # Join the rows that the W owners have of each shard, and cut off the padding.
     x = jnp.moveaxis(rows.reshape(rows.shape[0], *shards, -1), 0, -2).reshape(*shards, -1)
     x = x[..., : math.prod(local)].reshape(*shards, *local)
+    # Put each axis of shards before the axis that it cuts, so that a reshape merges them.
     order: list[int] = []
     for axis in range(len(shape)):
         order += [number for number, (cut, _) in enumerate(splits) if cut == axis] + [len(splits) + axis]

@@ -38,17 +38,16 @@ class Reader:
                     self._lost.append(path)
 
     def _can_replace(self, item: str, path: str) -> bool:
+        if not self._saved.is_per_worker(item, path):
+            return False
         shape, stored = parse_shape(self._saved.leaves[item][path]), self._saved.stored_paths[item][path]
-        return self._saved.is_per_worker(item, path) and bool(
-            workers_left(shape, self._readers(item, stored, shape))
-        )
+        return bool(workers_left(shape, self._readers(item, stored, shape)))
 
     def require_params(self, worker: int | None = None) -> None:
         """Raises ValueError unless the disks at hand have the parameters of `worker`, or of all workers."""
         saved, scattered = self._saved, self._scattered
-        if scattered is None or all(
-            ("params", path) in self._replaced for path in scattered.lost_paths("params", worker)
-        ):
+        lost = scattered.lost_paths("params", worker) if scattered else []
+        if scattered is None or all(("params", path) in self._replaced for path in lost):
             return
         advice = "Use the folder of the run's first host."
         if present := [x for x in range(saved.workers) if not scattered.lost_paths("params", x)]:
@@ -77,6 +76,7 @@ class Reader:
         """Returns a new state of SCAPE in which every worker has the first moment of the saved AdamW or AdamS."""
         leaves, saved = by_path(opt_state), self._saved.leaves["opt_state"]
         for name, x in by_path(params).items():
+            # The first moment is called mu in AdamW, m in AdamS, and h in SCAPE, where it has an axis of workers.
             old = next((path for path in saved if f"/{path}".endswith((f"/mu/{name}", f"/m/{name}"))), None)
             new = next(path for path in leaves if f"/{path}".endswith(f"/h/{name}"))
             if old and parse_shape(saved[old]) == x.shape == leaves[new].shape[1:]:
@@ -89,11 +89,9 @@ class Reader:
         """Says if some of the optimizer's state is lost."""
         if not self._lost and not self._replaced:
             return []
-        how = (
-            "Its workers take the state of those that are left"
-            if self._replaced
-            else "The per-worker state restarts"
-        )
+        how = "The per-worker state restarts"
+        if self._replaced:
+            how = "Its workers take the state of those that are left"
         return [
             f"WARNING: another host's part of the checkpoint is missing. {how}. The replicated state and the position in "
             "the data are kept."
@@ -109,14 +107,14 @@ class Reader:
                 if path in given:
                     continue
                 name = self._saved.stored_paths[item][path]
+                # A random key is stored as its raw data, which has further axes.
                 raw = jax.eval_shape(jax.random.key_data, leaf) if is_key(leaf) else leaf
-                shape = parse_shape(self._saved.leaves[item][path]) + raw.shape[leaf.ndim :]
+                saved_shape = parse_shape(self._saved.leaves[item][path])
+                shape = saved_shape + raw.shape[leaf.ndim :]
                 wanted = jax.ShapeDtypeStruct(raw.shape, raw.dtype, sharding=leaf.sharding or default)
                 stored, readers = open_array(name, shape, raw.dtype), self._readers(item, name, shape)
                 if (item, name) in self._replaced:
-                    stored, readers = replace_lost_workers(
-                        stored, parse_shape(self._saved.leaves[item][path]), readers
-                    )
+                    stored, readers = replace_lost_workers(stored, saved_shape, readers)
                 x = assemble(wanted, stored, readers, workers)
                 arrays[path] = jax.random.wrap_key_data(x, dtype=leaf.dtype) if is_key(leaf) else x
                 if workers:

@@ -51,5 +51,6 @@ def _pad(old: Any, new: Any) -> Any:
         return old
     mesh, spec, shape = new.sharding.mesh, new.sharding.spec, list(old.shape)
     for axis, entry in enumerate(spec):
-        shape[axis] += -shape[axis] % math.prod(mesh.shape[x] for x in axes_in(PartitionSpec(entry)))
+        shards = math.prod(mesh.shape[x] for x in axes_in(PartitionSpec(entry)))
+        shape[axis] += -shape[axis] % shards  # up to the next multiple
     return jax.ShapeDtypeStruct(shape, old.dtype, sharding=NamedSharding(mesh, spec))

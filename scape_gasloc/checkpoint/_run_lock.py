@@ -76,6 +76,7 @@ def lock_run(folder: Place) -> Iterator[LockedFolder]:
             from_first(lambda: acquire_file_lock(folder, stack))
             yield LockedFolder(folder)
             return
+        # A bucket has no locks and cannot append, so the run takes a lease and works on local copies of its small files.
         lease = _Lease(folder)
         lease.holder = from_first(lambda: lease.acquire(stack))
         for left in Path(tempfile.gettempdir()).glob(f"{_tmp_prefix(folder)}*"):  # by a killed run
@@ -113,7 +114,7 @@ def acquire_file_lock(folder: Path, stack: contextlib.ExitStack) -> None:
         raise _already_locked_error(folder, file.read().strip()) from None
     except OSError:  # a file system without locks
         return
-    file.truncate(0)
+    file.truncate(0)  # The content only names the holder, for the error above.
     file.write(f"{_describe_process()}\n")
     file.flush()
 
@@ -145,13 +146,14 @@ class _Lease:
         """
         previous, until = _read_text_or_empty(self._lock), time.monotonic() + _STALE_SECS
         while previous and time.monotonic() < until:
-            time.sleep(_HEARTBEAT_SECS / 4)
+            time.sleep(_HEARTBEAT_SECS / 4)  # to notice a heartbeat soon
             current = _read_text_or_empty(self._lock)
             if current and current != previous:
                 raise _already_locked_error(self._folder, current.partition("\n")[0])
             previous = current
         self._lock.write_bytes(self.holder.encode())
         lock = dataclasses.replace(self._lock, patience=no_patience, guard=self.confirm)
+        # Each heartbeat has another number, so that a waiting run sees the lock change.
         beats = (f"{self.holder}{number}\n".encode() for number in itertools.count())
         stack.callback(_release_lock, lock)
         stack.enter_context(_run_every(_HEARTBEAT_SECS, lambda: lock.write_bytes(next(beats))))

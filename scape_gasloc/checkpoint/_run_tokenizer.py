@@ -28,7 +28,8 @@ def keep(config: Config, folder: Path, note: Callable[[str], Any], origin: Path 
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir()
     sources = [tokens_here(source, config.data.cache) for source in config.data.sources]
-    problem = "" if _save_prompting(sources, origin, partial, note) else _copy_tokenizer(sources[0], partial)
+    was_saved = _save_prompting(sources, origin, partial, note)
+    problem = "" if was_saved else _copy_tokenizer(sources[0], partial)
     if problem:
         shutil.rmtree(partial)
         note(f"the run keeps no tokenizer: {problem}. To use its model, --tokenizer will have to name one")
@@ -58,6 +59,7 @@ def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Cal
     # The template that made the chats counts, whichever the model had before.
     chats = next((file for file in files if has_prompts(file)), None)
     try:
+        # A new model has learned how to be prompted only from chats, or from a first token before each document.
         if chats is not None or (origin is None and files and _data_has_bos(files[0].path.parent)):
             tokenizer = source_tokenizer(chats or files[0])
         else:
@@ -68,9 +70,10 @@ def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Cal
     except (ValueError, ImportError) as error:
         note(f"the run does not record how its model is prompted: {error}")
         return False
-    if tokenizer is not None:
-        _hf_metadata.save(origin, tokenizer, to, None if chats is None else end_of_answer(tokenizer))
-    return tokenizer is not None
+    if tokenizer is None:
+        return False
+    _hf_metadata.save(origin, tokenizer, to, None if chats is None else end_of_answer(tokenizer))
+    return True
 
 
 def _data_has_bos(source: Path) -> bool:
@@ -97,7 +100,7 @@ def _copy_tokenizer(source: str, to: Path) -> str:
 
 
 def _copy_prepared(source: Path, to: Path) -> str:
-    """Copies the tokenizer of a prepared folder without parsing it, which may need an optional package."""
+    """Copies a prepared folder's tokenizer unparsed, since that may need an extra. Returns why it cannot, or ""."""
     manifest, files = source / "manifest.json", {}
     try:
         digests = json.loads(manifest.read_bytes())["tokenizer"]["blake2b"]

@@ -89,7 +89,7 @@ class Saved:
         keeps_residual = self.switches_payload(config) and self._keeps_residual(config)
         if not self.changes_workers(config) and not keeps_residual:
             return None
-        if any(set(leaves[name]) != set(saved[name]) for name in wanted):
+        if any(set(leaves[name]) != set(saved[name]) for name in wanted):  # `check_leaves` reports that
             return None
         return {
             name: like(tree, {path: parse_leaf(x, saved[name][path]) for path, x in leaves[name].items()})
@@ -137,7 +137,7 @@ class Saved:
     def switch_bits(self, opt_state: OptState, config: Config) -> None:
         """Renames the saved leaves to those of `opt_state`, which has gained or lost the state of `compress`.
 
-        With bits, a pair of that state and the optimizer's stands in the place of the optimizer's.
+        With bits, the pair of that state (PREFIX0/) and the optimizer's (PREFIX1/) stands in the optimizer's place (PREFIX).
         """
         saved, wanted = self.meta["leaves"]["opt_state"], by_path(opt_state)
         with_bits = wanted if config._bits else saved
@@ -166,9 +166,13 @@ class Saved:
         """Follows the scalars that come, go or move when `skip_spike` or the weight decay is switched on or off."""
         leaves, stored = self.leaves["opt_state"], self.stored_paths["opt_state"]
         wanted = shapes(by_path(opt_state))
+        # Weight decay shifts the schedule's count to another position in the same chain of transformations.
         old, new = _last(leaves, "count"), _last(wanted, "count")
-        if old in stored and old not in wanted and new not in leaves and old.count("/") == new.count("/") > 0:
+        has_moved = old in stored and old not in wanted and new not in leaves
+        is_in_same_chain = "/" in old and old.count("/") == new.count("/")
+        if has_moved and is_in_same_chain:
             leaves[new], stored[new] = leaves.pop(old), stored.pop(old)
+        # The moving average of `skip_spike` is dropped, or starts anew.
         for path in [x for x in leaves if x.endswith(_SPIKE_EMA) and x not in wanted]:
             del leaves[path], stored[path]
         for path in (x for x in wanted if x.endswith(_SPIKE_EMA) and x not in leaves):
@@ -189,10 +193,11 @@ class Saved:
         SPICE's residual is no quantization error, and the shards of a sharded worker are padded one by one.
         """
         runs = self.config, config
-        is_flat = all(
+        have_flat_residuals = all(
             x.outer.has_residual and x.mesh.worker > 1 and x.mesh.devices_of_worker == 1 for x in runs
         )
-        return is_flat and len({x.outer.payload_density < 1 for x in runs}) == 1
+        was_spice, is_spice = (x.outer.payload_density < 1 for x in runs)
+        return have_flat_residuals and was_spice == is_spice
 
     def switch_payload(self, opt_state: OptState, config: Config) -> None:
         """Lets the outer residual restart with the shapes of `opt_state`, unless the new payload can take it over."""
@@ -207,7 +212,7 @@ class Saved:
 
     def change_notes(self, config: Config) -> list[str]:
         """Says if bits or the payload were switched, or if the run has another number of processes."""
-        notes, now = [*self._notes], jax.process_count()
+        notes = list(self._notes)
         if self.restarts_optimizer(config):
             notes.append("the new optimizer warms up from here; the step and the data go on")
         elif self.switches_bits(config):
@@ -216,7 +221,9 @@ class Saved:
         if self.switches_payload(config) and self.config.outer.has_residual and self.workers > 1:
             how = "takes over" if self._keeps_residual(config) else "drops"
             notes.append(f"the new payload {how} the residual of the old one")
-        if (before := self.meta.get("processes", now)) != now:
+        now = jax.process_count()
+        before = self.meta.get("processes", now)
+        if before != now:
             notes.append(f"the number of processes changes from {before} to {now}")
         return notes
 
@@ -230,9 +237,11 @@ class Saved:
         ties_workers = config.optimizer.sharded or self.workers
         keys = ("mesh.fsdp", "mesh.tensor", *(["mesh.data"] if ties_workers else []))
         before, now = (tuple(settings[key] for key in keys) for settings in (self.settings, dotted(config)))
-        is_sharded = max(before[:2]) > 1 or max(now[:2]) > 1
-        is_per_device = all(x.optimizer._depends_on_sharding for x in (self.config, config))
-        is_per_device &= not self.restarts_optimizer(config)
+        is_sharded = self.config.mesh.devices_of_worker > 1 or config.mesh.devices_of_worker > 1
+        keeps_optimizer = not self.restarts_optimizer(config)
+        is_per_device = keeps_optimizer and all(
+            x.optimizer._depends_on_sharding for x in (self.config, config)
+        )
         if before != now and is_sharded and (has_residual or is_per_device):
             raise ValueError(
                 f"{', '.join(keys)} cannot change from {before} to {now}, since the optimizer state in {self._name} is "
@@ -248,21 +257,21 @@ class Saved:
         """Lets the leaves restart whose shape depends on the number of workers, unless each worker has a whole copy."""
         leaves, stored = self.leaves["opt_state"], self.stored_paths["opt_state"]
         for path, wanted in shapes(by_path(opt_state)).items():
-            is_shard = (
-                path.startswith(_OUTER_RESIDUAL)
-                if self.workers
-                else not self.is_per_worker("opt_state", path)
-            )
+            if self.workers:  # In rounds all else has a copy for each worker.
+                is_shard = path.startswith(_OUTER_RESIDUAL)
+            else:
+                is_shard = not self.is_per_worker("opt_state", path)
             if is_shard and path in stored and leaves[path] != wanted:
                 leaves[path] = wanted
                 del stored[path]
 
     def is_per_worker(self, item: str, path: str) -> bool:
         """Returns whether a leaf's first axis has a copy for each worker, rather than a shard."""
+        if self.workers:  # In rounds every leaf has.
+            return True
+        # Otherwise it has if it is named after a parameter, and has that one's shape after the first axis.
         shape, params = parse_shape(self.leaves[item].get(path, "")), self.leaves["params"].items()
-        return bool(self.workers) or any(
-            path.endswith(f"/{p}") and shape[1:] == parse_shape(x) for p, x in params
-        )
+        return any(path.endswith(f"/{p}") and shape[1:] == parse_shape(x) for p, x in params)
 
     def check_settings(self, config: Config) -> None:
         """Raises ValueError if other settings would give the same buffers another meaning, which no shape shows."""

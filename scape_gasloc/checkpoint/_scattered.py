@@ -39,7 +39,7 @@ class Scattered:
             for item, texts in leaves.items()
         }
         everything = {item: {path: [x] for path, x in whole.items()} for item, whole in self._whole.items()}
-        shards = own and own.get(SHARDS, everything)
+        shards = own.get(SHARDS, everything) if own else own
         self._shards = [json.loads(text) for text in of_all("shards", json.dumps(shards))]
 
     def readers(self, item: str, path: str) -> dict[Block, list[int]]:
@@ -68,8 +68,10 @@ def replace_lost_workers(
     They come in the order of the ranks that can read them, so that a rank finds its new workers on its own disk.
     """
     left = workers_left(shape, readers)
-    size = left[0][1] - left[0][0]
-    origins = [left[place % len(left)] for place in range(shape[0] // size)]
+    size = left[0][1] - left[0][0]  # workers in a shard
+    origins = [
+        left[place % len(left)] for place in range(shape[0] // size)
+    ]  # the shard that fills each place
     new_readers = {
         ((place * size, (place + 1) * size), *block[1:]): ranks
         for place, origin in enumerate(origins)
@@ -111,20 +113,22 @@ def assemble(
     shards = {block: np.zeros(shape_of(block), dtype) for block in blocks_of(leaf, [rank])}
 
     def region(x: _Transfer) -> Block:
+        """Returns the region of the result that a transfer fills."""
         return x.block if x.part is None else x.part[worker_axes:]
 
     # In each turn a rank supplies at most one piece: a saved `part` from its disk, or without one its own shard so far.
     for transfers in _schedule(_transfers(leaf, readers, workers)):
         to_send = (shards[x.block] if x.part is None else read(x.part) for x in transfers if x.source == rank)
         data = next(to_send, np.zeros(0, dtype))
-        if remote := [x for x in transfers if x.source != x.target]:
+        remote = [x for x in transfers if x.source != x.target]
+        if remote:  # All ranks take part, with a message as large as the largest.
             size = max(math.prod(shape_of(region(x))) for x in remote) * dtype.itemsize
             with jax.set_mesh(None):  # the caller's would conflict with that of the processes
                 received = permute_bytes(data, size, tuple((x.source, x.target) for x in remote)).view(dtype)
         for x in (x for x in transfers if x.target == rank):
             if x.source != rank:
-                data = np.resize(received, shape_of(region(x)))
-            if workers and x.part:
+                data = np.resize(received, shape_of(region(x)))  # which cuts off the padding
+            if workers and x.part:  # Sums from the disk are divided once, so that they add up to the mean.
                 data /= len(workers)
             place = slices_in(x.block, region(x))
             if x.adds:
@@ -147,12 +151,14 @@ def _transfers(
     for device, index in leaf.sharding.devices_indices_map(leaf.shape).items():
         targets[block_of(index, leaf.shape)].add(device.process_index)
     saved = list(readers)
+    # The bounds of all saved shards, each as (shards, axes), are compared with a block at once.
     starts, stops = np.array(saved, int).reshape(len(saved), -1, 2).transpose(2, 0, 1)
     for block, ranks in targets.items():
         needed = ((workers.start, workers.stop), *block) if workers else block
         start, stop = np.array(needed, int).reshape(-1, 2).T
         overlapping = np.flatnonzero(((starts < stop) & (start < stops)).all(axis=1))
-        if parts := {_intersection(saved[i], needed): readers[saved[i]] for i in overlapping}:
+        parts = {_intersection(saved[i], needed): readers[saved[i]] for i in overlapping}
+        if parts:
             plan = _all_reduce if workers and len(workers) > 1 else _plan_transfers
             yield from plan(block, sorted(ranks), parts)
 
@@ -173,11 +179,12 @@ def _plan_transfers(
 def _all_reduce(block: Block, ranks: list[int], parts: Mapping[Block, Sequence[int]]) -> Iterator[_Transfer]:
     """Lets each replica sum a share of the workers. One adds up the sums and broadcasts, so that all get the same bits."""
     for ((start, stop), *rest), sources in parts.items():
-        sharing = sorted(set(ranks).intersection(sources)) or ranks
+        sharing = sorted(set(ranks).intersection(sources)) or ranks  # by preference those that can read it
         share = math.ceil((stop - start) / len(sharing))
         for first in range(start, stop, share):
             rank, rows = sharing[first // share % len(sharing)], (first, min(first + share, stop))
             yield _Transfer(_source_for(rank, sources), rank, (rows, *rest), block, adds=True)
+    # The sums go up the tree of a broadcast, and their total comes down again.
     tree = list(_broadcast(block, ranks[:1], ranks))
     yield from (_Transfer(x.target, x.source, None, block, adds=True) for x in reversed(tree))
     yield from tree
@@ -203,7 +210,7 @@ def _schedule(transfers: Iterable[_Transfer]) -> list[list[_Transfer]]:
     next_receive: dict[int, int] = {}
     for x in transfers:
         turn = max(next_read.get(x.source, 0), next_receive.get(x.target, 0))
-        if x.part is None:
+        if x.part is None:  # The source passes its own shard on, so it must have received all of that.
             turn = max(turn, next_receive.get(x.source, 0))
         turns[turn].append(x)
         next_read[x.source] = next_receive[x.target] = turn + 1

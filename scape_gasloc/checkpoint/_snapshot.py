@@ -84,6 +84,7 @@ def _deduplicate_sharding(sharding: Sharding) -> Sharding:
         return sharding
     devices, names = sharding.mesh.devices, sharding.mesh.axis_names
     split = axes_in(sharding.spec)
+    # Along a replicated axis, a slice of devices is kept only if it has a process that the earlier ones lack.
     for axis in (axis for axis, name in enumerate(names) if name not in split):
         kept: list[int] = []
         served: set[int] = set()

@@ -57,12 +57,12 @@ class FolderStore:
     def commit(self, step: int, sums_by_rank: Sequence[Sums]) -> None:
         """Merges the files of all processes into a committed checkpoint. It runs on rank 0."""
         target = self.staging_dir(step, 0)
-        for process, sums in list(enumerate(sums_by_rank))[1:]:
+        for process, sums in enumerate(sums_by_rank[1:], start=1):
             staged = self.staging_dir(step, process)
             missing = _shared_fs.wait_for_files(staged, {name: size for name, (size, _) in sums.items()})
             if missing is not None:
                 raise FileNotFoundError(f"process {process} wrote {missing}, which process 0 does not see")
-            for database in {"/".join(name.split("/")[:2]) for name in sums}:
+            for database in {"/".join(name.split("/")[:2]) for name in sums}:  # ITEM/ocdbt.process_N
                 (staged / database).rename(target / database)
             shutil.rmtree(staged, ignore_errors=True)
         _finalize(target, sums_by_rank)
@@ -70,10 +70,12 @@ class FolderStore:
         target.rename(self.folder / str(step))
 
     def remove(self, step: int) -> None:
-        gone = self.folder / f"{_UNFINISHED}{step}"  # so that no half of it is left under its name
+        trash = (
+            self.folder / f"{_UNFINISHED}{step}"
+        )  # It is renamed first, so that no half of it has its name.
         with contextlib.suppress(FileNotFoundError):
-            (self.folder / str(step)).rename(gone)
-        shutil.rmtree(gone, ignore_errors=True)
+            (self.folder / str(step)).rename(trash)
+        shutil.rmtree(trash, ignore_errors=True)
 
     def copy_in(self, source: Place, step: int) -> None:
         """Commits a copy of another run's checkpoint."""
@@ -126,11 +128,12 @@ class BucketStore:
         return Path(self._scratch.name) / f"{_UNFINISHED}{step}-{process}"
 
     def deliver(self, step: int, process: int, sums: Sums) -> None:
+        """Uploads a process's staged files, except Orbax's mark of a finished checkpoint, which `commit` writes."""
         staged, target = self.staging_dir(step, process), self.folder / str(step)
         names = [name for name in sums if name != ORBAX_DONE]
         with ThreadPoolExecutor(_PARALLEL_UPLOADS) as pool:
             list(pool.map(lambda name: (target / name).write_bytes((staged / name).read_bytes()), names))
-        if process:
+        if process:  # Rank 0's copy stays for `commit`.
             shutil.rmtree(staged)
 
     def commit(self, step: int, sums_by_rank: Sequence[Sums]) -> None:
@@ -148,7 +151,7 @@ class BucketStore:
 
     def remove(self, step: int) -> None:
         folder = self.folder / str(step)
-        for mark in (_integrity.FILE, ORBAX_DONE):
+        for mark in (_integrity.FILE, ORBAX_DONE):  # first, so that no half of it counts as committed
             (folder / mark).unlink()
         folder.remove_all()
 
@@ -156,8 +159,11 @@ class BucketStore:
         self._copy(source, self.folder / str(step))
 
     def _copy(self, source: Place, target: BucketPath) -> None:
-        marks = ["", ORBAX_DONE, _integrity.FILE]  # which come last, in this order
-        for name in sorted(names_below(source), key=lambda name: marks.index(name if name in marks else "")):
+        names = names_below(source)
+        marks = [
+            name for name in (ORBAX_DONE, _integrity.FILE) if name in names
+        ]  # They commit it, so come last.
+        for name in [name for name in names if name not in marks] + marks:
             (target / name).write_bytes((source / name).read_bytes())
 
     def move(self, step: int, target: Any) -> None:

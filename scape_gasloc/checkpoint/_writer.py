@@ -53,12 +53,13 @@ def explain_save_error(
     if problem is not None:
         return LostPeer(f"a checkpoint was not finished by all processes: {problem}")
     last = f"The last checkpoint is that of step {steps[-1]}" if steps else "There is no checkpoint yet"
-    locked = getattr(error, "errno", None) in (errno.EROFS, errno.EACCES, errno.EPERM)
-    advice = "make it writable" if locked else "make room"
+    is_read_only = getattr(error, "errno", None) in (errno.EROFS, errno.EACCES, errno.EPERM)
+    advice = "make it writable" if is_read_only else "make room"
     if isinstance(error, FileNotFoundError):
         advice = "bring it back"
     text = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)[:300]
-    resume = f"then {then or f'continue with --resume {quote_path(folder)}'}."
+    next_step = then or f"continue with --resume {quote_path(folder)}"
+    resume = f"then {next_step}."
     if isinstance(error, TakenOver):
         return NotWritten(f"this process no longer trains in {folder}: {text}.")
     if isinstance(error, BucketError):
@@ -173,29 +174,32 @@ class Writer:
         """Writes this process's shards in the background thread. Rank 0 then commits them and prunes old checkpoints."""
         store, disks = self._store, self._disks
         ranks = disks.ranks_with(jax.process_index())
-        process, is_other_primary = ranks.index(jax.process_index()), disks.is_primary and not is_first()
+        process = ranks.index(jax.process_index())  # counted on this disk
+        is_other_primary = disks.is_primary and not is_first()
         if disks.are_separate:
             meta = {**meta, "attempt": self._attempt}  # by which a resume knows the parts of one checkpoint
         try:
             staged = store.staging_dir(step, process)
             _local_shards.write(staged, arrays, meta, disks)
-            names = (name for name in names_below(staged) if not process or f"/{PART}" in name)
+            # The first process of a disk supplies all its files, and the others only their databases.
+            names = (name for name in names_below(staged) if process == 0 or f"/{PART}" in name)
             sums = _integrity.checksum_files(staged, names)
             store.deliver(step, process, sums)
-            texts = (of_all if disks.are_separate else gather_text)("checkpoint", json.dumps(sums))
-            sums_by_rank = [json.loads(texts[rank]) for rank in ranks if disks.is_primary]
+            gather = of_all if disks.are_separate else gather_text  # to all primaries, or to rank 0
+            texts = gather("checkpoint", json.dumps(sums))
+            sums_by_rank = [json.loads(texts[rank]) for rank in ranks] if disks.is_primary else []
             # Rank 0 commits last and prunes first, so that every disk has its checkpoints whenever the run is killed.
             if is_other_primary:
                 store.commit(step, sums_by_rank)
             if disks.are_separate:
-                gather_text("checkpoint", "committed")
+                gather_text("checkpoint", "committed")  # Rank 0 waits here for the others.
             if is_first():
                 if self._held is not None:  # a run that resumes from here finds its metrics up to this step
                     self._held.publish(self._retry_timeout)
                 store.commit(step, sums_by_rank)
                 self._unfinished = None
                 self._prune(also_keep)
-            broadcast_text("checkpoint", "counts")
+            broadcast_text("checkpoint", "counts")  # The others wait here for rank 0.
             self._unfinished = None
             if is_other_primary:
                 self._prune(also_keep)
@@ -219,7 +223,8 @@ class Writer:
             if self._held is not None:
                 self._held.check()
             if self._disks.is_primary and isinstance(self._folder, Path):
-                if not self._folder.is_dir() or not (self._marker is None or self._marker.is_file()):
+                was_replaced = self._marker is not None and not self._marker.is_file()
+                if was_replaced or not self._folder.is_dir():
                     raise FileNotFoundError("the folder is gone, or another one has its name")
 
     def wait(self) -> None:
@@ -236,6 +241,7 @@ class Writer:
         try:
             yield
         except Exception as error:
+            # The message names the last checkpoint. A folder that has vanished, or a bucket, is not asked for it.
             cannot_check = isinstance(error, FileNotFoundError) or isinstance(self._folder, BucketPath)
             finished = (step for step in self._steps() if step != self._unfinished)
             intact = [step for step in finished if cannot_check or (self._folder / str(step)).is_dir()]

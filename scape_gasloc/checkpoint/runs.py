@@ -167,20 +167,21 @@ def _locate_sources(folder: Place, data: DataConfig) -> str | tuple[str, ...]:
     if not isinstance(folder, Path):
         return data.source
     checksums = _saved_checksums(folder)
-    found = tuple(
-        _locate_stdlib(data.cache, checksums)
-        if name == "stdlib"
-        else _locate_data_source(folder, name, checksums)
-        for name in data.sources
-    )
-    return found[0] if isinstance(data.source, str) else found
+    found = []
+    for name in data.sources:
+        if name == "stdlib":
+            found.append(_locate_stdlib(data.cache, checksums))
+        else:
+            found.append(_locate_data_source(folder, name, checksums))
+    return found[0] if isinstance(data.source, str) else tuple(found)
 
 
 def _locate_stdlib(cache: str, checksums: set[str]) -> str:
     """Returns the cached built-in text of the Python that a run began with, if that is not this one."""
-    return next(
-        (str(x) for x in corpus.of_other_pythons(cache or None) if _read_checksum(x) in checksums), "stdlib"
-    )
+    for cached in corpus.of_other_pythons(cache or None):
+        if _read_checksum(cached) in checksums:
+            return str(cached)
+    return "stdlib"
 
 
 def _locate_data_source(folder: Path, source: str, checksums: set[str]) -> str:
@@ -193,6 +194,7 @@ def _locate_data_source(folder: Path, source: str, checksums: set[str]) -> str:
         if _read_checksum(Path(source)) in checksums:
             return source
         candidates = {x for x in candidates if _read_checksum(x) in checksums}
+    # Without checksums, only the single place that has the source can be taken for it.
     elif Path(source, "train.tokens").is_file() or len(candidates) > 1:
         return source
     return str(min(candidates)) if candidates else source
@@ -211,10 +213,11 @@ def _read_metadata(folder: Place, step: int) -> Any:
 
 def saved_config(folder: Place, step: int | None) -> Reached | None:
     """Returns the settings and length of a checkpoint, by default the newest that is readable. A restore reports others."""
-    for saved in reversed(finished_steps(folder)) if step is None else [step]:
+    candidates = reversed(finished_steps(folder)) if step is None else [step]
+    for candidate in candidates:
         with contextlib.suppress(OSError, ValueError):
-            found = Saved(folder / CHECKPOINT_FOLDER, saved, _read_metadata(folder, saved))
-            return Reached(found.config, saved, found.totals["tokens"])
+            found = Saved(folder / CHECKPOINT_FOLDER, candidate, _read_metadata(folder, candidate))
+            return Reached(found.config, candidate, found.totals["tokens"])
     return None
 
 
@@ -233,6 +236,7 @@ def about(config: Config) -> dict[str, Any]:
     devices += f" in {processes} processes" if processes > 1 else ""
     versions = {name: package_version(name) or "not installed" for name in _PACKAGES}
     return {
+        # The program's name may be two words, as in "scape-gasloc train".
         "command": shlex.join([*Path(sys.argv[0]).name.split(), *sys.argv[1:]]),
         **SETTINGS_STAMP,
         "commit": _git_commit(),

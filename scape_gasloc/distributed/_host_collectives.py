@@ -28,7 +28,7 @@ def from_first(make: Callable[[], str | None]) -> str:
     """
     if jax.process_count() == 1:
         return make() or ""
-    reply, problem = _try_call(make if is_first() else str)
+    reply, problem = _try_call(make if is_first() else lambda: None)
     return _result_or_raise(of_all("first", reply)[0], problem)
 
 
@@ -47,23 +47,31 @@ def _try_call(make: Callable[[], str | None], where: str = "") -> tuple[str, Exc
 
 
 def _result_or_raise(reply: str, own_error: Exception | None = None) -> str:
-    if reply[0] != "+":
-        raise own_error or (OSError if reply[0] == "!" else ValueError)(reply[1:])
-    return reply[1:]
+    kind, text = reply[0], reply[1:]
+    if kind == "+":
+        return text
+    if own_error is not None:  # It has the traceback and the exact type.
+        raise own_error
+    raise OSError(text) if kind == "!" else ValueError(text)
 
 
 def permute_bytes(array: NDArray, size: int, pairs: tuple[tuple[int, int], ...]) -> NDArray:
-    """Sends the first `size` bytes of each source's array to its target only. All pass the same (source, target) pairs."""
+    """Sends the first `size` bytes of each source's array to its target only, and returns the bytes received.
+
+    All processes pass the same (source, target) pairs.
+    """
     sharding, permute = _make_permute(pairs)
     devices = jax.local_device_count()
     # Pieces of few sizes need few programs, and little of the devices' memory.
-    shape = (1, devices, min(_PIECE_BYTES, max(_MIN_PIECE_BYTES, 1 << ((size - 1) // devices).bit_length())))
+    power_of_two = 1 << ((size - 1) // devices).bit_length()  # the next one from a device's share on
+    shape = (1, devices, min(_PIECE_BYTES, max(_MIN_PIECE_BYTES, power_of_two)))
     data = array.ravel().view(np.uint8)[:size]
-    data = np.pad(data, (0, size - data.size + -size % math.prod(shape)))
+    padded_size = size + -size % math.prod(shape)
+    data = np.pad(data, (0, padded_size - data.size))
     for piece in data.reshape(-1, *shape):
         received = permute(jax.make_array_from_process_local_data(sharding, piece))
         for shard in jax.block_until_ready(received).addressable_shards:
-            piece[:, shard.index[1]] = shard.data
+            piece[:, shard.index[1]] = shard.data  # `piece` is a view, so this fills `data`.
         all_gather(np.zeros(1, np.int32))  # an idle rank would run ahead, and time out in its next collective
     return data[:size]
 

@@ -34,10 +34,10 @@ _PER_HOST_SETTINGS = ("data.source", "data.cache")
 _PACKAGES = ("scape_gasloc", *OUR_LIBRARIES)
 _CALL_OFF_SECS = 20.0
 _peers: Peers | None = None
-_joined = Group(), NO_FLAGS
+_group_and_flags = Group(), NO_FLAGS
 _DETECTION_SECS = 5.0  # within which a loss is known once Python runs again
 _ENDING_SECS = 30.0
-_kept: list[object] = []  # C calls the handler as long as the process lives
+_abort_handlers: list[object] = []  # C calls the handler as long as the process lives
 
 
 def take_flags(arguments: list[str]) -> tuple[Flags, float, list[str]]:
@@ -79,8 +79,8 @@ def join(
             f"waiting for {group.count} processes at {group.coordinator} (by {group.source}) ...", flush=True
         )
     meeting = rendezvous(group, collect_facts(settings or {}), timeout_secs)
-    global _peers, _joined
-    _joined = group, flags
+    global _peers, _group_and_flags
+    _group_and_flags = group, flags
     _peers = Peers(group.index, meeting.links, meeting.names)
     wait_before_aborts(_peers)
     # JAX waits in one long call, in which Python runs no handlers, and leaves a handler of its own for SIGTERM.
@@ -138,7 +138,7 @@ def how_to_rejoin() -> tuple[str, str]:
 
     They always give the number of processes, so that a command pasted outside its launcher fails rather than trains alone.
     """
-    group, flags = _joined
+    group, flags = _group_and_flags
     values = {
         "--coordinator": flags.coordinator,
         "--processes": jax.process_count(),
@@ -191,5 +191,5 @@ def wait_before_aborts(peers: Peers) -> None:
 
     # Python's own handlers run in the main thread, after its call; this one runs in the thread that aborts.
     handler = ctypes.CFUNCTYPE(None, ctypes.c_int)(handle)
-    _kept.append(handler)
+    _abort_handlers.append(handler)
     ctypes.CDLL(None).signal(int(signal.SIGABRT), handler)

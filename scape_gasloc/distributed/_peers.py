@@ -169,12 +169,15 @@ class Peers:
 
     def let_others_end(self) -> None:
         """Lets process 0 end last, since JAX aborts the others once its service is gone. Waits 5 s at most."""
+        if self.index != 0:
+            return
         until = time.monotonic() + _LAST_SECS
-        for link in self._links.values() if self.index == 0 else ():
+        for link in self._links.values():
             with contextlib.suppress(OSError):  # closed already, or its time is over
                 while (left := until - time.monotonic()) > 0:
                     link.settimeout(left)
-                    if not link.recv(1 << 16):
+                    received = link.recv(1 << 16)
+                    if not received:  # The other process has closed its end.
                         break
 
     def fail(self, text: str, code: int = EXIT_CODE) -> None:
@@ -183,7 +186,7 @@ class Peers:
             self._send_all({"kind": "failed", "text": text, "code": code})
         self.close()
         if self.index == 0:
-            time.sleep(_GRACE_SECS)
+            time.sleep(_GRACE_SECS)  # The others wait as long before they report it; see `_on_failure`.
             self.let_others_end()
 
     def close(self) -> None:
@@ -283,11 +286,9 @@ def exit_with_error(text: str, code: int = EXIT_CODE) -> None:
     """Ends this process at once, even inside an exchange that would never end."""
     when = "Start all again" if code == EXIT_CODE else "Start all again when that is fixed"
     try:
-        advice = f"{when}: --resume continues from the last checkpoint."
-        print(
-            f"error: {text}. {'' if supervised_members() else advice}".rstrip(), file=sys.stderr, flush=True
-        )
-    finally:
+        advice = "" if supervised_members() else f"{when}: --resume continues from the last checkpoint."
+        print(f"error: {text}. {advice}".rstrip(), file=sys.stderr, flush=True)
+    finally:  # even if the output is closed
         os._exit(code)
 
 

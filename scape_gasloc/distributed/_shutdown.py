@@ -28,14 +28,14 @@ class StopCoordinator:
         self._signals, self._peers, self._leave = signals, peers, leave
         self._changed = threading.Condition()
         self.passed = 0  # sync points
-        self._waits = False  # process 0 has asked, and not yet said where to stop
-        self._last: int | None = None  # the sync point to stop at
-        self._number: int | None = None  # of the signal
+        self._awaits_stop_point = False  # process 0 has asked, and not yet said where to stop
+        self._stop_point: int | None = None  # the sync point to stop at
+        self._signal_number: int | None = None  # of the signal
         self._nothing_to_save = False
         self._answers: dict[int, tuple[int, bool]] = {}  # in process 0
         self.received: int | None = None
         if peers is not None:
-            peers.on("wish", lambda index, message: self._query_progress(message["number"]))
+            peers.on("stop wanted", lambda index, message: self._query_progress(message["number"]))
             peers.on("how far", lambda index, message: self._report_progress())
             peers.on("so far", lambda index, message: self._collect_progress(index, message))
             peers.on("stop at", lambda index, message: self._set_stop_point(message))
@@ -51,14 +51,14 @@ class StopCoordinator:
             self._nothing_to_save = is_so
 
     def request_stop(self, number: int) -> None:
-        """Requests a coordinated stop after this process received a signal."""
-        if self._peers is not None:
-            self._peers.send_to_first("wish", number=number)
+        """Reacts to signal `number` in this process: by a stop at a sync point, or at once if nothing would be lost."""
+        if self._peers is not None:  # Process 0 decides for all, and `_set_stop_point` gets its answer.
+            self._peers.send_to_first("stop wanted", number=number)
             return
         with self._changed:
-            if not self._nothing_to_save:
-                return
-        self._leave(number)
+            can_leave_at_once = self._nothing_to_save
+        if can_leave_at_once:  # Otherwise `should_stop` finds the signal at the next sync point.
+            self._leave(number)
 
     def should_stop(self) -> bool:
         """Returns whether to stop at this sync point. All processes call it equally often. Once true, it stays true."""
@@ -66,10 +66,11 @@ class StopCoordinator:
             self.received = self._signals.received
             return self.received is not None
         with self._changed:
-            while self._waits and self._last is None:
+            # After telling process 0 how far it is, this process must not get further until the stop point is known.
+            while self._awaits_stop_point and self._stop_point is None:
                 self._changed.wait()
-            if self._last is not None and self.passed >= self._last:
-                self.received = self._number
+            if self._stop_point is not None and self.passed >= self._stop_point:
+                self.received = self._signal_number
                 return True
             self.passed += 1
             return False
@@ -77,15 +78,15 @@ class StopCoordinator:
     def _query_progress(self, number: int) -> None:
         """Asks all ranks how many sync points they have passed. It runs on rank 0, for the first signal only."""
         with self._changed:
-            if self._number is not None:
+            if self._signal_number is not None:
                 return
-            self._number = number
+            self._signal_number = number
         assert self._peers is not None
         self._peers.broadcast("how far")
 
     def _report_progress(self) -> None:
         with self._changed:
-            self._waits = True
+            self._awaits_stop_point = True
             passed, nothing = self.passed, self._nothing_to_save
         assert self._peers is not None
         self._peers.send_to_first("so far", passed=passed, nothing=nothing)
@@ -96,11 +97,13 @@ class StopCoordinator:
         self._answers[index] = message["passed"], message["nothing"]
         if len(self._answers) == len(self._peers.others) + 1:
             passed, nothing = zip(*self._answers.values(), strict=True)
-            self._peers.broadcast("stop at", place=max(passed), number=self._number, leave=all(nothing))
+            self._peers.broadcast(
+                "stop at", place=max(passed), number=self._signal_number, leave=all(nothing)
+            )
 
     def _set_stop_point(self, message: dict[str, Any]) -> None:
         if message["leave"]:
             self._leave(message["number"])
         with self._changed:
-            self._last, self._number = message["place"], message["number"]
+            self._stop_point, self._signal_number = message["place"], message["number"]
             self._changed.notify_all()

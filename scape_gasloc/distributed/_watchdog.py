@@ -88,10 +88,11 @@ class Watchdog:
         return f"no progress for {secs:.0f} s ({self._phase or 'start'}; the deadline is {deadline:.0f} s)"
 
     def _poll_for_hangs(self) -> None:
-        wait_secs = min(_WAKE_SECS, self._min_secs / 4)
+        wait_secs = min(_WAKE_SECS, self._min_secs / 4)  # several polls even in a short deadline
         while True:
             before = self._clock()
-            if self._ended.wait(wait_secs):
+            has_ended = self._ended.wait(wait_secs)
+            if has_ended:
                 return
             late = self._clock() - before - wait_secs
             if late > _LATE_SECS:  # this process was stopped, by Ctrl-Z or a scheduler that suspends jobs
@@ -137,10 +138,12 @@ class HangReporter:
             peers.on("at", lambda index, message: self._places.update({index: message["place"]}))
 
     def report(self, text: str) -> None:
-        """Reports that this process makes no progress."""
+        """Reports that this process makes no progress. Process 0 then ends the run, or else this process ends itself."""
         if self._peers is not None:
             self._peers.send_to_first("hung", text=text)
-            if self._peers.lost.wait(3 * _ANSWER_SECS):
+            # Process 0 first waits _ANSWER_SECS for the others. The rest is a margin.
+            was_aborted = self._peers.lost.wait(3 * _ANSWER_SECS)
+            if was_aborted:
                 return
             text = f"{text}; process 0 does not answer"
         dump_stacks()

@@ -105,7 +105,8 @@ def evaluate(
         totals.append(sums(params, place(batch, mesh, axis_name)))
         # Several programs at once would compete for memory, and on virtual devices for cores.
         jax.block_until_ready(totals[-1])
-    loss, weight = (math.fsum(float(pair[i]) for pair in totals) for i in (0, 1))
+    loss = math.fsum(float(batch_loss) for batch_loss, _ in totals)
+    weight = math.fsum(float(batch_weight) for _, batch_weight in totals)
     return Evaluation(loss / weight if weight else math.nan, round(weight))
 
 
@@ -133,7 +134,8 @@ def evaluate_each(
             return None
         placed = {name: place_host_array(rows, replicated) for name, rows in batch.items()}
         total += np.asarray(sums(params, placed), np.float64)
-    return total[0] / total[1]
+    losses, weights = total
+    return losses / weights
 
 
 @functools.lru_cache(maxsize=16)
@@ -148,7 +150,8 @@ def _jit_worker_loss_sums(
     sums = models.loss_sums_fn(config, division)
 
     def worker_sums(params, batch):
-        return lax.psum(jnp.stack(sums(jax.tree.map(lambda x: x[0], params), batch)), axis_name)[:, None]
+        own_params = jax.tree.map(lambda x: x[0], params)  # without the axis of workers, of size 1 here
+        return lax.psum(jnp.stack(sums(own_params, batch)), axis_name)[:, None]
 
     per_worker = shard_map_any_mesh(
         worker_sums,

@@ -31,7 +31,7 @@ def score_tokens(
     if most and most < len(file):
         header = dataclasses.replace(file.header, count=most)
         file = dataclasses.replace(file, header=header, tokens=file.tokens[:most])
-    length = min(model.config.max_length, len(file) - 1)
+    length = min(model.config.max_length, len(file) - 1)  # The first token is no target.
     # A short file gets a smaller batch, since padding takes as much time and memory as tokens.
     tokens_per_device = min(batch_tokens, math.ceil(len(file) / mesh.size) + length - 1)
     rows = mesh.size * max(1, tokens_per_device // max(1, length))

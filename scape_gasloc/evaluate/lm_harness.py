@@ -76,7 +76,7 @@ class Harness(TemplateLM):
         self, requests: Sequence[tuple[Any, list[int], list[int]]], disable_tqdm: bool = False, **kwargs: Any
     ) -> list[tuple[float, bool]]:
         """Returns (log p, whether greedy) for each (key, context, continuation). A long context loses its beginning."""
-        rows, continuation_lengths, owners = [], [], []
+        rows, continuation_lengths, owners = [], [], []  # `owners` has the request of each row
         for number, (_, context, continuation) in enumerate(requests):
             # What does not fit is scored in pieces, each after at least half a context.
             size = self.max_length if len(continuation) <= self.max_length else -(-self.max_length // 2)
@@ -92,6 +92,7 @@ class Harness(TemplateLM):
             for slot, index in enumerate(chosen):
                 row = rows[index]
                 tokens[slot, : len(row)] = row
+                # These are the positions that predict the continuation.
                 spans[:, slot] = len(row) - 1 - continuation_lengths[index], len(row) - 1
             inputs = (jax.device_put(x, self.sharding) for x in (tokens, *spans))
             log_p, greedy = self.score(self.model.params, *inputs)
@@ -133,7 +134,7 @@ class Harness(TemplateLM):
         for settings, members in groups.items():
             options = normalize_gen_kwargs(json.loads(settings), default_max_gen_toks=256)
             max_tokens = options["max_gen_toks"]
-            if max_tokens >= self.max_length:
+            if max_tokens >= self.max_length:  # That would leave no room for a prompt.
                 max_tokens = self.max_length // 2
             max_prompt = self.max_length - max_tokens
             # An empty context is the beginning of a document.
@@ -144,7 +145,8 @@ class Harness(TemplateLM):
             until = [word for word in options["until"] if word]
             for chosen, length in self._batches([len(p) for p in prompts], "texts", disable_tqdm):
                 batch = [prompts[member] for member in chosen]
-                batch += [batch[0]] * (self._batch_size(length + max_tokens, len(prompts)) - len(batch))
+                size = self._batch_size(length + max_tokens, len(prompts))
+                batch += [batch[0]] * (size - len(batch))  # padding, whose texts are dropped
                 # With one seed for all batches, the repeats of a question would get the same answers.
                 texts = self._generate(batch, max_tokens, sampling, until, seed=members[chosen[0]])
                 for member, text in zip(chosen, texts, strict=False):
@@ -182,7 +184,9 @@ class Harness(TemplateLM):
         devices = self.mesh.size
         allowed = max(1, self.batch_tokens // length)
         needed = -(-requests // devices)
-        return devices * min(1 << (allowed.bit_length() - 1), 1 << (needed - 1).bit_length())
+        allowed_power = 1 << (allowed.bit_length() - 1)  # rounded down
+        needed_power = 1 << (needed - 1).bit_length()  # rounded up
+        return devices * min(allowed_power, needed_power)
 
     def _batches(self, lengths: list[int], name: str, silent: bool) -> Iterator[tuple[list[int], int]]:
         """Yields the indices of the requests in each batch, and their padded length. Long ones come first."""

@@ -66,13 +66,14 @@ def is_hf(folder: str | Place) -> bool:
 
     A name on the hub counts as such a folder, unless it begins with ./, which a Path drops.
     """
-    is_path, folder = str(folder).startswith("./"), place(folder)
+    is_marked_as_path = str(folder).startswith("./")
+    folder = place(folder)
     if isinstance(folder, BucketPath):
         return any(name.endswith(".safetensors") and "/" not in name for name in folder.names())
     config = folder / _hf_metadata.MODEL
     if config.is_file() and b'"model_type"' in config.read_bytes():
         return True
-    return any(folder.glob("*.safetensors")) or (not is_path and _hub.is_hub_name(str(folder)))
+    return any(folder.glob("*.safetensors")) or (not is_marked_as_path and _hub.is_hub_name(str(folder)))
 
 
 def hf_here(folder: str | Place, *, weights: bool = True) -> Path:
@@ -80,7 +81,8 @@ def hf_here(folder: str | Place, *, weights: bool = True) -> Path:
     folder = place(folder)
     if isinstance(folder, BucketPath):
         return copy_of(folder, lambda x: (weights and x.endswith(".safetensors")) or is_of_tokenizer(x))
-    if _hub.is_hub_name(name := str(folder)):
+    name = str(folder)
+    if _hub.is_hub_name(name):
         settings = _hub.fetch(name, weights=False)
         if not (settings / _hf_metadata.MODEL).is_file():
             raise ValueError(f"{name} has no {_hf_metadata.MODEL} on the hub. Name a model for transformers.")
@@ -95,7 +97,7 @@ def tokenizer_folder(model: str | Place) -> Path | None:
     if isinstance(model, Path) and _hub.is_hub_name(str(model)):
         folder = _hub.fetch(str(model), weights=False)
     else:
-        kept = model / KEPT_FOLDER
+        kept = model / KEPT_FOLDER  # where a run has it
         found = kept if (kept / "tokenizer.json").is_file() else model
         if isinstance(found, BucketPath) and not found.is_dir():
             return None
@@ -174,7 +176,7 @@ def _load_run(
     config, origin = run.model.build(), origin_in(folder)
     if origin is None:
         origin, text_tokenizer = _origin_of_start(run, text_tokenizer)
-    if worker is not None:
+    if worker is not None:  # `restore_params` takes it from the settings, which allow it only with a source.
         run = update(run, {"checkpoint.parameters_from": str(folder), "checkpoint.parameters_worker": worker})
     like = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), models.abstract_params(config)
@@ -228,7 +230,9 @@ def _origin_of_start(run: Config, tokenizer: Tokenizer) -> tuple[Path | None, To
     start = place(run.checkpoint.parameters_from)
     if run.checkpoint.parameters_from and isinstance(start, Path) and start.is_dir():
         with contextlib.suppress(ValueError):
-            if (origin := origin_in(start)) and (base := get_tokenizer(origin)).name == tokenizer.name:
+            origin = origin_in(start)
+            base = get_tokenizer(origin) if origin else None
+            if base is not None and base.name == tokenizer.name:  # The run may have had other tokens.
                 return origin, base
     return None, tokenizer
 
@@ -250,14 +254,16 @@ def _intact_step(checkpoints: Checkpoints, step: int | None, note: Callable[[str
 
 
 def run_config(folder: Place) -> Config:
-    """Returns the settings of a run that has checkpoints."""
+    """Returns the settings of a run, or raises ValueError if the folder is none. The errors suit any kind of model."""
     if not folder.is_dir():
         raise ValueError(
             f"there is no folder {folder}. Name that of a run, such as runs/demo-1, or of a Hugging Face model."
         )
-    # A bucket has no empty folders.
-    is_run = isinstance(folder, BucketPath) and (folder / "config.json").is_file()
-    if not is_run and not (folder / CHECKPOINT_FOLDER).is_dir():
+    # A run on a disk has checkpoints/ from its start. A bucket cannot hold that folder while it is empty, so there the
+    # settings mark a run, too.
+    has_settings_in_bucket = isinstance(folder, BucketPath) and (folder / CONFIG_FILE).is_file()
+    is_run = has_settings_in_bucket or (folder / CHECKPOINT_FOLDER).is_dir()
+    if not is_run:
         raise ValueError(
             f"there is no model in {folder}: it has neither checkpoints/, as a run does, nor *.safetensors, as a Hugging "
             "Face model does. Name another folder."
@@ -278,12 +284,13 @@ def start_from(folder: Place, config: Config) -> Config:
 
 def check_tokens(folder: Place, tokens: TokenFile) -> None:
     """Raises ValueError unless the tokens are those that the Hugging Face model or the run in `folder` knows."""
-    if (files := tokenizer_folder(folder)) is None:
+    files = tokenizer_folder(folder)
+    if files is None:
         return  # Only the sizes of the vocabularies can be compared.
     try:
         found = get_tokenizer(files)
     except ValueError, FileNotFoundError:
-        return
+        return  # A tokenizer that cannot be read is as good as none.
     # Tokens with prompts bring their own way to end a turn.
     if difference := tokenizer_mismatch(tokens, found, any_end=has_prompts(tokens)):
         raise ValueError(

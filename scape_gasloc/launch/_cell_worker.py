@@ -83,9 +83,13 @@ class _CellRunner:
             self._running = False
 
     def _exec_cell(self, source: str, name: str) -> None:
+        """Runs a cell as a notebook does: the value of an expression in its last line is printed."""
+        # Tracebacks take the cell's lines from this cache.
         linecache.cache[name] = (len(source), None, source.splitlines(keepends=True), name)
         tree = ast.parse(source, name)
-        last = tree.body.pop() if tree.body and isinstance(tree.body[-1], ast.Expr) else None
+        last = tree.body[-1] if tree.body else None
+        if isinstance(last, ast.Expr):
+            tree.body.pop()
         exec(compile(tree, name, "exec"), self.names)
         if isinstance(last, ast.Expr):
             value = eval(compile(ast.Expression(last.value), name, "eval"), self.names)
@@ -122,6 +126,7 @@ def main() -> None:
     cells.names |= {"jax": jax, "jnp": jnp, "np": np}
     cells.names |= {"worker": jax.process_index(), "workers": jax.process_count()}
     multihost_utils.sync_global_devices("the first cell")  # connects the processes before the first cell
+    # Answer 0 tells the notebook that this worker is ready.
     answer(number=0, error=None, value=f"{jax.local_device_count()} x {jax.local_devices()[0].device_kind}")
     for command in commands():
         error, value = cells.execute(command)

@@ -112,6 +112,7 @@ class Cluster(Closing):
         """
         added = [environment] * self.workers if isinstance(environment, Mapping) else environment
         _validate_command(command, added)
+        # In its own network any port is free. Each start takes another, since the last may not be released yet.
         host, port = (address(0), 20_000 + self._starts) if self.shaped else ("127.0.0.1", _free_port())
         group = {"JAX_COORDINATOR_ADDRESS": f"{host}:{port}", "JAX_NUM_PROCESSES": str(self.workers)}
         defaults = {"PYTHONUNBUFFERED": "1", **os.environ, VARIABLE: secrets.token_urlsafe()}
@@ -134,10 +135,11 @@ class Cluster(Closing):
                 takes_input=takes_input,
                 grace_secs=grace_secs,
             )
-        except (ValueError, RuntimeError) as error:
+        except RuntimeError:
             self._running = False
-            if isinstance(error, RuntimeError):
-                raise
+            raise
+        except ValueError as error:
+            self._running = False
             raise ValueError(f"the program {command[0]!r} could not be started: {error}") from None
 
     def send(self, text: str, worker: int | None = None) -> None:
@@ -198,11 +200,11 @@ class Cluster(Closing):
         """Returns `note`. `problem` says why there are no namespaces, or is empty."""
         if problem:
             return f"{self.workers} workers on plain loopback: links are not shaped since {problem}"
-        rates = sorted(set(self.bandwidths), key=self.bandwidths.count, reverse=True)
-        others = [f"worker {i} {format_rate(x)}" for i, x in enumerate(self.bandwidths) if x != rates[0]]
+        usual = max(set(self.bandwidths), key=self.bandwidths.count)
+        others = [f"worker {i} {format_rate(x)}" for i, x in enumerate(self.bandwidths) if x != usual]
         latency = f", {self.latency_secs * 1e3:g} ms one way" if self.latency_secs else ""
         exceptions = f" ({', '.join(others)})" if others else ""
-        links = f"{format_rate(rates[0])}{exceptions}{latency}"
+        links = f"{format_rate(usual)}{exceptions}{latency}"
         return f"{self.workers} workers, each on a link of its own, {links}"
 
     def _check_worker_indices(self, workers: Sequence[int] | Mapping[int, Any]) -> None:
@@ -243,8 +245,9 @@ class Cluster(Closing):
 
     def _record_exit(self, code: int | None = None, problem: BaseException | None = None) -> None:
         with self._ended:
-            if self._code is None:
-                self._code, self._problem, self._running = code, self._problem or problem, False
+            if self._code is None:  # The first outcome counts.
+                self._code, self._running = code, False
+                self._problem = self._problem or problem
             self._ended.notify_all()
 
 

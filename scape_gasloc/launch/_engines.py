@@ -55,12 +55,13 @@ class _Relay:
         if method == "describe":
             return _describe_engine()
         if method == "start":
-            self(self._owner, "close")
-            self._owner, self._processes = owner, Processes(Cluster(1, loopback=True), [arguments[1]])
-            arguments = arguments[:1]
+            self(self._owner, "close")  # ends the worker of an earlier notebook
+            python_arguments, environment = arguments
+            self._owner, self._processes = owner, Processes(Cluster(1, loopback=True), [environment])
+            arguments = (python_arguments,)
         if owner != self._owner or self._processes is None:
             return None, _Failure("was taken over by another notebook")
-        if method != "read":
+        if method != "read":  # Every call reads, below.
             getattr(self._processes, method)(*arguments)
         if method == "close":
             self._processes = None
@@ -68,7 +69,8 @@ class _Relay:
         lines, status = self._processes.read([0], _READ_SECS), self._processes.failed_status
         if status is None:
             return lines, None
-        return lines, _Failure(_describe_exit_status(status), is_cause=status != os.EX_TEMPFAIL)
+        has_lost_peer = status == os.EX_TEMPFAIL
+        return lines, _Failure(_describe_exit_status(status), is_cause=not has_lost_peer)
 
 
 relay = _Relay()
@@ -79,9 +81,10 @@ def _describe_engine() -> _Place:
     links = [x.laddr.ip for x in psutil.Process().net_connections("tcp4") if x.raddr]
     host = socket.gethostname()
     address = next((x for x in links if not ipaddress.ip_address(x).is_loopback), host)
-    is_chosen = os.environ.get("JAX_PLATFORMS") == "cpu" or os.environ.get("JAX_LOCAL_DEVICE_IDS")
-    # MIG instances of one GPU have the same bus id.
-    gpus = [f"{x} {os.environ.get('CUDA_VISIBLE_DEVICES')}" for x in ([] if is_chosen else visible_gpus())]
+    has_chosen_devices = os.environ.get("JAX_PLATFORMS") == "cpu" or os.environ.get("JAX_LOCAL_DEVICE_IDS")
+    bus_ids = [] if has_chosen_devices else visible_gpus()
+    # MIG instances of one GPU have the same bus id, so the variable that selects them is part of the name.
+    gpus = [f"{bus_id} {os.environ.get('CUDA_VISIBLE_DEVICES')}" for bus_id in bus_ids]
     return _Place(host, address, _free_port(), tuple(gpus))
 
 
@@ -102,11 +105,13 @@ class Engines:
             raise ImportError(
                 'attaching needs ipyparallel. In the repository: pip install -c constraints.txt ".[notebook]"'
             ) from None
-        self._is_own = not isinstance(connection, ipyparallel.Client)
+        self._owns_client = not isinstance(connection, ipyparallel.Client)
         try:
             self._client = connection
-            if self._is_own:
-                self._client = ipyparallel.Client(connection and os.path.expanduser(connection))
+            if self._owns_client:
+                self._client = ipyparallel.Client(
+                    os.path.expanduser(connection) if connection else connection
+                )
         except TimeoutError:
             raise ValueError(
                 f"the controller of {connection or 'the default profile'} has ended, or has another key. "
@@ -155,10 +160,12 @@ class Engines:
 
     def read(self, workers: Sequence[int]) -> list[tuple[int, str]] | None:
         """Returns the (rank, line) pairs that have come, or None once all workers have ended."""
+        # Every request brings a rank's lines, so only those without an open one are asked.
         self._request([x for x in workers if not self._requests[x]], "read")
-        if not (oldest := [x[0] for x in self._requests if x]):
+        oldest = [requests[0] for requests in self._requests if requests]
+        if not oldest:
             return None
-        concurrent.futures.wait(oldest, 0.1, concurrent.futures.FIRST_COMPLETED)
+        concurrent.futures.wait(oldest, timeout=0.1, return_when=concurrent.futures.FIRST_COMPLETED)
         output = []
         for rank, requests in enumerate(self._requests):
             while requests and requests[0].done():
@@ -175,13 +182,15 @@ class Engines:
 
     def stop(self) -> None:
         self._request(range(self.workers), "close", is_final=True)
-        if concurrent.futures.wait([x[-1] for x in self._requests if x], _STOP_SECS).not_done:
+        closing = [requests[-1] for requests in self._requests if requests]
+        _, unanswered = concurrent.futures.wait(closing, _STOP_SECS)
+        if unanswered:
             print("The controller or an engine does not answer. Its workers run until that engine ends.")
         self._requests, self.workers = [], 0
 
     def close(self) -> None:
         self.stop()
-        if self._is_own:
+        if self._owns_client:
             self._client.close(linger=0)
 
     def _request(self, ranks: Iterable[int], method: str, *arguments: Any, is_final: bool = False) -> None:
@@ -202,13 +211,14 @@ class Engines:
 
     def _find_engines(self) -> dict[int, _Place]:
         """Returns the engines by their ids, in the order of the ranks, which are consecutive on each host."""
-        # A restart does not wait for an engine that was lost.
-        least = 1 if self._ids else self._wanted or 1
+        is_restart = bool(self._ids)  # It does not wait for an engine that was lost.
+        least = 1 if is_restart or self._wanted is None else self._wanted
         if len(self._client.ids) < least:
             print(f"waiting for engines: {len(self._client.ids)} of {least} are there ...", flush=True)
         with contextlib.suppress(TimeoutError):
             self._client.wait_for_engines(least, timeout=_ARRIVAL_SECS, interactive=False)
-        if len(ids := self._client.ids[: self._wanted]) < least:
+        ids = self._client.ids[: self._wanted]
+        if len(ids) < least:
             raise ValueError(
                 f"the cluster has {len(ids)} of {least} engines after {_ARRIVAL_SECS:g} s. See what the others print."
             )
@@ -216,7 +226,7 @@ class Engines:
         imports = {x: self._client[x].execute(f"from {__name__} import relay as {_NAME}") for x in ids}
         places = {x: self._client[x].apply_async(self._relay, self._owner, "describe") for x in ids}
         concurrent.futures.wait(places.values(), _ANSWER_SECS)
-        if self._ids and not set(ids) <= set(self._client.ids):  # one had frozen, and is now given up
+        if is_restart and not set(ids) <= set(self._client.ids):  # one had frozen, and is now given up
             return self._find_engines()
         for number, request in (*imports.items(), *places.items()):
             problem = request.exception() if request.done() else "it is busy, or the controller has ended"

@@ -25,7 +25,10 @@ def _ask_driver() -> list[str]:
     except OSError:
         return []
     count, bus = ctypes.c_int(), ctypes.create_string_buffer(32)
-    if (error := driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))) not in (0, _NO_DEVICE):
+    error = driver.cuInit(0)  # The driver's calls return 0 for success.
+    if error == 0:
+        error = driver.cuDeviceGetCount(ctypes.byref(count))
+    if error not in (0, _NO_DEVICE):
         sys.exit(f"CUDA error {error}")
     bus_ids = []
     for ordinal in range(count.value):

@@ -91,9 +91,9 @@ def qdisc_arguments(rate: float | None, latency_secs: float = 0.0) -> list[str]:
         queue = max(_MIN_QUEUE_BYTES, round(rate / 8 * _QUEUE_SECS))
         commands.append(f"{parent} tbf rate {round(rate)}bit burst {burst} limit {queue}")
     elif not latency_secs:
-        commands.append("root noqueue")
+        commands.append("root noqueue")  # which removes an earlier limit
     else:
-        commands.append(f"{parent} pfifo limit {_QUEUE_PACKETS}")
+        commands.append(f"{parent} pfifo limit {_QUEUE_PACKETS}")  # a plain queue in the limit's place
     return commands
 
 
@@ -111,12 +111,15 @@ class Links:
             raise OSError(f"there is no {_HOSTS} that could be replaced")
         self._home_network = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         self._networks = []
-        for _ in range(workers):
+        for _ in range(
+            workers
+        ):  # An open descriptor keeps each new network alive after this process has left it.
             os.unshare(os.CLONE_NEWNET)
             self._networks.append(os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC))
         os.setns(self._home_network, os.CLONE_NEWNET)
         ports = [f"link add bridge0 mtu {MTU_BYTES} type bridge", "link set bridge0 up"]
-        self._latency_secs, self._cables = latency_secs, self._make_tap_pairs() if latency_secs else []
+        self._latency_secs = latency_secs
+        self._cables = self._make_tap_pairs() if latency_secs else []
         sizes = f"mtu {MTU_BYTES}" + (f" txqueuelen {_TAP_PACKETS}" if self._cables else "")
         for worker in range(workers):
             if not self._cables:
@@ -133,7 +136,7 @@ class Links:
 
     def _make_tap_pairs(self) -> list[tuple[int, int]]:
         """Creates a pair of tap devices per worker to emulate latency, or none if the kernel has netem."""
-        try:
+        try:  # whether netem works
             self._run_batch(self._tc, ["qdisc add dev lo root netem delay 1ms", "qdisc del dev lo root"])
             return []
         except NoNetemError as error:
@@ -268,7 +271,8 @@ def _forward_frames(cables: Sequence[tuple[int, int]], delay_secs: float) -> NoR
         poller.register(end, select.EPOLLIN)
     while True:
         # epoll's own timeout is in whole milliseconds.
-        select.select([poller], [], [], max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None)
+        secs_until_due = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None
+        select.select([poller], [], [], secs_until_due)
         for end, _ in poller.poll(0):
             frame = os.read(end, _FRAME_BYTES)
             if end in delayed:
@@ -276,7 +280,8 @@ def _forward_frames(cables: Sequence[tuple[int, int]], delay_secs: float) -> NoR
             else:
                 _write_frame(other_end[end], frame)
         while in_flight and in_flight[0][0] <= time.monotonic():
-            _write_frame(*in_flight.popleft()[1:])
+            _, end, frame = in_flight.popleft()
+            _write_frame(end, frame)
 
 
 def _write_frame(end: int, frame: bytes) -> None:

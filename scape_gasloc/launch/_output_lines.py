@@ -31,6 +31,7 @@ class LineSplitter:
         """Consumes bytes and returns the lines that they complete."""
         *complete, rest = (self._rest + self._decoder.decode(data)).split("\n")
         lines = [_after_last_carriage_return(line) for line in complete]
+        # Of the unfinished line, all before its last redraw is dropped. A final "\r" may be the start of "\r\n".
         overdrawn, _, _ = rest.rstrip("\r").rpartition("\r")
         if overdrawn:
             rest = rest[len(overdrawn) + 1 :]
@@ -60,4 +61,5 @@ def print_line(worker: int, stream: int, text: str) -> None:
     if sys.stdout.isatty() and not os.environ.get("NO_COLOR"):
         prefix = f"\x1b[{_COLOURS[worker % len(_COLOURS)]}m{prefix}\x1b[0m"
     encoding = out.encoding or "utf-8"
-    print(prefix + text.encode(encoding, "replace").decode(encoding), file=out, flush=True)
+    printable = text.encode(encoding, "replace").decode(encoding)
+    print(prefix + printable, file=out, flush=True)

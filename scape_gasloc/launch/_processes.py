@@ -44,17 +44,24 @@ class Processes:
         self._has_started = True
 
     def read(self, workers: Sequence[int], secs: float = 0.1) -> list[tuple[int, str]] | None:
-        """Returns the lines that have come, at least of `workers`, or None once the program has ended and all are read."""
+        """Returns the lines that have come, or None once the program has ended and all are read.
+
+        It waits up to `secs` for the first. `workers` only matters to `Engines`: here all workers' lines come.
+        """
         lines: list[tuple[int, str]] = []
+        if self._is_running():
+            with contextlib.suppress(queue.Empty):
+                lines.append(self._lines.get(timeout=secs))
+        elif self._lines.empty():
+            return None
+        return lines + [self._lines.get() for _ in range(self._lines.qsize())]
+
+    def _is_running(self) -> bool:
         try:
             self._cluster.wait(0)
         except TimeoutError:
-            with contextlib.suppress(queue.Empty):
-                lines.append(self._lines.get(timeout=secs))
-        else:
-            if self._lines.empty():
-                return None
-        return lines + [self._lines.get() for _ in range(self._lines.qsize())]
+            return True
+        return False
 
     def stop(self) -> None:
         if self._has_started:

@@ -56,6 +56,7 @@ class Supervisor:
         self._requests = b""
         self._selector = selectors.DefaultSelector()
         self._selector.register(control, selectors.EVENT_READ, self._read_requests)
+        # A child's exit writes to this socket, and so wakes the selector. That takes a handler, even an empty one.
         wake, self._wake_writer = socket.socketpair()
         for end in (wake, self._wake_writer):
             end.setblocking(False)
@@ -156,13 +157,13 @@ class Supervisor:
 
     def _make_preexec_fn(self, number: int) -> Callable[[], None]:
         """Returns what worker `number` runs between fork and exec."""
-        die = die_with_parent(signal.SIGKILL) if sys.platform == "linux" else None
+        set_death_signal = die_with_parent(signal.SIGKILL) if sys.platform == "linux" else None
 
         def prepare() -> None:
             for caught in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
                 signal.signal(caught, signal.SIG_DFL)  # a background job of a shell has SIGINT ignored
-            if die is not None:
-                die()
+            if set_death_signal is not None:
+                set_death_signal()
             if self._links is not None:
                 self._links.enter(number)
 
@@ -234,13 +235,14 @@ class Supervisor:
 
     def _on_worker_exit(self, worker: _Worker, status: int) -> None:
         """Forwards a worker's last output. If it is the first to fail, sends SIGTERM to the others and schedules SIGKILL."""
-        worker.process.returncode = status
-        worker.code = code = status if status >= 0 else 128 - status
+        worker.process.returncode = status  # Popen did not reap it, and would take it for running.
+        worker.code = code = status if status >= 0 else 128 - status  # as a shell reports a signal
         worker.signal(signal.SIGKILL)  # what it left behind
         for fd in list(worker.streams):
             # Only what is in the pipe now: a daemon that left the process group may write without end.
             for _ in range(_bytes_in_pipe(fd) // _CHUNK_BYTES + 1):
-                if not self._forward_output(worker, fd):
+                has_read = self._forward_output(worker, fd)
+                if not has_read:
                     break
             if fd in worker.streams:  # another process holds it open
                 stream, lines = worker.streams[fd]
@@ -281,7 +283,9 @@ def _bytes_in_pipe(fd: int) -> int:
 
 def main() -> NoReturn:
     setting = json.loads(sys.argv[1])
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    signal.pthread_sigmask(
+        signal.SIG_SETMASK, ()
+    )  # The thread that started this process may have blocked some.
     control = socket.socket(fileno=setting["control"])
     control.set_inheritable(False)
     ready: dict[str, Any] = {"answer": "done"}

@@ -41,8 +41,10 @@ class SupervisorClient:
                 self.problem = self._launch(prefix, setting)
                 if not self.problem:
                     break
-        if self.problem and (problem := self._launch([], setting)):
-            raise RuntimeError(f"the supervisor of the workers did not start: {problem}")
+        if self.problem:  # It runs without namespaces then.
+            failure = self._launch([], setting)
+            if failure:
+                raise RuntimeError(f"the supervisor of the workers did not start: {failure}")
         self._reader = threading.Thread(target=self._receive_loop, daemon=True, name="cluster-reader")
         self._reader.start()
 
@@ -130,9 +132,10 @@ class SupervisorClient:
                     (self._answers if "answer" in message else self.events).put(message)
         except OSError, ValueError:  # it is closed, or ended in the middle of a line
             pass
-        said = self._stderr_tail()
+        last_error = self._stderr_tail()
+        detail = f" ({last_error})" if last_error else ""
         self._answers.put({"answer": "gone"})
-        self.events.put({"event": "gone", "text": f"{_GONE}{said and f' ({said})'}. Make a new Cluster."})
+        self.events.put({"event": "gone", "text": f"{_GONE}{detail}. Make a new Cluster."})
 
     def _stderr_tail(self) -> str:
         """Waits for the supervisor to exit, and returns the last line that it or `unshare` wrote to stderr."""

@@ -71,7 +71,7 @@ class CellWorkers(Closing):
     ):
         self.cluster, self._timeout_secs, self._grace_secs = cluster, timeout_secs, grace_secs
         self._setup: dict[str, tuple[str, float | None]] = {}
-        self._ended, self._is_closed = "", False  # why the workers no longer run
+        self._why_ended, self._is_closed = "", False  # why the workers no longer run
         self._processes: Processes | Engines
         try:
             if isinstance(cluster, Cluster):
@@ -95,7 +95,8 @@ class CellWorkers(Closing):
         """
         self._send_command(self._timeout_secs if timeout_secs is None else timeout_secs, run=source)
         if setup:
-            self._setup[source if setup is True else setup] = source, timeout_secs
+            name = setup if isinstance(setup, str) else source
+            self._setup[name] = source, timeout_secs
 
     def send(self, /, **values: Any) -> None:
         """Gives every worker a copy of each value under its name, as in `group.send(rate=0.01)`. A restart loses them.
@@ -126,10 +127,11 @@ class CellWorkers(Closing):
         except KeyboardInterrupt:
             self._processes.stop()
             raise
-        self._ended = ""
+        self._why_ended = ""
         if hosts := dict.fromkeys(self._processes.hosts):
             count = self._processes.workers
-            print(f"{count} worker{'s' * (count > 1)} on {', '.join(hosts)}, each with {devices}")
+            noun = "workers" if count > 1 else "worker"
+            print(f"{count} {noun} on {', '.join(hosts)}, each with {devices}")
         for number, cell in enumerate(self._setup.values(), 1):
             try:
                 self.run(*cell)
@@ -174,18 +176,18 @@ class CellWorkers(Closing):
 
     def _start(self, arguments: Sequence[str], why_ended: str) -> None:
         self._require_open()
-        self._ended = why_ended
+        self._why_ended = why_ended
         self._processes.start(arguments)
 
     def _print_until_exit(self) -> None:
         while (lines := self._processes.read(range(self._processes.workers))) is not None:
             for worker, line in lines:
-                print(f"[{worker}] {line}" if worker else line)
+                print(f"[{worker}] {line}" if worker else line)  # Worker 0 prints the run's progress.
 
     def _send_command(self, timeout_secs: float, **command: str) -> list[dict[str, Any]]:
         self._require_open()
-        if self._ended:
-            raise ValueError(f"the workers are no longer running: {self._ended}. {_RESTART}")
+        if self._why_ended:
+            raise ValueError(f"the workers are no longer running: {self._why_ended}. {_RESTART}")
         self._number += 1
         self._processes.send(json.dumps({"number": self._number, **command}))
         return self._collect(timeout_secs)
@@ -197,7 +199,9 @@ class CellWorkers(Closing):
         deadline, limit = time.monotonic() + timeout_secs, f"within {timeout_secs:g} s"
         try:
             while self._pending_ranks(answers) and time.monotonic() < deadline:
-                if self._poll(answers, hidden, show) and deadline - time.monotonic() > self._grace_secs:
+                has_raised = self._poll(answers, hidden, show)
+                # After an exception in one worker, the others only get the grace period.
+                if has_raised and deadline - time.monotonic() > self._grace_secs:
                     deadline = time.monotonic() + self._grace_secs
                     limit = (
                         f"within {self._grace_secs:g} s after that, perhaps in a collective that waits for it"
@@ -222,15 +226,20 @@ class CellWorkers(Closing):
         """
         lines = self._processes.read(self._pending_ranks(answers))
         if lines is None or (not lines and self._processes.failure):
-            self._ended = f"{self._processes.failure or 'a cell made its workers exit'}, which ended all"
+            self._why_ended = f"{self._processes.failure or 'a cell made its workers exit'}, which ended all"
             self._processes.stop()
-            parts = [*hidden[-_SHOWN_LINES:], *self._tracebacks(answers), f"{self._ended}. {_RESTART}"]
+            parts = [*hidden[-_SHOWN_LINES:], *self._tracebacks(answers), f"{self._why_ended}. {_RESTART}"]
             raise CellError("\n".join(parts))
         for worker, line in lines:
             text, answer = self._parser.take(worker, line)
             if text is not None and not text.startswith("[Gloo] Rank"):  # printed for each new connection
-                (print if show else hidden.append)(f"[{worker}] {text}")
-            if answer is not None and answer["number"] == self._number:  # or an interrupted cell's
+                if show:
+                    print(f"[{worker}] {text}")
+                else:
+                    hidden.append(f"[{worker}] {text}")
+            if (
+                answer is not None and answer["number"] == self._number
+            ):  # not a late one to an interrupted cell
                 answers[worker] = answer
         return any(answer["error"] is not None for answer in answers.values())
 
@@ -247,7 +256,8 @@ class CellWorkers(Closing):
                 self._poll(answers, hidden, show)
         if not self._pending_ranks(answers):
             return "The cell was interrupted there; the workers run on, with all that they hold."
-        self._ended = f"they were ended, since a cell was still running in {_format_workers(self._pending_ranks(answers))}"
+        stuck = _format_workers(self._pending_ranks(answers))
+        self._why_ended = f"they were ended, since a cell was still running in {stuck}"
         self._processes.stop()
         return f"They could not be interrupted, so all workers were ended. {_RESTART}"
 
@@ -347,15 +357,18 @@ def load_ipython_extension(shell: Any) -> None:
         """Runs the cell in every worker: %%workers [setup] [SECONDS]"""
         if _running is None:
             raise ValueError("no workers are running. Call scape_gasloc.launch.notebook.start(4) first.")
+        is_setup, secs_text = "setup" in line, line.replace("setup", "").strip()
         try:
-            secs = float(text) if (text := line.replace("setup", "").strip()) else None
+            secs = float(secs_text) if secs_text else None
         except ValueError:
             raise ValueError(
                 f"%%workers takes the word setup and a number of seconds, got {line!r}."
             ) from None
-        # Jupyter names its cells, so an edited one replaces its earlier text.
+        if not is_setup:
+            _running.run(cell, secs)
+            return
+        # A setup cell is named by Jupyter's id, so that an edited one replaces its earlier text, or else by that text.
         request = shell.get_parent() if hasattr(shell, "get_parent") else {}
-        name = request.get("metadata", {}).get("cellId", True)
-        _running.run(cell, secs, setup="setup" in line and name)
+        _running.run(cell, secs, setup=request.get("metadata", {}).get("cellId", True))
 
     shell.register_magic_function(workers, "cell", "workers")

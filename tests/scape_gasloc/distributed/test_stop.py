@@ -199,7 +199,7 @@ def test_where_nothing_is_lost_a_signal_ends_all_at_once(group, all_of_them):
     for stop in stops[: 3 if all_of_them else 2]:
         stop.nothing_to_save(True)
     stops[1].request_stop(15)
-    wait_for(lambda: all(stop._last is not None for stop in stops))
+    wait_for(lambda: all(stop._stop_point is not None for stop in stops))
     assert sorted(left) == ([(0, 15), (1, 15), (2, 15)] if all_of_them else [])
 
 
