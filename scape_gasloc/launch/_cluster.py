@@ -112,7 +112,7 @@ class Cluster(Closing):
         """
         added = [environment] * self.workers if isinstance(environment, Mapping) else environment
         _validate_command(command, added)
-        # In its own network any port is free. Each start takes another, since the last may not be released yet.
+        # In a network of its own no other program has a port, so each start simply takes the next.
         host, port = (address(0), 20_000 + self._starts) if self.shaped else ("127.0.0.1", _free_port())
         group = {"JAX_COORDINATOR_ADDRESS": f"{host}:{port}", "JAX_NUM_PROCESSES": str(self.workers)}
         defaults = {"PYTHONUNBUFFERED": "1", **os.environ, VARIABLE: secrets.token_urlsafe()}

@@ -55,7 +55,8 @@ def gossip_round(
     # A message between groups has as many bytes as a shard has on its two ways within a group.
     message_bytes = sent_bytes / max(1, len(graph.messages) + size - 1)
     ready = _within_groups(links, ready, size, message_bytes / 2)
-    return _within_groups(links, along_graph(links, ready, graph, message_bytes), size, message_bytes / 2)
+    exchanged = along_graph(links, ready, graph, message_bytes)
+    return _within_groups(links, exchanged, size, message_bytes / 2)
 
 
 def along_graph(links: Links, ready: np.ndarray, graph: Graph, message_bytes: float) -> np.ndarray:
@@ -70,5 +71,6 @@ def _within_groups(links: Links, ready: np.ndarray, size: int, shard_bytes: floa
     """Lets each worker send `shard_bytes` to each other one of its group of `size` consecutive workers."""
     source = np.arange(links.workers)
     for k in range(1, size):
-        ready = links.phase(ready, source, source - source % size + (source + k) % size, shard_bytes)
+        group_start = source - source % size
+        ready = links.phase(ready, source, group_start + (source + k) % size, shard_bytes)
     return ready

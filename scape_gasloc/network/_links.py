@@ -122,7 +122,8 @@ class Links:
 
         Workers with equal links that begin together also end each phase together, so one phase is simulated and multiplied.
         """
-        if not self.alike or np.ptp(ready) or count < 2:
+        begin_together = np.ptp(ready) == 0
+        if not (self.alike and begin_together) or count < 2:
             for _ in range(count):
                 ready = self.phase(ready, source, destination, message_bytes)
             return ready
@@ -130,7 +131,7 @@ class Links:
         before = [x.copy() for x in counters]
         secs = self.phase(np.zeros(self.workers), source, destination, message_bytes)
         for x, old in zip(counters, before, strict=True):
-            x += (count - 1) * (x - old)
+            x += (count - 1) * (x - old)  # in place, for the other phases
         return ready + count * secs
 
     def phase(

@@ -35,9 +35,11 @@ def labels(runs: Sequence[RunResults]) -> list[str]:
 
 def names(runs: Sequence[RunResults]) -> list[str]:
     """Returns the folders' names. Equal ones also get the parent folders that differ, such as a Slurm job's number."""
-    paths, result = [str(run.folder).split("/")[::-1] for run in runs], []
+    paths = [str(run.folder).split("/")[::-1] for run in runs]  # each from its name upwards
+    result = []
     for run, path in zip(runs, paths, strict=True):
         namesakes = [other for other in paths if other[0] == path[0]]
+        # A slice, since another path may be shorter.
         parents = [x for at, x in enumerate(path) if any(other[at : at + 1] != [x] for other in namesakes)]
         result.append("/".join([*reversed(parents), run.folder.name]))
     return result
@@ -54,6 +56,7 @@ def descriptions(runs: Sequence[RunResults]) -> list[str]:
             if key in differing and values.get(key, default) != default:
                 words.append(form.format(values[key]))
         texts.append(", ".join(words))
+    # Runs whose texts are still equal get all the settings in which they differ from each other.
     result = []
     for text, values in zip(texts, settings, strict=True):
         keys = _differing([x for x, other in zip(settings, texts, strict=True) if other == text])
@@ -70,10 +73,12 @@ def _settings(run: RunResults) -> dict[str, Any]:
     """Returns the dotted settings that apply to a run. It is not validated, so that runs of any version compare."""
     values = dotted(Config()) | migrate_settings(run.config, run.folder).current
     islands, data = values["mesh.worker"], values["mesh.data"]
-    workers = f"{islands * data} worker{'s' * (islands * data > 1)}"
-    values["workers"] = f"{islands} islands of {data}" if min(islands, data) > 1 else workers
+    if islands > 1 and data > 1:
+        values["workers"] = f"{islands} islands of {data}"
+    else:
+        values["workers"] = f"{islands * data} workers" if islands * data > 1 else f"{islands * data} worker"
     topology = values.pop("outer.topology")
-    if values["outer.name"] not in _ALL_TO_ALL:
+    if values["outer.name"] not in _ALL_TO_ALL:  # These have no choice of graph.
         values["outer.topology"] = topology or "random_pairs"
     ignored = (*_IGNORED, "outer.") if values["outer.name"] == "none" else _IGNORED
     return {key: x for key, x in values.items() if not key.startswith(ignored)}

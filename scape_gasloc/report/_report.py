@@ -79,7 +79,8 @@ class RunResults:
     def _inner(self) -> str:
         optimizer = self.config["optimizer"]
         kind = METHODS.get(optimizer["name"])
-        density = f" at density {optimizer['density']:g}" if kind is None or kind.takes("density") else ""
+        shows_density = kind is None or kind.takes("density")  # An old run may have a method that is gone.
+        density = f" at density {optimizer['density']:g}" if shows_density else ""
         bits = optimizer.get("bits")
         return optimizer["name"] + (f" with {bits}-bit gradients" if bits else density)
 
@@ -197,7 +198,8 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     if not summary:
         return [("state", "not finished: no summary yet")]
     sent, dense = summary["bytes_per_step"], summary["dense_bytes_per_step"]
-    unit, workers = ("round" if "islands" in summary else "step"), f"{summary['workers']}"
+    unit = "round" if "islands" in summary else "step"
+    workers = f"{summary['workers']}"
     if summary.get("island_devices", 1) > 1:
         workers = f"{summary['islands']} islands of {summary['island_devices']}"
     skips = describe_skips(summary)
@@ -213,7 +215,7 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     if before is not None:
         rows.append(("validation loss before the first step", f"{before:.4f}"))
         direction = " (better)" if after < before else " (WORSE)"
-        change = " (the same)" if abs(after - before) < 5e-5 else direction
+        change = " (the same)" if abs(after - before) < 5e-5 else direction  # in the four decimals shown
     rows.append(("validation loss (nats per token)", f"{after:.4f}{change}"))
     rows.append(("validation perplexity", f"{summary['perplexity']:.3f}"))
     if summary.get("bits_per_byte") is not None:
@@ -223,7 +225,8 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
             lowest, highest = summary["validation_loss_worker_min"], summary["validation_loss_worker_max"]
             rows.append(("validation loss of single workers", f"{lowest:.4f} to {highest:.4f}"))
         rows.append(("consensus distance of the workers", f"{summary['consensus_distance']:.3g}"))
-        if (steps := summary.get("local_steps")) and steps != summary.get("local_steps_set", steps):
+        steps = summary.get("local_steps")
+        if steps and steps != summary.get("local_steps_set", steps):  # only if they are not as configured
             rows.append(("local steps of the last round", ", ".join(map(str, steps))))
         if "exchange_secs" in summary:
             rows.append(("seconds of the last exchange", spread(summary["exchange_secs"], ".3g")))
@@ -277,10 +280,11 @@ def _draw_panel(axes: Axes, panel: Panel, run: RunResults) -> None:
     meaning = panel.meaning
     if panel.by_worker:
         label, steps, lists = curves[0]
-        curves = [(label, steps, [values[0] for values in lists])]
         if any(len(set(values)) > 1 for values in lists):
             _draw_heatmap(axes, panel.unit, steps, lists)
             curves, meaning = [], f"One row for each worker. {meaning}"
+        else:  # The first worker stands for all.
+            curves = [(label, steps, [values[0] for values in lists])]
     if curves:
         _draw_curves(axes, panel, curves)
     unit = "step" if panel.over == "step" else "seconds"
@@ -310,7 +314,8 @@ def _draw_curves(axes: Axes, panel: Panel, curves: list[tuple[str, list[Any], li
 
 def _add_token_axis(axes: Axes, run: RunResults) -> None:
     """Labels the steps with their tokens along the top."""
-    ticks = [step for step in axes.get_xticks() if axes.get_xlim()[0] <= step <= run.records[-1]["step"]][::2]
+    first, last = axes.get_xlim()[0], run.records[-1]["step"]
+    ticks = [step for step in axes.get_xticks() if first <= step <= last][::2]  # These labels are wider.
     axes.secondary_xaxis("top", xlabel="tokens").set_xticks(ticks, map(quantity, run._tokens_at(ticks)))
 
 
@@ -342,6 +347,7 @@ def _panel_applies(panel: Panel, run: RunResults) -> bool:
     is_excluded = panel.unless and _has_metric(run, panel.unless)
     if is_excluded or (panel.needs and not _has_metric(run, panel.needs)):
         return False
+    # The values are compared as texts, since they may be lists or NaN.
     return any(len(set(map(str, metrics.series(run.records, key)[1]))) > 1 for key, _ in panel.curves)
 
 
@@ -353,7 +359,8 @@ def _draw_heatmap(axes: Axes, label: str, steps: list[int], lists: list[list[flo
     """Draws a heatmap of workers by steps. Each column ends at the step at which it was logged."""
     from matplotlib.ticker import MaxNLocator
 
-    edges = [steps[0] - (steps[1] - steps[0] if len(steps) > 1 else 1), *steps]
+    first_width = steps[1] - steps[0] if len(steps) > 1 else 1
+    edges = [steps[0] - first_width, *steps]
     rows = np.array(list(itertools.zip_longest(*lists, fillvalue=np.nan)))  # a resume may change the workers
     drawn = axes.pcolormesh(edges, np.arange(len(rows) + 1) - 0.5, rows, vmin=0, rasterized=len(steps) > 200)
     axes.yaxis.set_major_locator(MaxNLocator(integer=True))
@@ -376,7 +383,7 @@ def _format_y_axis(axes: Axes, panel: Panel, largest: float) -> None:
     elif panel.title.startswith("loss"):
         grid_of_gaps(axes)
     else:
-        axes.set_ylim(0, 1.08 * largest or 1)
+        axes.set_ylim(0, 1.08 * largest if largest else 1)
     if panel.unit in ("bytes", "tokens per second"):
         axes.yaxis.set_major_formatter(EngFormatter(unit="B" if panel.unit == "bytes" else ""))
 

@@ -40,14 +40,15 @@ class LogUploader:
         """Brings `log` up to date, with `join` as a single object."""
         with source.open("rb") as file:
             file.seek(self._offset - len(self._last))
-            if join or file.read(len(self._last)) != self._last:
+            was_rewritten = file.read(len(self._last)) != self._last
+            if join or was_rewritten:  # Start again from the beginning.
                 self._offset, self._crc, self._last = 0, 0, b""
                 file.seek(0)
             data = file.read()
-        data = data[: data.rfind(b"\n") + 1]
+        data = data[: data.rfind(b"\n") + 1]  # whole lines only
         _segment(log, self._offset, self._crc).write_bytes(data)
-        if not self._offset:
+        if not self._offset:  # The log itself now has everything, and any segments are stale.
             (log.parent / f"{log.name}{SUFFIX}").remove_all()
-        if len(data) >= _SEGMENT_BYTES:
+        if len(data) >= _SEGMENT_BYTES:  # This segment is full, so the next upload begins another.
             self._offset += len(data)
             self._crc, self._last = zlib.crc32(data, self._crc), data[-_SEGMENT_BYTES:]

@@ -54,7 +54,8 @@ def _rank_runs(runs: Sequence[RunResults]) -> list[RunResults]:
 
 def _rank(run: RunResults) -> tuple[bool, float]:
     # NaN is neither above nor below a number, and would leave the order to chance.
-    return math.isnan(loss := _validation_loss(run)), loss
+    loss = _validation_loss(run)
+    return math.isnan(loss), loss
 
 
 def _alike(runs: Sequence[RunResults]) -> list[list[RunResults]]:
@@ -71,13 +72,15 @@ def _alike(runs: Sequence[RunResults]) -> list[list[RunResults]]:
 
 def _unlike_note(runs: Sequence[RunResults]) -> str:
     """Returns a warning if not all validation losses compare, and else ""."""
-    groups, name_of = _alike(runs), dict(zip(map(id, runs), names(runs), strict=True))
+    groups = _alike(runs)
+    if len(groups) <= 1:
+        return ""
+    name_of = dict(zip(map(id, runs), names(runs), strict=True))  # by id, since runs cannot be hashed
     listed = "; ".join(", ".join(name_of[id(run)] for run in group) for group in groups)
-    warning = (
+    return (
         "WARNING: the runs were validated on different data, mixtures or sequence lengths, so they are ranked only within "
         f"these groups: {listed}."
     )
-    return warning if len(groups) > 1 else ""
 
 
 def _validation_loss(run: RunResults) -> float:
@@ -142,21 +145,25 @@ def _by_tokens(run: RunResults, key: str) -> tuple[np.ndarray, np.ndarray]:
 
 def _gaps(run: RunResults, baseline: RunResults) -> tuple[np.ndarray, np.ndarray]:
     """Returns the tokens of a run's validations, and how far its loss is above the baseline's, where the two compare."""
-    (tokens, losses), curve = (_by_tokens(x, "validation_loss") for x in (run, baseline))
-    if not curve[0].size or len(_alike([run, baseline])) > 1:
+    tokens, losses = _by_tokens(run, "validation_loss")
+    base_tokens, base_losses = _by_tokens(baseline, "validation_loss")
+    have_same_data = len(_alike([run, baseline])) == 1
+    if not base_tokens.size or not have_same_data:
         return tokens[:0], losses[:0]
-    return tokens, losses - np.interp(tokens, *curve, left=np.nan, right=np.nan)
+    return tokens, losses - np.interp(tokens, base_tokens, base_losses, left=np.nan, right=np.nan)
 
 
 def figure(runs: Sequence[RunResults]) -> Figure:
     """Plots the losses and their gaps against tokens, and validation loss against time and bytes sent."""
     clocks = _clocks(runs)
-    rows, legend_height = (5 + len(clocks)) // 2, 0.11 * len(runs)
+    count = 4 + len(clocks)
+    rows, legend_height = math.ceil(count / 2), 0.11 * len(runs)
     drawing = Figure(figsize=(12, 4 * rows + legend_height), layout="constrained")
-    panels = [drawing.add_subplot(rows, 2, number + 1) for number in range(4 + len(clocks))]
+    panels = [drawing.add_subplot(rows, 2, number + 1) for number in range(count)]
     validation, gaps, training, by_bytes, *by_time = panels
     anything_sent = False
     for number, run in enumerate(runs):
+        # There are ten colours, after which the style of the line changes.
         style: dict[str, Any] = {"color": f"C{number % 10}", "ls": ("-", "--", ":", "-.")[number // 10 % 4]}
         training.plot(*_by_tokens(run, "loss_mean"), **style)
         validation.plot(*_by_tokens(run, "validation_loss"), **style, marker="o", markersize=3)
@@ -166,7 +173,8 @@ def figure(runs: Sequence[RunResults]) -> Figure:
             points = [r for r in run.records if "validation_loss" in r and r.get(over)]
             values, losses = ([r[key] for r in points] for key in (over, "validation_loss"))
             axes.plot(values, losses, **style, marker="o", markersize=3)
-            anything_sent |= axes is by_bytes and bool(points)
+            if axes is by_bytes and points:
+                anything_sent = True
     titles = "validation loss", "validation loss minus the blue run's", "training loss"
     for axes, title in zip((validation, gaps, training), titles, strict=True):
         axes.set(title=title, xlabel="tokens")

@@ -4,7 +4,6 @@ The file only grows. Before a run resumes from step n, the lines of later steps,
 by a crash are removed, so that each step appears once.
 """
 
-import contextlib
 import io
 import json
 import shutil
@@ -67,8 +66,11 @@ class MetricsWriter:
 
     def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
         # On a full disk this fails again, and would hide the first error.
-        with contextlib.suppress(*([OSError] if error is not None else [])):
+        try:
             self.close()
+        except OSError:
+            if error is None:
+                raise
 
 
 class NoWriter:
@@ -101,7 +103,8 @@ def truncate_after(path: Path, step: int) -> None:
     if (segments := path.with_name(path.name + SUFFIX)).is_dir():  # the run was copied from a bucket
         write_whole(path, read_joined(path))
         shutil.rmtree(segments)
-    if (end := _end_of_step(path, step)) < path.stat().st_size:
+    end = _end_of_step(path, step)
+    if end < path.stat().st_size:
         with path.open("r+b") as file:
             file.truncate(end)
 
@@ -114,8 +117,10 @@ def _sample_records(folder: Place) -> list[dict[str, Any]]:
     remaining = sum(_TRAINING in line for line in _lines(path))
     stride, kept = remaining // _MOST_RECORDS + 1, []
     for number, line in enumerate(_lines(path), start=1):
-        remaining -= _TRAINING in line
-        if _TRAINING not in line or remaining % stride == 0:
+        is_training = _TRAINING in line
+        if is_training:
+            remaining -= 1
+        if not is_training or remaining % stride == 0:  # Counted from the end, the last line is among them.
             kept.append(_parse(path, number, line))
     return kept
 
@@ -156,8 +161,8 @@ def _end_of_step(path: Place, step: int) -> int:
 
 
 def _open_log(path: Place) -> BinaryIO:
-    is_whole = isinstance(path, Path) and not path.with_name(path.name + SUFFIX).is_dir()
-    return open(str(path), "rb") if is_whole else io.BytesIO(read_joined(path))
+    is_one_local_file = isinstance(path, Path) and not path.with_name(path.name + SUFFIX).is_dir()
+    return open(str(path), "rb") if is_one_local_file else io.BytesIO(read_joined(path))
 
 
 def _lines(path: Place) -> Iterator[bytes]:

@@ -39,7 +39,7 @@ class Progress:
         self.console = console_on(file or sys.stdout, highlight=False)
         self.total_steps = total_steps
         self._live: Live | None = None
-        self._clock: tuple[float, int] | None = None
+        self._last_line: tuple[float, int] | None = None  # its time and step
         self._secs_per_step = 0.0
         # As of the last evaluation, since each measurement sends the whole model.
         self.consensus_distance: float | None = None
@@ -75,13 +75,15 @@ class Progress:
         step = record["step"]
         loss, speed = record.get("loss_mean", record["loss"]), quantity(record["tokens_per_sec"])
         parts = [f"step {step}/{self.total_steps}", f"mean loss {loss:.3f}"]
-        parts += [f"{quantity(record['tokens'])} tokens"] if "tokens" in record else []
-        parts += [f"{record['epochs']:.3g} epochs"] if "epochs" in record else []
+        if "tokens" in record:
+            parts.append(f"{quantity(record['tokens'])} tokens")
+        if "epochs" in record:
+            parts.append(f"{record['epochs']:.3g} epochs")
         parts.append(f"{speed} tokens/s")
         sent, dense = record["bytes_sent_total"], record["dense_bytes_total"]
         if dense and sent:
             parts.append(f"sent {amount(sent)} ({dense / sent:.1f}x fewer)")
-        if record.get("local_steps", self.local_steps) != self.local_steps:
+        if "local_steps" in record and record["local_steps"] != self.local_steps:
             parts.append(f"{spread(record['local_steps'])} local steps")
         if "exchange_secs" in record:
             parts.append(f"exchange {spread(record['exchange_secs'], '.2g')} s")
@@ -90,23 +92,24 @@ class Progress:
         if self.consensus_distance is not None:
             parts.append(f"consensus {self.consensus_distance:.2g}")
         left = self._secs_left(step)
-        if left == left:  # not NaN, from the second line on
+        if left is not None:
             parts.append(f"{duration(left)} left")
         parts += describe_skips(record)
         return "  ".join(parts)
 
     def record_jump(self) -> None:
         """Keeps steps that others took out of the estimate of the time left."""
-        self._clock = None
+        self._last_line = None
 
-    def _secs_left(self, step: int) -> float:
-        """Estimates the time left from an EMA of the step time. It is NaN at first, when that includes compilation."""
+    def _secs_left(self, step: int) -> float | None:
+        """Estimates the time left from an EMA of the step time. It is None at first, when that includes compilation."""
         now = time.perf_counter()
-        if self._clock is not None and step > self._clock[1]:
-            latest = (now - self._clock[0]) / (step - self._clock[1])
+        last_time, last_step = self._last_line or (now, step)
+        if step > last_step:
+            latest = (now - last_time) / (step - last_step)
             self._secs_per_step = 0.7 * self._secs_per_step + 0.3 * latest if self._secs_per_step else latest
-        self._clock = (now, step)
-        return self._secs_per_step * (self.total_steps - step) if self._secs_per_step else float("nan")
+        self._last_line = (now, step)
+        return self._secs_per_step * (self.total_steps - step) if self._secs_per_step else None
 
 
 def spread(values: Sequence[float], format: str = "") -> str:
@@ -117,7 +120,7 @@ def spread(values: Sequence[float], format: str = "") -> str:
 
 def describe_skips(record: Mapping[str, Any]) -> list[str]:
     """Says what was skipped for non-finite numbers: steps, and in rounds also what single workers lost."""
-    if "skipped_steps" not in record:
+    if "skipped_steps" not in record:  # a run without rounds
         return [f"{record['skipped']} skipped"] if record.get("skipped") else []
     names = {"skipped": "rounds x workers dropped", "skipped_steps": "steps x workers skipped"}
     return [f"{record[key]} {name}" for key, name in names.items() if record[key]]

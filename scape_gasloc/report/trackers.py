@@ -96,13 +96,14 @@ def missing(names: Sequence[str]) -> str | None:
     """Returns an error message if a tracker cannot be imported, or if wandb has no key or server."""
     for name in names:
         try:
-            if name == WANDB:
-                if importlib.util.find_spec(WANDB) is None:
-                    return f"log.trackers: wandb is not installed. Install it: {install(WANDB)}"
-                if is_first() and (problem := _wandb_login_error()):  # the other hosts need no key
-                    return problem
-            else:
+            if name != WANDB:
                 _import_tracker(name)
+            elif importlib.util.find_spec(WANDB) is None:
+                return f"log.trackers: wandb is not installed. Install it: {install(WANDB)}"
+            elif is_first():  # the other hosts need no key
+                problem = _wandb_login_error()
+                if problem:
+                    return problem
         except (ImportError, AttributeError) as error:
             return f"log.trackers: {name} cannot be loaded: {error}. Give wandb, or MODULE:FUNCTION of an installed module."
     return None
@@ -137,6 +138,6 @@ def _import_tracker(name: str) -> Callable[[Path, Mapping[str, Any]], Tracker]:
     module, _, function = name.partition(":")
     if not function:
         raise ImportError("no function after a colon")
-    if "" not in sys.path:  # as in a program that is started by `python`
+    if "" not in sys.path:  # the working folder, which `python -m` would search too
         sys.path.append("")
     return getattr(importlib.import_module(module), function)

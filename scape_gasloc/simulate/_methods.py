@@ -85,8 +85,8 @@ def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
         fragments.check(params)
         sent = jax.eval_shape(fragments.take, params, jax.ShapeDtypeStruct((), jnp.int32))
     sent_bytes, payload = optimizer.bytes_per_round(sent, workers), optimizer.mixer.payload
-    pool, has_sample = optimizer.pool(workers), isinstance(payload, Modulo)
-    has_sample |= pool.group_size > 1
+    pool = optimizer.pool(workers)
+    has_sample = isinstance(payload, Modulo) or pool.group_size > 1  # Groups gossip in int4 too.
     return Exchange(sent_bytes, pool=pool, halves=not payload.lossless, _has_sample=has_sample)
 
 

@@ -55,7 +55,9 @@ class Plan:
         workers, own = config.linked_workers, self.config
         # The time per token falls with a worker's devices, and changes by `_REMAT` if recomputation is switched.
         secs = self.token_secs * (own.mesh.devices / own.linked_workers) / (config.mesh.devices / workers)
-        secs *= _REMAT ** (config.model.build().remat - own.model.build().remat)
+        has_remat, had_remat = config.model.build().remat, own.model.build().remat
+        if has_remat != had_remat:
+            secs *= _REMAT if has_remat else 1 / _REMAT
         nodes, steps = min(self.num_links, workers), config.outer.steps_per_round
         return dataclasses.replace(
             self, config=config, workers=workers, nodes=nodes, token_secs=secs, local_steps=steps
@@ -77,7 +79,7 @@ class Plan:
         update = outer = 0.0
         if self.device is not None:
             update, outer = (update_secs(self.device, name, parameters) for name in (optimizer, "outer"))
-        forward, backward = secs / 3, secs * 2 / 3
+        forward, backward = secs / 3, secs * 2 / 3  # The backward pass has twice the operations.
         return Machine(forward_secs=forward, backward_secs=backward, update_secs=update, outer_secs=outer)
 
     def predict(self, method: Method, workers: int | None = None, tokens: float | None = None) -> Prediction:
@@ -95,17 +97,20 @@ class Plan:
             secs = sum(_hardware.stage_secs(self.device, stage, config.model.build()) for stage in stages)
             secs /= config.mesh.devices_of_worker
             machine = dataclasses.replace(machine, update_secs=cast(float, machine.update_secs) + secs)
-        step = self._predict_step(method := method_from_config(config), machine, self.workers)
-        if config.outer.delay:
+        method = method_from_config(config)
+        step = self._predict_step(method, machine, self.workers)
+        if config.outer.delay:  # The simulation may hide all of the exchange, but XLA only a part.
             delayed = self._predict_step(method, machine, self.workers, config.outer.delay)
             exposed = max(delayed.exposed_secs, step.exposed_secs * exposed_despite_delay(config))
             return dataclasses.replace(delayed, exposed_secs=exposed)
         if not config.optimizer.overlap:
             return step
-        hidden = hidden_secs(config, step.exposed_secs, step.compute_secs, bool(self.device or self.card))
+        on_gpu = self.device is not None or self.card is not None
+        hidden = hidden_secs(config, step.exposed_secs, step.compute_secs, on_gpu)
         hidden *= 1 - config.schedule.warmup_fraction  # overlap starts after the warm-up
-        with_prediction = step.update_secs + cast(float, machine.update_secs)
-        return dataclasses.replace(step, exposed_secs=step.exposed_secs - hidden, update_secs=with_prediction)
+        # Predicting the parameters costs a second update.
+        update = step.update_secs + cast(float, machine.update_secs)
+        return dataclasses.replace(step, exposed_secs=step.exposed_secs - hidden, update_secs=update)
 
     def _predict_step(self, method: Method, machine: Machine, workers: int, delay: int = 0) -> Prediction:
         """Simulates a step with the time of compression added, and with each worker's share of its node's link."""
@@ -158,7 +163,8 @@ def secs_per_token(config: Config, device: Device, utilisation: float) -> float:
     """Returns a worker's forward and backward time per token, at this fraction of its devices' peak FLOP/s."""
     flops = utilisation * device.flops * config.mesh.devices / config.linked_workers
     model = config.model.build()
-    return _REMAT**model.remat * _hardware.flops_per_token(model, config.data.length) / flops
+    remat_factor = _REMAT if model.remat else 1
+    return remat_factor * _hardware.flops_per_token(model, config.data.length) / flops
 
 
 def method_from_config(config: Config) -> Method:
@@ -183,7 +189,8 @@ def alternatives(densities: Sequence[float], layers: int = 4) -> list[Method]:
     rounds = (METHODS[name] for name in names if METHODS[name].fragments <= layers)
     signs = (METHODS[name] for name in ("onebit", "onebit_d0.25"))
     few_bits = (compressed_method(name, bits) for bits in (2, 1) for name in ("adamw", "adams", "muon"))
-    dense = METHODS["adamw"], Method("muon", METHODS["adamw"].make), DENSE, METHODS["adams_bf16"]
+    muon = Method("muon", METHODS["adamw"].make)  # which sends the same
+    dense = METHODS["adamw"], muon, DENSE, METHODS["adams_bf16"]
     return [*dense, *few_bits, *signs, *sparse, *rounds]
 
 

@@ -36,7 +36,8 @@ def candidate_rows(candidates: Sequence[Candidate]) -> list[tuple[str, ...]]:
     """Formats the fastest candidate of each name, the advised one first, as rows that match `CANDIDATE_COLUMNS`."""
     rows: dict[str, tuple[str, ...]] = {}
     for x in (fastest(candidates), *sorted(candidates, key=lambda x: x.total_secs)):
-        step, length = x.step, f"{x.step.local_steps:g}" * (x.config.outer.name != "none")
+        step = x.step
+        length = "" if x.config.outer.name == "none" else f"{step.local_steps:g}"
         exposed_share = step.exposed_secs / step.step_secs
         times = _format_ms(step.step_secs), _format_ms(step.compute_secs), f"{exposed_share:.0%}"
         rows.setdefault(x.name, (x.name, *times, length, f"{x.config.run.steps:,}", total_time(x)))

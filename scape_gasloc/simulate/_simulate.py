@@ -92,7 +92,8 @@ def simulate(
     method = resolve_method(method)
     if isinstance(workers, bool) or not isinstance(workers, int) or workers < 1:
         raise ValueError(f"workers must be a whole number >= 1, got {workers!r}. One worker sends nothing.")
-    repeats = (ROUNDS if method.in_rounds else _STEPS) if repeats is None else repeats
+    if repeats is None:
+        repeats = ROUNDS if method.in_rounds else _STEPS
     if repeats < 1:
         raise ValueError(f"repeats must be at least 1, got {repeats}. None chooses it automatically.")
     links, exchange = Links(network, workers), exchange_of(method, params, workers)
@@ -206,7 +207,7 @@ def _check_cell(cell: Mapping[str, Any]) -> Mapping[str, Any]:
 def _steps_per_exchange(method: Method, sent_bytes: int, measured_bytes: float) -> int:
     """Returns how many of a cell's steps share one exchange: 1 if it describes a round, and H if an inner step."""
     ratio = sent_bytes / measured_bytes if measured_bytes > 0 else 1.0
-    if round(ratio) < 1 or abs(ratio / round(ratio) - 1) > 0.1:
+    if round(ratio) < 1 or abs(ratio / round(ratio) - 1) > 0.1:  # not within a tenth of a whole number
         raise ValueError(
             f"{method.name} sends {sent_bytes:,} bytes per exchange, which is not a multiple of the measured "
             f"bytes_per_step, {measured_bytes:,.0f}. Give the parameters and workers that were measured."

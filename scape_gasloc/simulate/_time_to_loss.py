@@ -39,11 +39,13 @@ class Candidate:
     @property
     def total_secs(self) -> float:
         """Returns the run's time, with the exchanges that the density warm-up of SCAPE's default rule adds."""
-        config, repeated = self.config, 0
+        config = self.config
+        extra_exchanges = 0
         if config.optimizer._compensates and config.outer.name == "none":
+            # Each further exchange of the warm-up is made in every step until its own end.
             ends = warmup_ends(round(1 / config.optimizer.density), config._density_warmup_steps)
-            repeated = int(np.minimum(ends, config.run.steps).sum())
-        return config.run.steps * self.step.step_secs + repeated * self.step.exposed_secs
+            extra_exchanges = int(np.minimum(ends, config.run.steps).sum())
+        return config.run.steps * self.step.step_secs + extra_exchanges * self.step.exposed_secs
 
 
 def _sparse_factor(config: Config, steps: int) -> float:
@@ -51,11 +53,13 @@ def _sparse_factor(config: Config, steps: int) -> float:
     optimizer = config.optimizer
     if not optimizer._compensates:
         return _SPARSE
+    # Interpolate over the logarithm of the steps for each measured density, and then over that of the density.
     by_density = [
         np.interp(math.log(steps), np.log(list(x)), list(x.values())) for x in _COMPENSATED.values()
     ]
     factor = float(np.interp(math.log(optimizer.density), np.log(list(_COMPENSATED)), by_density))
-    return factor if optimizer.density >= min(_COMPENSATED) else max(factor, _SPARSE)
+    was_measured = optimizer.density >= min(_COMPENSATED)
+    return factor if was_measured else max(factor, _SPARSE)
 
 
 def steps_to_loss(config: Config, dense_steps: int) -> int:
@@ -67,7 +71,9 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
     elif optimizer._method.compresses:
         factor = _sparse_factor(config, dense_steps)
     if outer.name == "none":
-        return round(factor * EXTRA_STEPS**optimizer.overlap * dense_steps)
+        if optimizer.overlap:
+            factor *= EXTRA_STEPS
+        return round(factor * dense_steps)
     if config.mesh.worker == 2:
         measured = _TWO_WORKER_ROUNDS
     elif outer.name in _ALL_TO_ALL or outer.topology == "complete":

@@ -79,7 +79,8 @@ class _Timeline:
 
     def add_exposed(self, start: np.ndarray, end: np.ndarray) -> None:
         """Records a time of nothing but communication: first waiting for others, then the worker's own transfer."""
-        begin = np.maximum(start, end - (self.links.own_secs - self.own_secs))
+        transfer_secs = self.links.own_secs - self.own_secs  # since the last call
+        begin = np.maximum(start, end - transfer_secs)
         self.own_secs = self.links.own_secs.copy()
         self.idle_secs += begin - start
         self.add_segments("wait", start, begin)

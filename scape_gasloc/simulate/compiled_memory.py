@@ -80,9 +80,8 @@ def _compiled_memory_stats(config: settings.Config) -> Any:
     # Devices that exist only for the compiler have no host memory, so programs that use it are lowered for CPU devices.
     config = _with_kernels(config)
     step = _build_step(config, jax.devices("cpu")[:count])
-    return gpu_compiler.compile_lowered(
-        _lower_step(config, step, step.mesh), count
-    ).get_compiled_memory_stats()
+    compiled = gpu_compiler.compile_lowered(_lower_step(config, step, step.mesh), count)
+    return compiled.get_compiled_memory_stats()
 
 
 def _build_step(config: settings.Config, devices: list[jax.Device]) -> Any:
@@ -113,8 +112,13 @@ def _lower_step(config: settings.Config, step: Any, mesh: Mesh) -> jax.stages.Lo
     params, rows = models.abstract_params(config.model.build()), config.data.global_batch
 
     def batch(sharding: NamedSharding, *leading: int) -> dict[str, Any]:
-        ids = lambda n: jax.ShapeDtypeStruct((*leading, config.data.length + n), np.int32, sharding=sharding)  # noqa: E731
-        return {"tokens": ids(1)} | ({"documents": ids(0)} if config.data.mask_documents else {})
+        def ids(length: int) -> jax.ShapeDtypeStruct:
+            return jax.ShapeDtypeStruct((*leading, length), np.int32, sharding=sharding)
+
+        arrays = {"tokens": ids(config.data.length + 1)}  # the inputs, and one more target
+        if config.data.mask_documents:
+            arrays["documents"] = ids(config.data.length)
+        return arrays
 
     if config.outer.name == "none":
         tokens = batch(NamedSharding(mesh, PartitionSpec(batch_axes(mesh))), rows)

@@ -26,17 +26,17 @@ def swarm_commands(config: Config, arguments: Sequence[str], group: Group, picks
     """Formats the commands for an error message. `arguments` are the flags that produced `config`."""
     assert group.coordinator is not None
     changes, now = _member_settings(config, group.count), dotted(config)
-    if picks_batch:
+    if picks_batch:  # Each member picks its own.
         del changes["data.global_batch"]
     flags = [word for key, value in changes.items() if value != now[key] for word in (f"--{key}", str(value))]
     if group.source != "flags":  # or the members would form a cluster again
         flags += ["--processes", "1"]
-    command = (
-        f"{ADDRESS}= " * (ADDRESS in os.environ)
-        + f"{here('scape-gasloc train')} {shlex.join([*arguments, *flags])}"
-    )
-    # The coordinator's port is known to be open. A named folder may be on a shared disk, and a member needs its own.
-    port, own_folder = group.coordinator.rpartition(":")[2], " --run.folder ''" * bool(config.run.folder)
+    command = f"{here('scape-gasloc train')} {shlex.join([*arguments, *flags])}"
+    if ADDRESS in os.environ:  # It names the cluster's coordinator, so the command empties it.
+        command = f"{ADDRESS}= {command}"
+    port = group.coordinator.rpartition(":")[2]  # which is known to be open
+    # A named folder may be on a shared disk, and a member needs its own.
+    own_folder = " --run.folder ''" if config.run.folder else ""
     return (
         f"Machines with different GPUs can train as a swarm. On each, run {install('swarm')}, and put the same secret of "
         f"20 characters or more into password.txt, with chmod 600. On the machine of process 0:\n"
@@ -58,17 +58,21 @@ def _member_settings(config: Config, processes: int) -> dict[str, Any]:
     islands = max(1, mesh.worker // processes)
     # In rounds, the replicas of a node are the workers of an island.
     data = mesh.data if mesh.worker > 1 else max(1, mesh.data // processes) * mesh.replicas
-    name = "local_gossip" if outer.name in WITHOUT_STEP else "gasloc"
+    if outer.name in _ALL_TO_ALL:
+        name = outer.name
+    else:  # The nearest method that a swarm supports.
+        name = "local_gossip" if outer.name in WITHOUT_STEP else "gasloc"
+    rows_per_device = config.data.global_batch // (mesh.workers * mesh.replicas)
     return {key: defaults[key] for key in _NOT_IN_A_SWARM} | {
         "mesh.worker": islands,
         "mesh.data": data,
         "mesh.replicas": 1,
-        "data.global_batch": config.data.global_batch // (mesh.workers * mesh.replicas) * islands * data,
+        "data.global_batch": rows_per_device * islands * data,
         "optimizer.bits": config.optimizer.bits if data > 1 else 0,
         "optimizer.overlap": False,
-        "outer.name": outer.name if outer.name in _ALL_TO_ALL else name,
+        "outer.name": name,
         "outer.local_steps": outer.steps_per_round,
-        "outer.payload_dtype": "int4" if outer.payload_density == 1 else "int8",
+        "outer.payload_dtype": "int4" if outer.payload_density == 1 else "int8",  # SPICE has no int4.
         "swarm.wait_for": 2,
         "swarm.password_file": "password.txt",
     }
@@ -78,14 +82,16 @@ def swarm_advice(plan: Plan, step: Prediction) -> list[str]:
     """Describes the upload load on a swarm's only reachable member. Returns [] if the run is unlikely to be a swarm."""
     config, bits = plan.config, float(np.min(plan.network.upload_bits))
     is_likely = config.outer.name == "gasloc" and bits <= _HOME_BITS
-    if plan.workers < 3 or not (config.swarm.is_on or is_likely):
+    if plan.workers < 3 or not (config.swarm.is_on or is_likely):  # Between two, nothing is relayed.
         return []
     load = (plan.workers - 1) * step.sent_bytes * step.local_steps
     secs, step_secs = 8 * load / bits, step.compute_secs + step.update_secs
-    needed = math.ceil(secs / step_secs)
-    remedy = f" Let more members listen, send less, or use --outer.local_steps {needed}."
+    steps_to_hide_it = math.ceil(secs / step_secs)
+    remedy = ""
+    if steps_to_hide_it > step.local_steps:
+        remedy = f" Let more members listen, send less, or use --outer.local_steps {steps_to_hide_it}."
     return [
         f"In a swarm, the table holds if all members reach each other. If only one listens, it uploads what the other "
         f"{plan.workers - 1} receive: {amount(load)} a round, which takes {secs:,.1f} s beside "
-        f"{step_secs * step.local_steps:,.1f} s of local steps." + remedy * (needed > step.local_steps)
+        f"{step_secs * step.local_steps:,.1f} s of local steps.{remedy}"
     ]

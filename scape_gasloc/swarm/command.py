@@ -79,21 +79,24 @@ def main(settings: Settings) -> None:
         else:
             with contextlib.suppress(KeyboardInterrupt), Live(console=console, get_renderable=table):
                 while True:
-                    time.sleep(3600)
+                    time.sleep(3600)  # `Live` refreshes the table from its own thread.
 
 
 def be_relay(settings: Settings) -> None:
     """Relays messages between swarm members until Ctrl-C."""
     if settings.export is not None or settings.once:
         raise ValueError("--relay cannot be combined with --export or --once. Run those as a second command.")
-    access, reported = Access(read_password(settings.password_file), settings.certificates), 0
+    access = Access(read_password(settings.password_file), settings.certificates)
+    reported = 0
     with relay(access, settings.address) as connections, contextlib.suppress(KeyboardInterrupt):
         print(
             f"relaying at {settings.address}; members give this machine's address to --swarm.join", flush=True
         )
         while True:
             time.sleep(1)
-            if reported != (reported := connections()):
+            count = connections()
+            if count != reported:
+                reported = count
                 print(f"{time.strftime('%H:%M:%S')}  connections: {reported}", flush=True)
 
 
@@ -115,7 +118,7 @@ def mean_model(swarm: gasloc_jax.Onlooker, tokenizer: str) -> Trained:
             "member's run."
         )
     params, senders = swarm.mean_params(models.abstract_params(model))
-    if "length" in about:
+    if "length" in about:  # A model from scratch has learned no positions beyond it.
         model, params = shorten(model, params, config.data.length)
     description = f"the mean of {', '.join(x.name for x in senders)} in round {max(x.round for x in senders)}"
     return Trained(model, params, loaded, description, origin=origin_in(tokenizer) if tokenizer else None)

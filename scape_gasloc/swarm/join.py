@@ -19,7 +19,7 @@ def make_member_round(config: Config, schedule: Schedule, mesh: Workers) -> tupl
 
 
 def make_swarm(config: Config, mesh: Workers) -> gasloc_jax.Swarm:
-    """Creates the configured swarm membership, without opening any connection."""
+    """Creates the configured swarm membership, without opening any connection. All members must have the same terms."""
     outer, model = config.outer, dataclasses.asdict(config.model.build())
     terms = {
         **{f"model.{key}": value for key, value in model.items() if key not in _PER_MEMBER},
@@ -41,6 +41,8 @@ def make_swarm(config: Config, mesh: Workers) -> gasloc_jax.Swarm:
             tokens_per_step=config.tokens_per_step,
         )
     except ValueError as error:
-        hint = " (--swarm.password_file, --swarm.certificates)" * ("on loopback" in str(error))
-        owner = "the swarm's " if str(error).startswith("password ") else "swarm."
-        raise ValueError(f"{owner}{str(error).removesuffix('.')}{hint}.") from None
+        # The library's message begins with its argument's name, and is reworded for the trainer's settings.
+        message = str(error).removesuffix(".")
+        hint = " (--swarm.password_file, --swarm.certificates)" if "on loopback" in message else ""
+        owner = "the swarm's " if message.startswith("password ") else "swarm."
+        raise ValueError(f"{owner}{message}{hint}.") from None

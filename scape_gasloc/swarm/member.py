@@ -46,9 +46,11 @@ class MemberRounds(Rounds):
         tokenizer = setup.data.train.tokenizer_name
         self._swarm.terms["tokenizer"] = tokenizer
         self._swarm.about = {"model": to_dict(setup.config.model), "tokenizer": tokenizer}
-        if not setup.config.checkpoint.parameters_from:  # which may know longer inputs
+        if not setup.config.checkpoint.parameters_from:  # A pretrained model may know longer inputs.
             self._swarm.about["length"] = setup.config.data.length
-        self._is_clocked, self._reported_bytes, self.in_flight = True, 0, 0
+        self._is_clocked = True  # Its schedule follows the swarm's step, and not its own updates.
+        self.in_flight = 0
+        self._reported_bytes = 0
         self._outcomes: collections.Counter[str] = collections.Counter()
         self._read_slot = self._read_until = 0  # the slot and the step at which the loader stands
         # A model's origin -> the last step at which a peer's model replaced it.
@@ -77,9 +79,10 @@ class MemberRounds(Rounds):
         self.on_wait = on_wait
         self._swarm.note = lambda text: note(f"swarm: {text}")
         self._round.join(opt_state._replace(params=params))
-        if (me := self._swarm.status) is not None:
+        me = self._swarm.status
+        if me is not None:
             where = self._swarm.listen or "".join(me.addresses)
-            self._swarm.note(f"this is {me.name}" + f", listening on {where}" * bool(where))
+            self._swarm.note(f"this is {me.name}, listening on {where}" if where else f"this is {me.name}")
 
     def leave(self) -> None:
         self._swarm.close()
@@ -93,9 +96,8 @@ class MemberRounds(Rounds):
         """Reads from this member's slot of the data at the current step, which jumps when the member catches up."""
         # By differences, since the loader's position also holds skipped batches and earlier changes of the data.
         slot, epoch = self._swarm.slot, loader.batches_per_epoch
-        distance = (
-            first_batch(slot, epoch) - first_batch(self._read_slot, epoch) + self._step - self._read_until
-        )
+        to_new_slot = first_batch(slot, epoch) - first_batch(self._read_slot, epoch)
+        distance = to_new_slot + self._step - self._read_until
         if distance:
             loader._move(distance)
         self._read_slot, self._read_until = slot, self._step + count
@@ -124,7 +126,8 @@ class MemberRounds(Rounds):
         before = self._swarm.round
         origin = (self._swarm.lineage or {}).get("origin", "")
         state = self._round.catch_up(opt_state._replace(params=params))
-        if step and state.params is not params:
+        was_replaced = state.params is not params
+        if was_replaced and step > 0:  # At step 0 no work is lost.
             self._replaced[origin] = step
         step += (self._swarm.round - before) * self._outer.steps_per_round
         return *split(state), min(step, self._config.run.steps)
@@ -143,7 +146,7 @@ class MemberRounds(Rounds):
         ordinary, me = super().bytes_sent(step, steps), self._swarm.status
         total = 0 if me is None else me.bytes_sent
         sent, self._reported_bytes = total - self._reported_bytes, total
-        members = len(self._swarm.members()) or 1
+        members = max(1, len(self._swarm.members()))
         dense = scape_jax.wire_bytes(self._params, num_workers=members, method="all_reduce")
         self._dense_bytes = dense.dense_total_bytes
         return Sent(sent, steps * self._dense_bytes, ordinary.line)

@@ -65,13 +65,15 @@ class SwarmConfig(Settings):
 
     def check(self) -> None:
         """Validates everything except the secrets, since a stored run must load without them."""
-        for key, texts in (("join", self.addresses), ("listen", filter(None, [self.listen]))):
+        listening = (self.listen,) if self.listen else ()
+        for key, texts in (("join", self.addresses), ("listen", listening)):
             for text in texts:
                 try:
                     parse_address(text, f"swarm.{key}")
                 except ValueError as error:
                     record_problem(str(error))
-        self._validate_with(gasloc_jax.Swarm, *_NUMBERS, *(["name"] if self.name else []))
+        keys = (*_NUMBERS, "name") if self.name else _NUMBERS
+        self._validate_with(gasloc_jax.Swarm, *keys)
 
     def check_run(self, config: Any) -> None:
         """Notes the settings of the run's `Config` that members cannot follow independently."""
@@ -134,7 +136,8 @@ def read_password(file: str | Path | None) -> str | None:
         data = read_private(Path(file))
         # Windows' PowerShell writes UTF-16, and its editors may add a mark.
         encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
-        if password := data.decode(encoding).strip():
+        password = data.decode(encoding).strip()
+        if password:
             return password
         reason: str | None = "it is empty"
     except (OSError, UnicodeError) as error:

@@ -19,7 +19,10 @@ Record = Mapping[str, Any]
 
 def as_record(status: Any) -> dict[str, Any]:
     """Converts a `gasloc_jax.Status` to plain JSON, with timestamps as ages."""
-    age = lambda moment: None if moment is None else round(time.monotonic() - moment, 2)  # noqa: E731
+
+    def age(moment: float | None) -> float | None:
+        return None if moment is None else round(time.monotonic() - moment, 2)
+
     return {name: getattr(status, name) for name in _COPIED_FIELDS} | {
         "tokens_per_sec": round(status.tokens_per_sec, 1),
         "peers": list(status.peers),
@@ -45,10 +48,10 @@ def cells(member: Record) -> tuple[str, ...]:
 
 def table(members: Sequence[Record]) -> Table:
     result = Table(*HEADINGS, box=None, pad_edge=False)
-    for column in result.columns[2:-1]:
+    for column in result.columns[2:-1]:  # the numbers
         column.justify = "right"
     for member in members:
-        result.add_row(*map(Text, cells(member)))
+        result.add_row(*map(Text, cells(member)))  # as `Text`, so that a peer's name is no markup
     return result
 
 

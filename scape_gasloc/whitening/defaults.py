@@ -21,7 +21,9 @@ def whitened_defaults(config: Config, chosen: Collection[str] = ()) -> dict[str,
     opted_out = "optimizer.whiten" in chosen and not optimizer.whiten
     if opted_out or not (is_scape or optimizer.name == "onebit"):
         return {}
-    values = {"optimizer.whiten": True} | ({} if is_scape else _onebit_defaults(config))
+    values: dict[str, Any] = {"optimizer.whiten": True}
+    if optimizer.name == "onebit":
+        values |= _onebit_defaults(config)
     # Rounds want other rates, and a trained model far lower ones.
     if config.outer.name == "none" and not config.checkpoint.parameters_from:
         values |= _learning_rate_defaults(config, chosen)
@@ -53,8 +55,8 @@ def _learning_rate_defaults(config: Config, chosen: Collection[str]) -> dict[str
     rate = _RATE_BY_WIDTH[optimizer.name] / width * (2**0.5 if _is_sparse_onebit(config) else 1)
     peak = config.schedule.learning_rate if _PEAK in chosen else _round_to_two_digits(scale * rate)
     end = config.schedule.end_learning_rate
+    values: dict[str, Any] = {_PEAK: max(peak, end) if _END in chosen else peak}  # not below the user's end
     # The final rate is never raised, so that a caller who lowers the peak afterwards does not end up below it.
-    values: dict[str, Any] = {_PEAK: max(peak, end)} if _END in chosen else {_PEAK: peak}
     values[_END] = min(end, _round_to_two_digits(peak / 10))
     warmup = _round_to_two_digits(_WARMUP * min(1, _STEPS / config.run.steps))
     values["schedule.warmup_fraction"] = max(warmup, config.schedule.warmup_fraction)
