@@ -32,8 +32,9 @@ class Backend:
             self._options = {}
 
     def encode(self, text: str, add_special_tokens: bool = False) -> NDArray[np.uint32]:
-        if len(text) > WINDOW and not self.is_compiled:
-            return np.concatenate([x[0].astype(np.uint32) for x in encode_in_windows(self.tokenizer, text)])
+        if len(text) > WINDOW and not self.is_compiled:  # Version 0.23 would take too much memory at once.
+            windows = encode_in_windows(self.tokenizer, text)
+            return np.concatenate([ids.astype(np.uint32) for ids, _, _ in windows])
         encoded = self.tokenizer.encode(text, add_special_tokens=add_special_tokens, **self._options)
         return np.array(encoded.ids, np.uint32)
 
@@ -45,7 +46,8 @@ class Backend:
         return (self._spans_by_prefixes if self.is_compiled else self._spans_by_offsets)(text, spans)
 
     def _spans_by_offsets(self, text: str, spans: Iterable[Span]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-        firsts, lasts = np.array([*sorted(spans), (len(text) + 1, len(text) + 1)]).T
+        beyond_the_end = (len(text) + 1, len(text) + 1)  # so that every token has a next span
+        firsts, lasts = np.array([*sorted(spans), beyond_the_end]).T
         ids, inside = [], []
         for window_ids, starts, ends in encode_in_windows(self.tokenizer, text):
             first = firsts[np.searchsorted(lasts, starts, "right")]  # of the next span that has not ended
@@ -55,21 +57,25 @@ class Backend:
         return np.concatenate(ids), np.concatenate(inside)
 
     def _spans_by_prefixes(self, text: str, spans: Iterable[Span]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+        """Finds the spans without offsets, by encoding the text up to each of their ends."""
         ids = self.encode(text)
         inside = np.zeros(len(ids), bool)
         for start, end in spans:
-            inside[self._count_tokens(ids, text[:start])[0] : self._count_tokens(ids, text[:end])[1]] = True
+            first, _ = self._count_tokens(ids, text[:start])
+            _, stop = self._count_tokens(ids, text[:end])
+            inside[first:stop] = True
         return ids, inside
 
     def _count_tokens(self, ids: NDArray[np.uint32], prefix: str) -> tuple[int, int]:
         """Returns how many of a text's ids end within its `prefix`, and how many begin within it."""
         alone = self.encode(prefix)
         shared = min(len(alone), len(ids))
-        count = int(np.argmax(np.append(alone[:shared] != ids[:shared], True)))
+        count = int(np.argmax(np.append(alone[:shared] != ids[:shared], True)))  # up to the first difference
         if count == len(alone):
             return count, count
         # The end of the prefix is cut otherwise when it stands alone. Both are measured after normalization.
         decoded = self.decode(alone)
         while count < len(ids) and len(self.decode(ids[: count + 1])) <= len(decoded):
             count += 1
-        return count, count + (len(self.decode(ids[:count])) < len(decoded))
+        has_straddling_token = len(self.decode(ids[:count])) < len(decoded)
+        return count, count + has_straddling_token

@@ -54,8 +54,8 @@ def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "
         except OSError, ValueError:
             versions = {}
         for old in copy.iterdir():
-            is_gone = old.name in versions and is_wanted(old.name) and old.name not in names
-            if old.name.endswith(".tmp") or is_gone:
+            was_removed = old.name in versions and is_wanted(old.name) and old.name not in names
+            if was_removed or old.name.endswith(".tmp"):  # The latter is from a download that was killed.
                 old.unlink()
         for name in names:
             version = (folder / name).version()
@@ -83,7 +83,8 @@ def _download(source: BucketPath, to: Path, version: str) -> None:
         return
     # In pieces, since it may be larger than the memory, and a broken connection then costs one piece.
     size = bytes_of_file(source.read_bytes(0, TOKENS_OFFSET), str(source))
-    if size > (free := shutil.disk_usage(to.parent).free):
+    free = shutil.disk_usage(to.parent).free
+    if size > free:
         raise ValueError(
             f"{source} has {size:,} bytes, but the disk of {to.parent} has room for {free:,}. Name a folder on a larger "
             "one by --data.cache."

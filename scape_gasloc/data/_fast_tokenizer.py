@@ -127,6 +127,7 @@ class FastTokenizer:
             id = self._tokenizer.token_to_id(str(token_string(config.get("bos_token"))))
             return (id,) if config["add_bos_token"] and id is not None else ()
         first, marked = self._backend.encode("a")[:1], self._backend.encode("a", add_special_tokens=True)
+        # Whatever stands before the first token of a sample text was prepended.
         return tuple(itertools.takewhile(lambda id: id not in first, marked.tolist()))
 
     def encode(self, text: str, *, special_tokens: bool = False) -> NDArray[np.unsignedinteger]:
@@ -138,10 +139,13 @@ class FastTokenizer:
             it is text, so that it cannot cut a document, unless the text is a chat.
         """
         text = replace_surrogates(text)
-        tokenizer = self._special.tokenizer_for(text, special_tokens)
-        if tokenizer is None and self._byte_level and (ids := self._byte_level.encode(text)) is not None:
-            return ids
-        return (tokenizer or self._backend).encode(text).astype(self._dtype)
+        with_special = self._special.tokenizer_for(text, special_tokens)
+        if with_special is not None:
+            return with_special.encode(text).astype(self._dtype)
+        ids = (
+            self._byte_level.encode(text) if self._byte_level else None
+        )  # tiktoken is faster, where it can be used.
+        return self._backend.encode(text).astype(self._dtype) if ids is None else ids
 
     def spells_end(self, text: str) -> bool:
         """Returns whether this document contains the end-of-text string and `encode` treats it as plain text."""
@@ -271,6 +275,7 @@ def from_hub(name: str) -> FastTokenizer:
         except Exception as error:  # No network, no such model, no permission and no cache have a class each.
             cause = _hub.describe_error(error)
             if file == FILE or not (cause == "HTTP status 404" or _hub.is_known_to_lack(name, file)):
+                # The other files are optional, but only if it is certain that the model has none.
                 raise ValueError(
                     f"the file {file} of the tokenizer {name!r} could not be fetched from the hub or its cache: {cause}. "
                     f"{_hub.ADVICE}"
@@ -290,6 +295,7 @@ def train(texts: Iterable[str], vocab_size: int) -> FastTokenizer:
         )
     # The time for a word grows with the square of its length: one of a million characters would take hours.
     short_words = (_LONG_SPACE.sub("\n", _LONG_WORD.sub(r"\g<0>\n", text)) for text in texts)
+    # The end-of-text token is added below, and the first 256 ranks are the bytes.
     trainer.train_from_iterator(short_words, vocab_size - 1, buffer_size=256, pattern=GPT2_PATTERN)
     spelling = byte_characters()
     learned = ["".join(map(spelling.__getitem__, token)) for token, _ in trainer.get_mergeable_ranks()[256:]]
@@ -301,7 +307,7 @@ def train(texts: Iterable[str], vocab_size: int) -> FastTokenizer:
 def _last_merge(token: str, ranks: Mapping[str, int]) -> list[str]:
     """Returns the two parts from which BPE makes a token."""
     parts = list(token)
-    while len(parts) > 2:
+    while len(parts) > 2:  # As BPE does, it merges the pair of the lowest rank.
         pair_ranks = [ranks.get(left + right, math.inf) for left, right in itertools.pairwise(parts)]
         at = pair_ranks.index(min(pair_ranks))
         parts[at : at + 2] = [parts[at] + parts[at + 1]]

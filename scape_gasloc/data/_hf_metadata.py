@@ -56,8 +56,9 @@ def stop_tokens(origin: Path | None) -> list[int]:
 
 def bos_tokens(origin: Path, tokenizer: Tokenizer) -> tuple[int, ...]:
     """Returns the tokenizer's BOS tokens if config.json agrees. Legacy exports may add one that the model never saw."""
-    added = getattr(tokenizer, "beginning", ())
-    return added if _special_token_ids(origin).get("bos_token_id", *added[:1]) in added else ()
+    added, ids = getattr(tokenizer, "beginning", ()), _special_token_ids(origin)
+    agrees = "bos_token_id" not in ids or ids["bos_token_id"] in added
+    return added if agrees else ()
 
 
 def save(origin: Path | None, tokenizer: Tokenizer, to: Path, stop: int | None = None) -> None:
@@ -66,10 +67,15 @@ def save(origin: Path | None, tokenizer: Tokenizer, to: Path, stop: int | None =
     `stop` is a further token at which the model has learned to stop.
     """
     tokenizer.save(to)
-    bos = getattr(tokenizer, "beginning", ())
-    new = {"bos_token_id": (*bos, tokenizer.end_of_text)[0], "eos_token_id": tokenizer.end_of_text}
-    ids, generation = (_special_token_ids(origin), _generation_config(origin)) if origin else (new, dict(new))
-    stops = stop_tokens(origin) if origin else [tokenizer.end_of_text]
+    if origin:
+        ids, generation, stops = _special_token_ids(origin), _generation_config(origin), stop_tokens(origin)
+    else:  # Without a first token of its own, a document begins after the end of the one before.
+        bos = getattr(tokenizer, "beginning", ())
+        ids = {
+            "bos_token_id": bos[0] if bos else tokenizer.end_of_text,
+            "eos_token_id": tokenizer.end_of_text,
+        }
+        generation, stops = dict(ids), [tokenizer.end_of_text]
     if stop is not None and stop not in stops:
         generation["eos_token_id"] = [*stops, stop]
     _write_json(to / MODEL, ids)
@@ -78,6 +84,7 @@ def save(origin: Path | None, tokenizer: Tokenizer, to: Path, stop: int | None =
 
 def export(origin: Path | None, tokenizer: Tokenizer, to: Path) -> None:
     """Adds the tokenizer to the folder of an exported model, and gives the model the settings of its origin."""
+    # A model that has never seen the tokenizer's first tokens gets a tokenizer that adds none.
     if origin is None or bos_tokens(origin, tokenizer) != getattr(tokenizer, "beginning", ()):
         save_tokenizer(tokenizer, to)
         return
@@ -133,7 +140,7 @@ def _write_tokenizer_files(tokenizer: Tokenizer, folder: Path) -> tuple[dict[str
     settings: dict[str, Any] = {}
     for name in reversed(SIDECARS):  # tokenizer_config.json comes last: it overrides the others.
         settings |= _read_json(folder / name)
-        (folder / name).unlink(missing_ok=True)
+        (folder / name).unlink(missing_ok=True)  # The caller writes the merged settings as one file.
     return _read_json(folder / FILE), settings
 
 

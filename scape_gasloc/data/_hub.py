@@ -29,7 +29,8 @@ def is_hub_name(text: str) -> bool:
     owner, _, rest = text.partition("/")
     if not _NAME.fullmatch(text) or owner in _OUR_FOLDERS or os.path.lexists(owner) or text.endswith(_FILES):
         return False
-    return not rest or not any(os.path.lexists(Path(folder, rest)) for folder in similar_local_names(owner))
+    is_mistyped_path = bool(rest) and any(os.path.lexists(Path(x, rest)) for x in similar_local_names(owner))
+    return not is_mistyped_path
 
 
 def similar_local_names(name: str) -> list[str]:
@@ -53,7 +54,10 @@ def is_known_to_lack(name: str, file: str) -> bool:
     try:
         return all(entry.path != file for entry in hub.get_cached_repo_tree(name))
     except hub.errors.CachedRepoTreeNotFoundError:
-        return hub.is_offline_mode() or not isinstance(hub.try_to_load_from_cache(name, file), str | None)
+        if hub.is_offline_mode():
+            return True
+        # This gives a path for a cached file, None if it knows nothing, and a marker for a file that does not exist.
+        return not isinstance(hub.try_to_load_from_cache(name, file), str | None)
 
 
 @functools.cache
@@ -74,11 +78,13 @@ def fetch(name: str, *, weights: bool) -> Path:
             super().__init__(*args, **options | {"delay": 3.0})
 
     # Not the copies of the weights in other layouts and formats.
-    wanted = ["*.json", "*.jinja", "merges.txt", *["model*.safetensors"] * weights]
+    wanted = ["*.json", "*.jinja", "merges.txt"]
+    if weights:
+        wanted.append("model*.safetensors")
     try:
         path = snapshot_download(name, allow_patterns=wanted, ignore_patterns=["*/*"], tqdm_class=DelayedBar)
         folder = Path(path)
-        if (folder / TEMPLATE).is_file():
+        if (folder / TEMPLATE).is_file():  # Its second template is in a subfolder, which was ignored above.
             snapshot_download(name, allow_patterns=[TOOL_USE], tqdm_class=DelayedBar)
     except Exception as error:  # No network, no such model, no permission and no cache have a class each.
         raise ValueError(

@@ -110,10 +110,11 @@ class BatchLoader(Closing, Iterator[Batch]):
         self._sizes = layout.sizes(short_rows=False)
         self.batches_per_epoch = sum(self._sizes) // identity["global_batch"]
         self._dropped: dict[str, Cursor] = {}  # of files that the run read before, which may come back
-        size, places = identity["global_batch"], np.arange(rows.start, rows.stop)
-        # A row of padding repeats its neighbour.
-        own_rows = places * size // (size + padding)
-        is_real = (places + 1) * size // (size + padding) > own_rows
+        size, padded_rows = identity["global_batch"], np.arange(rows.start, rows.stop)
+        # The padded rows are spread evenly over the real ones. Where several fall on one, the last is real, and the
+        # others repeat it without weight.
+        own_rows = padded_rows * size // (size + padding)
+        is_real = (padded_rows + 1) * size // (size + padding) > own_rows
 
         def read(batch: int) -> Batch:
             files, windows = self._order(batch)
@@ -186,10 +187,12 @@ class BatchLoader(Closing, Iterator[Batch]):
         cursors = {key: Cursor(*x) for key, x in state["order"]["files"].items()}
         if saved != now:  # The new order starts where the old one has got to in each file.
             cursors, since = _cursors_reached(state), step
+        # A file that was read before keeps its cursor, and a new one starts an order of its own.
         fresh = new_cursors(self._sizes, now["global_batch"], now["seed"] + since)
         files = zip(keys, fresh, self._sizes, strict=True)
-        kept = [cursors.pop(key, cursor).with_size(size) for key, cursor, size in files]
-        near, self._dropped = now.get("shuffle_near", 0), cursors
+        kept = [cursors.get(key, cursor).with_size(size) for key, cursor, size in files]
+        self._dropped = {key: cursor for key, cursor in cursors.items() if key not in keys}
+        near = now.get("shuffle_near", 0)
         self._order = Order(self._sizes, self._shares, now["global_batch"], now["seed"], near, kept, since)
         self._seek(step + skip)
 
@@ -199,7 +202,8 @@ class BatchLoader(Closing, Iterator[Batch]):
         is_same_order = all(saved.get(name) == now.get(name) for name in ("length", "seed", "shuffle_near"))
         if not is_same_order:
             return
-        if state["order"]["files"].keys() & _file_keys(now):
+        has_common_file = bool(state["order"]["files"].keys() & _file_keys(now))
+        if has_common_file:
             self._go_on_from(state, ("global_batch", "shares", "checksum", "count"), skip)
         else:  # A stage after this one may return to that run's files.
             self._dropped = _cursors_reached(state)
@@ -222,9 +226,17 @@ class BatchLoader(Closing, Iterator[Batch]):
 def _cursors_reached(state: dict[str, Any]) -> dict[str, Cursor]:
     """Returns how far a saved position is in each file that has been read, by the file's key."""
     saved, order = state["data"], state["order"]
-    cursors, keys = {key: Cursor(*x) for key, x in order["files"].items()}, _file_keys(saved)
-    old, shares = [cursors[key] for key in keys], saved.get("shares", [1.0])
-    old_order = Order([0] * len(old), shares, saved["global_batch"], 0, 0, old, order["since"])
+    cursors = {key: Cursor(*x) for key, x in order["files"].items()}
+    keys, shares = _file_keys(saved), saved.get("shares", [1.0])
+    # This order only counts windows, for which the files' sizes and the seed do not matter.
+    old_order = Order(
+        [0] * len(keys),
+        shares,
+        saved["global_batch"],
+        seed=0,
+        cursors=[cursors[key] for key in keys],
+        since=order["since"],
+    )
     return cursors | dict(zip(keys, old_order.cursors_before(state["step"]), strict=True))
 
 
@@ -285,8 +297,8 @@ class EvalBatches:
         counts = sizes
         if self.max_batches is not None:
             total = min(sum(sizes), self.max_batches * (self._counted_rows or self.global_batch))
-            ends = np.rint(np.cumsum(self.text.shares) * total).astype(int)
-            counts = np.clip(np.diff(ends, prepend=0), 1, sizes).tolist()
+            ends = np.rint(np.cumsum(self.text.shares) * total).astype(int)  # Rounded so, the counts add up.
+            counts = np.clip(np.diff(ends, prepend=0), 1, sizes).tolist()  # at least one, and at most all
         starts = [np.arange(k, dtype=np.int64) * n // k for n, k in zip(sizes, counts, strict=True)]
         return np.repeat(np.arange(len(sizes)), counts), np.concatenate(starts)
 

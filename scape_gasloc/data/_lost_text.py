@@ -20,7 +20,7 @@ class LostText:
         self._backend = backend
         named = model.get("unk_token")
         self.unknown: int | None = backend.tokenizer.token_to_id(named) if named else model.get("unk_id")
-        # Other models lose characters.
+        # A vocabulary without merges (WordPiece, WordLevel) loses whole words, and other models lose characters.
         self._loses_words = isinstance(model["vocab"], dict) and "merges" not in model
         self._is_lost = functools.lru_cache(2**16)(self._try_to_encode)
 
@@ -42,4 +42,7 @@ class LostText:
         if self.unknown is not None:
             return self.unknown in ids
         decoded = self._backend.decode(ids)
-        return bool(part.strip()) and (not decoded.strip() or ("\ufffd" in decoded and part != "\ufffd"))
+        if not part.strip():  # Blanks may be normalized away.
+            return False
+        is_mangled = "\ufffd" in decoded and part != "\ufffd"
+        return not decoded.strip() or is_mangled

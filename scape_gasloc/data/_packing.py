@@ -26,17 +26,29 @@ def has_prompts(tokens: TokenFile) -> bool:
     path = tokens.path.with_suffix(PROMPTS)
     if path.is_file():
         return True
-    try:
-        split = json.loads(path.with_name("manifest.json").read_bytes())["parts"][path.stem]
-        is_lost = "answer_tokens" in split and split["blake2b"]["tokens"] == tokens.header.checksum
-    except FileNotFoundError, ValueError, KeyError, TypeError:
-        return False
-    if is_lost:
+    if _was_prepared_with_prompts(
+        tokens
+    ):  # Without the mask, the run would silently train on the prompts too.
         raise ValueError(
             f"{tokens.path} holds chats, but {path.name}, which says where their answers are, is not next to it. "
             + here("Copy that file too, or run scape-gasloc prepare again with --restart.")
         )
     return False
+
+
+def _was_prepared_with_prompts(tokens: TokenFile) -> bool:
+    """Returns whether the manifest beside a token file describes these very tokens, and counts answers among them."""
+    try:
+        manifest = json.loads(tokens.path.with_name("manifest.json").read_bytes())
+        split = manifest["parts"][tokens.path.stem]
+        return "answer_tokens" in split and split["blake2b"]["tokens"] == tokens.header.checksum
+    except (
+        FileNotFoundError,
+        ValueError,
+        KeyError,
+        TypeError,
+    ):  # Tokens need no manifest, and it may be a foreign one.
+        return False
 
 
 @functools.lru_cache(maxsize=8)
@@ -51,6 +63,7 @@ class RowLayout:
     def __init__(self, files: Sequence[TokenFile], length: int, end_of_text: int | None):
         self._files, self._length, self._end_of_text = files, length, end_of_text
         chats = ((i, file) for i, file in enumerate(files) if has_prompts(file))
+        # For each file of chats, this has the bounds of its rows and of its prompts.
         self._chats = {
             i: (_chat_rows(file.path, file.header, length), _open_index(file.path, PROMPTS))
             for i, file in chats
@@ -65,15 +78,20 @@ class RowLayout:
 
     def sizes(self, *, short_rows: bool) -> list[int]:
         """Returns the number of rows in each file. With `short_rows`, a partial last row counts too."""
-        sizes = [(len(file) - 1 + short_rows * (self._length - 1)) // self._length for file in self._files]
-        return [len(self._chats[i][0]) if i in self._chats and n else n for i, n in enumerate(sizes)]
+        sizes = []
+        for i, file in enumerate(self._files):
+            targets = len(file) - 1
+            rows = -(-targets // self._length) if short_rows else targets // self._length
+            # Chats are packed, but their file too must be long enough for one row.
+            sizes.append(len(self._chats[i][0]) if i in self._chats and rows else rows)
+        return sizes
 
     def starts(self, files: NDArray[np.integer], rows: NDArray[np.integer]) -> NDArray[np.int64]:
         """Returns the token offset of each row in its file."""
         starts = rows.astype(np.int64) * self._length
-        for i, (places, _) in self._chats.items():
-            latest = max(0, len(self._files[i]) - self._length - 1)
-            starts[files == i] = np.minimum(places[rows[files == i], 0], latest)
+        for i, (bounds, _) in self._chats.items():
+            latest = max(0, len(self._files[i]) - self._length - 1)  # A row must not reach beyond its file.
+            starts[files == i] = np.minimum(bounds[rows[files == i], 0], latest)
         return starts
 
     def __call__(
@@ -86,12 +104,18 @@ class RowLayout:
             extras["documents"] = np.zeros(tokens[:, 1:].shape, np.int32)
         if self._end_of_text is not None:
             extras["documents"] = np.cumsum(tokens[:, :-1] == self._end_of_text, axis=1, dtype=np.int32)
-        for i, start in enumerate(self.starts(files, rows).tolist() if extras else ()):
-            file, targets = int(files[i]), np.arange(start + 1, start + tokens.shape[1], dtype=np.uint64)
+        if not extras:
+            return extras
+        for i, start in enumerate(self.starts(files, rows).tolist()):
+            file = int(files[i])
+            targets = np.arange(
+                start + 1, start + tokens.shape[1], dtype=np.uint64
+            )  # their positions in the file
             if file in self._chats:
                 bounds, prompts = self._chats[file]
                 first, last = bounds[rows[i]].tolist()
                 is_answer = np.searchsorted(prompts, targets, "right") % 2  # the pieces alternate
+                # What the row holds beyond its own bounds belongs to other rows, and has no weight here.
                 extras["weight"][i] = is_answer * (targets > first) * (targets <= last)
             if (index := self._documents.get(file)) is not None:
                 # The token that ends a document stands before the next, but a chat begins with its own first token.

@@ -25,6 +25,7 @@ def example(source: str) -> str:
     except (ValueError, ImportError, FileNotFoundError) as error:  # Training needs neither.
         return f"No example of the text can be shown: {error}"
     prompts = file.path.with_suffix(PROMPTS)
+    # Plain text is a single piece, from 0 to the document's end.
     changes = open_documents(file, prompts) if has_prompts(file) else np.zeros(1, np.uint64)
     borders = [*changes[: np.searchsorted(changes, end)][: 2 * _PIECES].tolist(), end]
     # The pieces alternate, and the first has a loss.
@@ -39,4 +40,6 @@ def example(source: str) -> str:
         is_long = stop - start > _TOKENS or len(first) > 2 * _CHARACTERS
         shown = f"{first[:_CHARACTERS]} [...] {last[-_CHARACTERS:]}" if is_long else first
         lines.append(f"  {'no loss' if is_prompt else 'LEARNED'} | {sanitize(shown)}")
-    return "\n".join(lines + ["  [...]"] * (len(pieces) > _PIECES))
+    if len(pieces) > _PIECES:
+        lines.append("  [...]")
+    return "\n".join(lines)

@@ -29,9 +29,10 @@ class Cursor(NamedTuple):
 
     def with_size(self, size: int) -> Cursor:
         """Returns the cursor for a file of `size` windows."""
-        return (
-            self if self.epoch_size > 0 else self._replace(epoch_size=size - size % (-self.epoch_size or 1))
-        )
+        if self.epoch_size > 0:
+            return self
+        multiple = max(1, -self.epoch_size)
+        return self._replace(epoch_size=size - size % multiple)
 
 
 def new_cursors(sizes: Sequence[int], global_batch: int, seed: int) -> list[Cursor]:
@@ -73,15 +74,17 @@ class Order:
             rows = np.random.default_rng((*(x.seed for x in self.cursors), batch)).permutation(rows)
         period, place = np.divmod(rows, _PERIOD)
         files = self._turns[place]
-        numbers = period * self._turns_per_period[files] + self._before[place]
+        numbers = (
+            period * self._turns_per_period[files] + self._before[place]
+        )  # windows of that file before each
         windows = map(self._window, files.tolist(), numbers.tolist(), strict=True)
         return files, np.fromiter(windows, np.int64, len(files))
 
     def cursors_before(self, batch: int) -> list[Cursor]:
+        """Returns how far each file has been read when this batch begins."""
         periods, place = divmod((batch - self.since) * self._batch, _PERIOD)
-        counts = periods * self._turns_per_period + np.bincount(
-            self._turns[:place], minlength=len(self._sizes)
-        )
+        in_last_period = np.bincount(self._turns[:place], minlength=len(self._sizes))
+        counts = periods * self._turns_per_period + in_last_period
         return [x._replace(read=x.read + int(n)) for x, n in zip(self.cursors, counts, strict=True)]
 
     def _window(self, file: int, number: int) -> int:
@@ -105,8 +108,9 @@ def _group_permutation(seed: int, epoch: int, group: int, size: int) -> NDArray[
 def _interleave_files(shares: Sequence[float]) -> tuple[NDArray[np.int32], NDArray[np.int32]]:
     """Interleaves the files evenly, each at least once a period. Returns each slot's file and its index in that file."""
     counts = np.maximum(1, np.rint(np.asarray(shares) * _PERIOD).astype(int))
-    counts[np.argmax(counts)] += _PERIOD - counts.sum()
+    counts[np.argmax(counts)] += _PERIOD - counts.sum()  # The largest file makes up for the rounding.
     index_in_file = np.concatenate([np.arange(count, dtype=np.int32) for count in counts])
     files = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
+    # Each file's turns are spread evenly over [0, 1), and all are merged in that order.
     order = np.argsort((index_in_file + 0.5) / counts[files], kind="stable")
     return files[order], index_in_file[order]

@@ -34,6 +34,7 @@ class SpecialTokens:
         self._template = template or settings.get("chat_template")
         added = () if settings.get("split_special_tokens") else json.loads(file).get("added_tokens") or ()
         self._all = {token["content"] for token in added if token["special"]}
+        # It finds the special tokens but the end. Without any, "(?!)" matches nothing.
         self._others = re.compile("|".join(map(re.escape, self._all - {end})) or "(?!)")
 
     def tokenizer_for(self, text: str, is_prompt: bool) -> Backend | None:
@@ -56,7 +57,7 @@ class SpecialTokens:
     @functools.cached_property
     def template(self) -> ChatTemplate | None:
         source = self._template
-        if isinstance(source, list):
+        if isinstance(source, list):  # Several templates come with names.
             by_name = {entry["name"]: entry["template"] for entry in source}
             source = by_name.get("default")
             if source and "tool_use" in by_name:
@@ -75,7 +76,9 @@ class SpecialTokens:
         return self._tokenizer_with_special(self._all - {self._end})
 
     def _tokenizer_with_special(self, special: Collection[str]) -> Backend:
+        """Returns a tokenizer that finds these tokens. `Backend` reads special ones as text, so they lose that mark."""
         content = json.loads(self._file)
         for token in content.get("added_tokens") or ():
-            token["special"] &= token["content"] not in special  # Other added tokens are always found.
+            if token["content"] in special:
+                token["special"] = False
         return Backend(json.dumps(content))

@@ -29,9 +29,11 @@ class TextBytes:
     def of_targets(self, tokens: NDArray[np.integer]) -> NDArray[np.int64]:
         """Returns the bytes of each target of rows (..., L + 1)."""
         targets = tokens[..., 1:]
-        for id in np.unique(targets[self._sizes[0, targets] < 0]).tolist():
+        unmeasured = np.unique(targets[self._sizes[0, targets] < 0])
+        for id in unmeasured.tolist():
             self._sizes[:, id] = self._measure_token_bytes(id)
-        return self._sizes[np.isin(tokens[..., :-1], self._borders).astype(int), targets]
+        begins_document = np.isin(tokens[..., :-1], self._borders)
+        return self._sizes[begins_document.astype(int), targets]
 
     def of_batches(self, batches: Iterable[Mapping[str, np.ndarray]]) -> float:
         """Returns the bytes of all targets, each with its weight."""
@@ -43,6 +45,9 @@ class TextBytes:
         once, twice = (self._tokenizer.decode([id] * count, **options) for count in (1, 2))
         token = self._spelled.get(id, "\ufffd")
         if "\ufffd" in once and "\ufffd" not in token:  # It has a part of a character.
-            size = 1 if _ONE_BYTE.fullmatch(token) else len(token)
+            size = (
+                1 if _ONE_BYTE.fullmatch(token) else len(token)
+            )  # Byte-level BPE spells a byte as one character.
             return size, size
+        # Decoding may strip a blank at the start of a text, so only the second copy has its size inside a document.
         return len(twice.encode()) - len(once.encode()), len(once.encode())

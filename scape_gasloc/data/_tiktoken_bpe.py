@@ -73,6 +73,7 @@ def byte_level_encoder(tokenizer: Any, file: str, dtype: np.dtype) -> ByteLevelE
         return None
     special = {token["content"]: token["special"] for token in settings.get("added_tokens") or []}
     added = [token for token in special if not special[token]]
+    # Added tokens are looked for in the raw text, but `tokenizers` may find them only after normalizing it.
     if _AMBIGUOUS.search(pattern) or (added and settings.get("normalizer")):
         return None
     # A merge is ["a", "b"], or "a b" in an old file.
@@ -88,6 +89,7 @@ def byte_level_encoder(tokenizer: Any, file: str, dtype: np.dtype) -> ByteLevelE
     # other two parts of one ever meet.
     if any(len(tokenizer.model.tokenize(token)) != 1 for token in ids):
         return None
+    # As a last check, both must cut a text of hard cases alike.
     probe, expected = encoder.encode(PROBE), tokenizer.encode(PROBE, add_special_tokens=False).ids
     return encoder if probe is not None and probe.tolist() == expected else None
 
@@ -98,10 +100,12 @@ def _split_pattern(pre_tokenizer: dict[str, Any]) -> str | None:
     last = steps[-1]
     if last.get("type") != "ByteLevel" or last["add_prefix_space"]:
         return None
-    if len(steps) == 1:
-        return GPT2_PATTERN if last.get("use_regex", True) else None
+    last_splits = last.get("use_regex", True)
+    if len(steps) == 1:  # as in GPT-2
+        return GPT2_PATTERN if last_splits else None
+    # Llama 3 splits by a pattern of its own first, and keeps each match as a piece.
     first = steps[0]
-    splits = len(steps) == 2 and first["type"] == "Split" and not last.get("use_regex", True)
-    if not splits or first["behavior"] != "Isolated" or first["invert"]:
+    if len(steps) != 2 or first["type"] != "Split" or last_splits:
         return None
-    return first["pattern"].get("Regex")
+    keeps_matches = first["behavior"] == "Isolated" and not first["invert"]
+    return first["pattern"].get("Regex") if keeps_matches else None

@@ -18,19 +18,23 @@ def encode_in_windows(tokenizer: Any, text: str) -> Iterator[NDArray[np.int64]]:
         return np.vstack([np.array(encoded.ids, np.int64), offsets])
 
     def between(tokens: NDArray[np.int64], start: float, end: float) -> NDArray[np.int64]:
+        """Returns the tokens that begin in this range of characters."""
         return tokens[:, (start <= tokens[1]) & (tokens[1] < end)]
 
-    start, done, end = 0, 0, WINDOW
+    start, done, end = 0, 0, WINDOW  # The window is [start, end), and all before `done` has been yielded.
     tokens = encode_range(start, end)
     while end < len(text):
+        # The next window begins with this one's last token before the overlap.
         begin = int(between(tokens, start, end - _OVERLAP)[1].max(initial=start))
         middle, margin = end - _OVERLAP // 2, _OVERLAP // 4
         following = encode_range(begin, begin + WINDOW)
         ours, theirs = (between(x, middle - margin, middle + margin) for x in (tokens, following))
-        if ours.size and np.array_equal(ours, theirs) and begin + WINDOW > end + _OVERLAP:
+        do_agree = ours.size > 0 and np.array_equal(ours, theirs)
+        gets_further = begin + WINDOW > end + _OVERLAP
+        if do_agree and gets_further:
             yield between(tokens, done, middle)
             start, done, end, tokens = begin, middle, begin + WINDOW, following
-        else:
+        else:  # There is no safe joint here, so this window doubles.
             end += end - start
             tokens = encode_range(start, end)
     yield between(tokens, done, np.inf)

@@ -33,7 +33,9 @@ def find_column(names: Collection[str], column: str) -> str | None:
 def text_column(record: dict[str, Any], column: str) -> str | None:
     """Returns the key of a JSON object that has its text, or else its chat, or else its token ids."""
     name = find_column(record, column)
-    return (chats.chat_column(record, column) or _ids_column(record, column)) if name is None else name
+    if name is not None:
+        return name
+    return chats.chat_column(record, column) or _ids_column(record, column)
 
 
 def _ids_column(names: Collection[str], column: str) -> str | None:
@@ -43,11 +45,14 @@ def _ids_column(names: Collection[str], column: str) -> str | None:
 def columns_to_read(names: Collection[str], column: str) -> list[str]:
     """Returns the column of text and those that belong to it, which for a chat are all. Returns [] if there is none."""
     of_chat, name = chats.chat_columns(names), find_column(names, column)
-    if name in of_chat or (of_chat and column == DEFAULT_COLUMN and name is None):
+    has_only_chat = bool(of_chat) and column == DEFAULT_COLUMN and name is None
+    if name in of_chat or has_only_chat:
         return list(names)
-    if name is None and (name := _ids_column(names, column)) is None:
+    if name is None:
+        name = _ids_column(names, column)
+    if name is None:
         return []
-    masks = (PADDING, *LOSS_MASKS) if name != DEFAULT_COLUMN else ()
+    masks = (PADDING, *LOSS_MASKS) if name != DEFAULT_COLUMN else ()  # Any other column may hold token ids.
     beside = (_splits.COLUMN, *chats.EXTRAS, *chats.COLUMNS, *masks)
     return [name, *(x for x in names if x != name and bare_name(x) in beside)]
 
@@ -76,9 +81,10 @@ def _to_text(value: Any) -> str:
 def row_item(place: str, row: dict[str, Any]) -> Item:
     """Returns a table's row as its only cell, or else as a record."""
     (name, value), *others = row.items()
-    if not others and isinstance(value, str | bytes | None) and bare_name(name) not in (*chats.COLUMNS, IDS):
+    is_structured = bare_name(name) in (*chats.COLUMNS, IDS)  # which is only recognized under its name
+    if not others and isinstance(value, str | bytes | None) and not is_structured:
         return place, Kind.CELL, _to_text(value or "")
-    record = {key: x if is_ids(x) else without_none(x) for key, x in row.items()}
+    record = {key: x if is_ids(x) else without_none(x) for key, x in row.items()}  # Long ids need no search.
     return place, Kind.JSON, to_json(record)
 
 
@@ -131,4 +137,6 @@ def _until_damaged(items: Iterator[Item]) -> Iterator[Item]:
     try:
         yield from items
     except (ValueError, OSError) as error:
-        raise error if getattr(error, "errno", None) else Damaged(str(error)) from None
+        if getattr(error, "errno", None):  # An OSError with a number is the system's.
+            raise error from None
+        raise Damaged(str(error)) from None

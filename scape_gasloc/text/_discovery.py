@@ -39,7 +39,10 @@ _FEW_FILES = 5  # scripts and readmes, which are no corpus
 def require_readable(path: pathlib.Path) -> None:
     """Raises Unreadable if a file begins with the mark of a format that is not read."""
     magic = b""
-    with contextlib.suppress(Damaged), open_text(path, "") as (file, _):
+    with (
+        contextlib.suppress(Damaged),
+        open_text(path, "") as (file, _),
+    ):  # Damage is reported when it is read.
         magic = file.buffer.read(512)
     if is_lfs_pointer(magic):
         raise Unreadable(f"{path} is only a pointer of Git LFS. Run `git lfs pull` there.")
@@ -54,7 +57,8 @@ def detect_format(path: pathlib.Path, column: str, separator: str, encoding: str
     by_name = "parquet" if head.startswith(_PARQUET) else _FORMATS.get(suffix, "text")
     if suffix not in _VAGUE or by_name == "parquet" or (separator and by_name == "text"):
         return by_name  # A separator of documents is only given for plain text.
-    if columns_to_read(_json_keys(_json.first_value(head, len(head) == _HEAD_CHARACTERS)), column):
+    is_cut = len(head) == _HEAD_CHARACTERS
+    if columns_to_read(_json_keys(_json.first_value(head, is_cut)), column):
         return "json"
     header = _tables.find_header(head.partition("\n")[0], column)  # a table's first line names the column
     if not header or not header.lines or len(header.names) < 2:  # no line of several column names
@@ -93,13 +97,16 @@ def select_files(folder: pathlib.Path, names: list[str], column: str, encoding: 
             header = _tables.find_header(head, column) if kind == "table" else None
             columns = columns_to_read(header.names if header else _json_keys(head), column)
             if not has_documents(columns, column):
-                with_answers += [name] if columns else []
+                if columns:
+                    with_answers.append(name)
                 continue
         groups[kind].append(name)
     chosen = max(groups.values(), key=lambda group: _total_bytes(folder, group), default=[])
-    if len(chosen) <= _FEW_FILES and all(is_auxiliary(x) and not is_records(x) for x in chosen):
-        return with_answers or chosen or [name for name in names if suffixes(name)[0] == ".json"]
-    return chosen
+    is_no_corpus = len(chosen) <= _FEW_FILES and all(is_auxiliary(x) and not is_records(x) for x in chosen)
+    if not is_no_corpus:
+        return chosen
+    # The first of these that has any files is taken.
+    return with_answers or chosen or [name for name in names if suffixes(name)[0] == ".json"]
 
 
 def _total_bytes(folder: pathlib.Path, names: list[str]) -> tuple[int, int]:
@@ -176,4 +183,5 @@ def is_auxiliary(name: str) -> bool:
 def list_names(names: Iterable[str]) -> str:
     """Joins the first three names for a message, and counts the rest."""
     names = list(names)
-    return ", ".join(names[:3]) + f" and {len(names) - 3} more" * (len(names) > 3)
+    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+    return ", ".join(names[:3]) + more

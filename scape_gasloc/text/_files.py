@@ -46,7 +46,8 @@ class Damaged(Exception):
 
 def is_common(count: int, total: int) -> bool:
     """Returns whether a fault is that of the whole source: half of its parts have it, or several and over a tenth."""
-    return 2 * count >= total > 0 or count > max(1, total / 10)
+    is_half = total > 0 and 2 * count >= total
+    return is_half or count > max(1, total / 10)
 
 
 def _open_zstd(stored: BinaryIO) -> Any:
@@ -72,7 +73,7 @@ def open_text(path: pathlib.Path, encoding: str) -> Iterator[tuple[TextIO, Binar
     decompress = _OPENERS.get(suffixes(path.name)[1], contextlib.nullcontext)
     try:
         with open(path, "rb") as stored, decompress(stored) as data:
-            marked = json.detect_encoding(data.peek(4))
+            marked = json.detect_encoding(data.peek(4))  # which knows the byte-order marks of any text
             codec = encoding if encoding and marked == "utf-8" else marked
             yield io.TextIOWrapper(data, codec, "surrogateescape"), stored
     except PermissionError:
@@ -85,7 +86,8 @@ def open_text(path: pathlib.Path, encoding: str) -> Iterator[tuple[TextIO, Binar
 
 def split_text(file: TextIO, name: str, separator: str, limit: int, kind: Kind) -> Iterator[Item]:
     """Yields the pieces between separators. One that outgrows `limit` characters while it is read is not held."""
-    rest, number, is_too_long = "", 0, False
+    rest, number = "", 0
+    is_too_long = False  # whether the beginning of the unfinished piece was dropped
     # Reads grow with an unfinished piece, which is searched again after each of them.
     while chunk := file.read(max(CHUNK_CHARACTERS, len(rest))):
         if "\n\n" in separator:  # A line of blanks looks like an empty one, so it separates too.

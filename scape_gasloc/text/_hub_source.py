@@ -41,23 +41,27 @@ class HubSource:
                 f"{name!r} is no file or folder here and could not be read from the hub: {type(error).__name__}: {error}. "
                 f"Known there: {', '.join(PRESETS)}, and data sets by their own names."
             ) from error
+        # A data set that declares no features shows them in its first row.
         features = data.features or next(iter(data.take(1).with_format("arrow").iter(1))).schema
         columns = require_columns(getattr(features, "arrow_schema", features), column, name)
         self._data = data.select_columns(columns).with_format("arrow")
         splits = data.info.splits or {}
-        self.total: int | None = splits[split].num_examples or None if split in splits else None
+        rows = splits[split].num_examples if split in splits else 0
+        self.total: int | None = rows or None  # The hub has 0 where it does not know.
 
     def describe(self) -> dict[str, Any]:
         return {"name": self.name, "subset": self.subset, "split": self.split, "revision": self.revision}
 
     def blocks(self, position: Position = START) -> Iterator[Block]:
         """Yields the blocks after a position: the number of a file, the rows read from it, and from all files."""
-        first, done, row = position
+        first, done_in_file, row = position
         files = self._data.num_shards
         for index in range(first, files):
             shard = self._data.shard(num_shards=files, index=index)
-            items = batch_items(shard.skip(done).iter(BATCH_ROWS), self.name, row)
-            start, done = row - done, 0
-            for block in to_blocks((x, (index, n - start, n), n) for n, x in enumerate(items, row + 1)):
+            items = batch_items(shard.skip(done_in_file).iter(BATCH_ROWS), self.name, row)
+            rows_before_file = row - done_in_file
+            positioned = ((x, (index, n - rows_before_file, n), n) for n, x in enumerate(items, row + 1))
+            for block in to_blocks(positioned):
                 row = block.read
                 yield block
+            done_in_file = 0

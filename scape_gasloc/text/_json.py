@@ -23,7 +23,8 @@ def first_value(head: str, is_cut: bool) -> str:
         end = JSON.raw_decode(head)[1]
     except (ValueError, RecursionError) as error:
         return head if is_cut and _may_go_on(error) else ""
-    return head[:end] if head[end:].lstrip(" \t\n,\ufeff")[:1] in ("", "{", "[") else ""
+    next_character = head[end:].lstrip(" \t\n,\ufeff")[:1]
+    return head[:end] if next_character in ("", "{", "[") else ""
 
 
 def _may_go_on(error: Exception) -> bool:
@@ -34,17 +35,26 @@ def _may_go_on(error: Exception) -> bool:
 
 
 def has_record_per_line(file: TextIO, is_named_so: bool) -> bool:
-    """Returns whether a file is JSON Lines, in which a broken line does not affect the others."""
+    """Returns whether a file is JSON Lines, in which a broken line does not affect the others.
+
+    `is_named_so` says that its suffix is not .json, which decides if the first line is broken.
+    """
     first, following = _next_line(file, 2**24), _next_line(file, 2**16)
     if value := first_value(first, is_cut=False):
-        return value == first.removesuffix(",") and bool(following)
+        is_whole_line = value == first.removesuffix(",")
+        return is_whole_line and bool(following)  # A single line may be one large object or array.
     # The line is broken, or the beginning of a longer value.
     is_opening = first.startswith("[") or first.endswith(("{", "[", ","))
-    return is_named_so and not (is_opening and first_value(f"{first}\n{following}", is_cut=True))
+    spans_lines = is_opening and bool(first_value(f"{first}\n{following}", is_cut=True))
+    return is_named_so and not spans_lines
 
 
 def _next_line(file: TextIO, most: int) -> str:
-    return next(filter(None, map(str.strip, iter(lambda: file.readline(most), ""))), "")
+    """Returns the next line that is not blank, stripped and of at most `most` characters, or ""."""
+    while line := file.readline(most):
+        if line.strip():
+            return line.strip()
+    return ""
 
 
 def read_json(file: TextIO, name: str, column: str) -> Iterator[Item]:
@@ -54,6 +64,7 @@ def read_json(file: TextIO, name: str, column: str) -> Iterator[Item]:
         if is_in_array or not isinstance(value, dict) or is_record(value, column):
             records = [text]
         else:
+            # If it holds no records, one stands for it, so that the error can name its keys.
             records = [*map(to_json, find_records(value, column))] or [to_json(_likely_record(value))]
         for record in records:
             number += 1
@@ -70,23 +81,24 @@ def _parse_values(file: TextIO, name: str) -> Iterator[tuple[str, Any, bool]]:
             continue
         try:
             value, end = JSON.raw_decode(text, at)
-        except json.JSONDecodeError as error:
+        except json.JSONDecodeError as error:  # The value may go on in text that is not read yet.
             reads_on = _may_go_on(error) and len(text) - at <= _MAX_VALUE_CHARACTERS
             more = file.read(max(_files.CHUNK_CHARACTERS, len(text) - at)) if reads_on else ""
-            if not more and at == len(text) and not is_in_array:
+            if more:
+                lines_before += text.count("\n", 0, at)
+                text, at = text[at:] + more, 0
+                continue
+            if at == len(text) and not is_in_array:  # the regular end of the file
                 return
-            if not more:
-                raise Unreadable(
-                    f"{name} is not valid JSON in line {lines_before + error.lineno} ({error.msg}), or has an object of "
-                    "more than 1 GB. Repair it, or save it as .jsonl with one record on each line."
-                ) from None
-            text, at, lines_before = text[at:] + more, 0, lines_before + text.count("\n", 0, at)
+            raise Unreadable(
+                f"{name} is not valid JSON in line {lines_before + error.lineno} ({error.msg}), or has an object of "
+                "more than 1 GB. Repair it, or save it as .jsonl with one record on each line."
+            ) from None
         except ValueError, RecursionError:
             problem = "is nested too deeply, or has a number that is too long"
             raise Unreadable(f"{name} {problem}. Save it with one record on each line.") from None
-        else:
-            yield text[at:end], value, is_in_array
-            at = end
+        yield text[at:end], value, is_in_array
+        at = end
 
 
 def find_records(value: Any, column: str) -> list[Any]:
@@ -97,7 +109,8 @@ def find_records(value: Any, column: str) -> list[Any]:
         return value if any(find_records(x, column) for x in value) else []
     if not isinstance(value, dict):
         return []
-    if (rows := _table_rows(value, column)) and is_record(rows[0], column):
+    rows = _table_rows(value, column)
+    if rows and is_record(rows[0], column):
         return rows
     records = []
     for key, inner in value.items():
@@ -114,8 +127,10 @@ def _table_rows(table: dict[str, Any], column: str) -> list[dict[str, Any]]:
     # A column is a list, or an object with a key for each row.
     columns = {key: dict(enumerate(x)) for key, x in table.items() if isinstance(x, list)}
     columns |= {key: x for key, x in table.items() if isinstance(x, dict)}
+    # The first value of each column stands for it, since a value's type helps to find the text.
     first_values = {key: next(filter(None, x.values()), None) for key, x in columns.items()}
-    if not (name := text_column(first_values, column)):
+    name = text_column(first_values, column)
+    if not name:
         return []
     return [{key: x.get(row) for key, x in columns.items()} for row in columns[name]]
 

@@ -84,7 +84,8 @@ class Files:
         for name in filter(_discovery.is_records, self.names):
             try:
                 _discovery.require_readable(self.folder / name)
-                if (kind := self.format(name)) == "parquet":
+                kind = self.format(name)
+                if kind == "parquet":  # This only opens it, and checks its columns.
                     _columns.read_parquet(self.folder / name, name, self.column)
                 elif kind == "table":
                     self._table_header(name)
@@ -94,9 +95,10 @@ class Files:
     def _pass_over(self, name: str, error: Unreadable) -> None:
         """Counts a file that cannot be read. Raises its error if there are too many, or none is left for validation."""
         self._unreadable[name] = str(error)
-        count, lacks_validation = len(self._unreadable), self._unreadable.keys() >= {*self.validation}
-        if is_common(count, len(self.names)) or (self.validation and lacks_validation):
-            others = f" At least {count} of the {len(self.names)} files cannot be read." * (count > 1)
+        count = len(self._unreadable)
+        lacks_validation = bool(self.validation) and all(x in self._unreadable for x in self.validation)
+        if is_common(count, len(self.names)) or lacks_validation:
+            others = f" At least {count} of the {len(self.names)} files cannot be read." if count > 1 else ""
             raise Unreadable(f"{error}{others}") from None
 
     def _table_header(self, name: str) -> _tables.Header | None:
@@ -119,7 +121,8 @@ class Files:
         return found | ({"validation": [*self.validation]} if self.validation else {})
 
     def blocks(self, position: Position = START) -> Iterator[Block]:
-        held_out, repairs = len(self.validation), bool(self.encoding) or self.is_stdlib
+        held_out = len(self.validation)
+        repairs = bool(self.encoding) or self.is_stdlib  # Only then is the encoding certain.
         yield from to_blocks(self._read_files(0, held_out, position), "validation", repairs)
         others = self._read_files(held_out, len(self.names), position)
         yield from to_blocks(others, "train" if held_out else None, repairs)
@@ -143,9 +146,11 @@ class Files:
                 yield (name, Kind.PYTHON, (self.folder / name).read_bytes()), size
                 return
             _discovery.require_readable(self.folder / name)
-            if (kind := self.format(name)) in ("parquet", "arrow"):
+            kind = self.format(name)
+            if kind in ("parquet", "arrow"):
                 read = _columns.read_parquet if kind == "parquet" else _columns.read_arrow
                 items, rows = read(self.folder / name, name, self.column)
+                # These formats show no position in the file, so the rows are taken to be equally large.
                 yield from ((item, size * row // rows) for row, item in enumerate(items, 1))
             else:
                 with open_text(self.folder / name, self.encoding) as (file, stored):

@@ -30,7 +30,8 @@ def parse_split(name: Any) -> Use | None:
     """Maps a name such as "test" or "test_sft" to its split, or returns None. Titles with spaces never match."""
     is_name = isinstance(name, str) and len(name) < 100 and " " not in name.strip()
     words = _name_to_words(name) if is_name else []
-    return _WORDS[words[place]] if (place := _split_word_index(words)) is not None else None
+    place = _split_word_index(words)
+    return None if place is None else _WORDS[words[place]]
 
 
 def _name_to_words(name: str) -> list[str]:
@@ -53,6 +54,7 @@ def infer_splits(
     """
     paths = {name: _path_words(name, is_code(name)) for name in names}
     found_words = itertools.chain.from_iterable(map(_find_split_words, paths.values()))
+    # A context is a path without its split word. Two paths with the same context are twins, as wiki.train and wiki.test.
     twins = {context for word, _, _, context in found_words if _WORDS[word] == "train"}
     has_train = any(len(context) == 1 for context in twins)  # something is named nothing but train
     for name, path in paths.items():
@@ -67,8 +69,11 @@ def infer_splits(
             is_alone, is_outer = len(words) == 1, place == _split_word_index(words)
             counts = (
                 context in twins
+                # test.txt or test/ at the top, or anywhere above records
                 or (is_alone and not is_code(name) and (depth == 0 or is_records(name)))
+                # wiki_test.jsonl
                 or (is_outer and is_records(name) and (word not in _VAGUE or has_train))
+                # test_wiki.txt beside train.txt
                 or (place == 0 and depth == 0 and has_train and not is_code(name) and " " not in name)
             )
             # What a folder holds out stays so, and in one for training only a name that says nothing else counts.
@@ -90,9 +95,5 @@ def _find_split_words(path: list[list[str]]) -> Iterator[tuple[str, int, int, tu
     for depth, words in enumerate(path):
         for place, word in enumerate(words):
             if word in _WORDS:
-                yield (
-                    word,
-                    depth,
-                    place,
-                    (*itertools.chain(*path[:depth]), "/", *words[:place], *words[place + 1 :]),
-                )
+                context = (*itertools.chain(*path[:depth]), "/", *words[:place], *words[place + 1 :])
+                yield word, depth, place, context

@@ -45,12 +45,12 @@ def find_header(head: str, column: str) -> Header | None:
     if column.isdecimal() and not has_numbers_as_names:
         return _number_columns(lines, column)
     headers = [x for delimiter in _DELIMITERS for x in _possible_headers(lines, delimiter, column)]
-    # A title may name the column too, but the rows do not fit it, or it fills only its first cell.
-    return max(
-        headers,
-        key=lambda x: (any(rows_fit(head, x)), any(x.names[1:]), len(x.names), -x.lines),
-        default=None,
-    )
+
+    def plausibility(header: Header) -> tuple[bool, bool, int, int]:
+        """Ranks a header above a title that names the column too: rows fit it, it has more names, and it is wider."""
+        return any(rows_fit(head, header)), any(header.names[1:]), len(header.names), -header.lines
+
+    return max(headers, key=plausibility, default=None)
 
 
 def _possible_headers(lines: list[str], delimiter: str, column: str) -> Iterator[Header]:
@@ -60,12 +60,14 @@ def _possible_headers(lines: list[str], delimiter: str, column: str) -> Iterator
         names = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))
         filled = sum(map(bool, names))
         if filled > most_filled[len(names)] and columns_to_read(names, column):
-            dialect = {"delimiter": delimiter if names[1:] else _NO_DELIMITER}
-            for skips_blanks in (f"{delimiter} " in line, True):  # id, "a, b"
+            dialect = {"delimiter": delimiter if len(names) > 1 else _NO_DELIMITER}
+            # Rows such as `1, "a, b"` need blanks skipped even if the header has none, so that is offered too.
+            for skips_blanks in (f"{delimiter} " in line, True):
                 yield Header(names, number, dialect | {"skipinitialspace": skips_blanks}, '"' in line)
-        if not line.startswith("#"):
+        if not line.startswith("#"):  # A comment is no header.
             most_filled[len(names)] = max(most_filled[len(names)], filled)
-            most_filled[1] *= bool(filled)  # An empty line ends the title of a single column.
+            if not filled:  # An empty line ends the title of a single column.
+                most_filled[1] = 0
 
 
 def _number_columns(lines: list[str], column: str) -> Header | None:
@@ -101,8 +103,9 @@ def _choose_quoting(open_file: Callable[[], Any], header: Header, limit: int) ->
     escaped = {"escapechar": "\\", "doublequote": False}, stray_quote_or_backslash  # MySQL, Spark
     enclosed = with_reason if is_tsv else f'(?:{quoted}|"[^"]*$)'
     unquoted = {"quoting": csv.QUOTE_NONE}, f"(?:^|{d}){enclosed}(?:{d}|$)"
+    likeliest_first = (unquoted, doubled, escaped) if is_tsv else (doubled, escaped, unquoted)
     faults: list[tuple[int, dict[str, Any]]] = []
-    for quoting, pattern in (unquoted, doubled, escaped) if is_tsv else (doubled, escaped, unquoted):
+    for quoting, pattern in likeliest_first:
         contradicts = re.compile(pattern).search
         with open_file() as (file, _):
             rows = _parse_rows(file, header, quoting, limit)
@@ -136,7 +139,7 @@ def read_table(
         if cells is not None:
             yield row_item(place, {x: cells[i] for x, i in wanted.items() if i < len(cells)})
         elif len(text) > limit and not is_open:
-            yield f"{place} to {lines[-1]}" if lines[1:] else place, Kind.TOO_LONG, ""
+            yield f"{place} to {lines[-1]}" if len(lines) > 1 else place, Kind.TOO_LONG, ""
         else:  # A quote that is not closed takes the rows up to the next quote with it.
             yield from ((f"{name}:{line}", Kind.BROKEN_ROW, "") for line in lines)
 
@@ -146,7 +149,10 @@ def _parse_rows(file: TextIO, header: Header, quoting: dict[str, Any], limit: in
     lines = itertools.islice(_cut_lines(file, limit), header.lines, None)
     number, width, options = header.lines + 1, len(header.names), header.dialect | quoting
     last_named = max(i for i, name in enumerate(header.names) if name)
-    while (row := _next_row(lines, number, options, limit)).lines:
+    while True:
+        row = _next_row(lines, number, options, limit)
+        if not row.lines:  # the end of the file
+            return
         number, cells = row.lines.stop, row.cells
         if cells is None:
             yield row
@@ -161,10 +167,11 @@ def _parse_rows(file: TextIO, header: Header, quoting: dict[str, Any], limit: in
 def _cut_lines(file: TextIO, limit: int) -> Iterator[str]:
     """Yields the lines. Of one over `limit` characters only so many are kept, and a quote if the rest has an odd number."""
     while line := file.readline(limit + 1):
-        rest, quotes = line, 0
-        while not rest.endswith("\n") and (rest := file.readline(CHUNK_CHARACTERS)):
-            quotes += rest.count('"')
-        yield line + '"' * (quotes % 2)
+        rest, dropped_quotes = line, 0
+        while rest and not rest.endswith("\n"):
+            rest = file.readline(CHUNK_CHARACTERS)
+            dropped_quotes += rest.count('"')
+        yield line + '"' if dropped_quotes % 2 else line
 
 
 def _next_row(lines: Iterator[str], number: int, options: dict[str, Any], limit: int) -> _Row:
@@ -176,16 +183,18 @@ def _next_row(lines: Iterator[str], number: int, options: dict[str, Any], limit:
         nonlocal size, is_open
         for line in lines:
             taken.append(line)
-            if (size := size + len(line)) > limit:
+            size += len(line)
+            if size > limit:
                 return
             yield line
-        is_open = True
+        is_open = True  # `csv` asked for more than the file has.
 
-    with contextlib.suppress(csv.Error):
+    with contextlib.suppress(csv.Error):  # A broken row has no cells.
         cells = next(csv.reader(within_limit(), strict=True, **options), None)
     text, stop = "".join(taken), number + len(taken)
     if size > limit and options.get("quoting") != csv.QUOTE_NONE:  # It ends where its quotes are balanced.
         is_open = text.count('"') % 2 == 1
         while is_open and (line := next(lines, "")):
-            stop, is_open = stop + 1, line.count('"') % 2 == 0
+            stop += 1
+            is_open = line.count('"') % 2 == 0  # An odd number closes it.
     return _Row(range(number, stop), text, cells, is_open)
