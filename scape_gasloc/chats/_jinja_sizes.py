@@ -37,9 +37,8 @@ def growth(name: str, operands: Sequence[Any]) -> int:
     if name == "join":  # the method has the separator first, and the filter second
         return length_hint(first) * max(map(length_hint, rest))
     if name == "replace":
-        matches = (
-            first.count(second) if isinstance(first, str) and isinstance(second, str) else size_of(first)
-        )
+        are_texts = isinstance(first, str) and isinstance(second, str)
+        matches = first.count(second) if are_texts else size_of(first)
         return matches * size_of(rest)
     if name in _PADDING:
         return _ITEM * _largest_number(rest)

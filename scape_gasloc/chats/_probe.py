@@ -29,19 +29,25 @@ class DroppedContent(NamedTuple):
 def add_sentinel(message: Message) -> Message:
     """Returns a message with `SENTINEL` inserted into its content."""
     content = message.get("content")
-    if not isinstance(content, str) or not (pieces := _outer_pieces(content)):
+    if not isinstance(content, str):
         return message
-    return {**message, "content": f"{content[: pieces[-1][1]]}{SENTINEL}{content[pieces[-1][1] :]}"}
+    pieces = _outer_pieces(content)
+    if not pieces:
+        return message
+    _, end = pieces[-1]
+    return {**message, "content": f"{content[:end]}{SENTINEL}{content[end:]}"}
 
 
 def _outer_pieces(text: str) -> list[tuple[int, int]]:
     """Returns the spans of the first and last stretch of text between tags, without surrounding whitespace."""
-    spans, start = list[tuple[int, int]](), 0
-    for end, following in [*(x.span() for x in _TAG.finditer(text)), (len(text), 0)]:
-        if piece := text[start:end].rstrip():
-            spans[1:] = [(start + len(piece) - len(piece.lstrip()), start + len(piece))]
-        start = following
-    return spans
+    tags = [x.span() for x in _TAG.finditer(text)]
+    spans, start = [], 0
+    for tag_start, tag_end in [*tags, (len(text), len(text))]:
+        piece = text[start:tag_start]
+        if piece.strip():
+            spans.append((tag_start - len(piece.lstrip()), start + len(piece.rstrip())))
+        start = tag_end
+    return spans if len(spans) <= 2 else [spans[0], spans[-1]]
 
 
 def find_dropped(
@@ -83,7 +89,9 @@ class _Tracer:
         turn, role = dict(message), message["role"]
         if turn.get("tool_calls"):
             turn["tool_calls"] = [*map(self._tag_call, turn["tool_calls"])]
-        kind: Kind = "text" if turn.get("tool_calls") else "turn"
+        kind: Kind = (
+            "text" if turn.get("tool_calls") else "turn"
+        )  # A turn with calls survives without its content.
         inline_thought = thought if role == "assistant" else None
         turn["content"] = self.tag(turn.get("content"), kind, f"{role} turns", inline_thought)
         if reasoning := with_reasoning(message).get("reasoning_content"):
@@ -121,7 +129,8 @@ class _Tracer:
 def _ignored_keys(message: Message, source: str) -> list[str]:
     """Returns the keys of a message that have a value, but that neither we nor the template's source read."""
     known = {"content", "tool_calls", *REASONING, *_STRUCTURAL_KEYS}
-    known |= {"name"} if message["role"] == "tool" else set()  # It repeats that of the call.
+    if message["role"] == "tool":
+        known.add("name")  # It repeats that of the call.
     others = (key for key in message if key not in known and not is_effective_flag(message, key))
     return [key for key in others if message[key] not in ("", [], {}) and not _reads_key(key, source)]
 

@@ -37,10 +37,14 @@ def last_content(chat: Any) -> str | None:
 def chat_columns(names: Iterable[str]) -> list[str]:
     """Returns the chat column among `names`, or else the answer and question columns, or else []."""
     by_name = {bare_name(name): name for name in names}
-    chat, answer, question = (
-        [by_name[x] for x in known if x in by_name][:1] for known in (COLUMNS, ANSWERS, _QUESTIONS)
-    )
-    return chat or (answer + question if answer and question else [])
+
+    def first_of(known: Iterable[str]) -> str | None:
+        return next((by_name[x] for x in known if x in by_name), None)
+
+    chat, answer, question = first_of(COLUMNS), first_of(ANSWERS), first_of(_QUESTIONS)
+    if chat:
+        return [chat]
+    return [answer, question] if answer and question else []
 
 
 def qa_columns(names: Iterable[str]) -> list[str]:
@@ -52,6 +56,7 @@ def chat_column(record: Mapping[str, Any], column: str) -> str | None:
     """Returns where a record has a chat or an answer, unless the user asked for another column."""
     if column != DEFAULT_COLUMN:
         return None
+    # A column of chats counts only if it holds one, and a question or answer only if it is a chat or a single value.
     usable = (
         key
         for key, x in record.items()

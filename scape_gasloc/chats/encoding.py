@@ -29,12 +29,10 @@ def encode_chat(
     chat: Chat, tokenizer: Tokenizer, first: NDArray[np.integer], note: Note
 ) -> EncodedChat | None:
     """Tokenizes a chat, or notes why it is unusable and returns None. Without a template it begins with the ids `first`."""
-    if (
-        isinstance(tokenizer, FastTokenizer)
-        and tokenizer.template
-        and not _is_formatted(chat, tokenizer.template)
-    ):
-        return _encode_with_template(chat, tokenizer, tokenizer.template, note)
+    if isinstance(tokenizer, FastTokenizer):
+        template = tokenizer.template
+        if template and not _is_formatted(chat, template):
+            return _encode_with_template(chat, tokenizer, template, note)
     return _encode_prompt_and_answer(chat, tokenizer, first)
 
 
@@ -47,8 +45,10 @@ def _is_formatted(chat: Chat, template: ChatTemplate) -> bool:
 def _encode_with_template(
     chat: Chat, tokenizer: FastTokenizer, template: ChatTemplate, note: Note
 ) -> EncodedChat | None:
+    """Renders and tokenizes a chat. It is refused if the template drops a whole turn, and other losses are noted."""
     *before, last = chat.messages
-    if chat.is_pair and (answer := last["content"].rstrip()).endswith(tokenizer.end):
+    answer = last["content"].rstrip() if chat.is_pair else ""
+    if answer.endswith(tokenizer.end):
         last = last | {"content": answer.removesuffix(tokenizer.end)}  # The template adds it.
         chat = dataclasses.replace(chat, messages=[*before, last])
     try:
@@ -67,8 +67,9 @@ def _encode_with_template(
     for kind, example in lost.items():
         note(LOST[kind], f": {example!r}")
     # Where the template has no token that ends a turn, the model must learn to end the document.
-    is_open = tokenizer.decode(ids[counted][-1:]) != "" and not text[answers[-1][1] :].strip()
-    return EncodedChat(text, ids, np.append(counted, is_open))
+    ends_in_special_token = tokenizer.decode(ids[counted][-1:]) == ""  # which decodes to nothing
+    answer_is_last = not text[answers[-1][1] :].strip()
+    return EncodedChat(text, ids, np.append(counted, answer_is_last and not ends_in_special_token))
 
 
 def _encode_prompt_and_answer(chat: Chat, tokenizer: Tokenizer, first: NDArray[np.integer]) -> EncodedChat:
@@ -96,6 +97,8 @@ def end_of_answer(tokenizer: Tokenizer) -> int:
             ids, counted = tokenizer.encode_spans(*tokenizer.template.render_with_spans(chat))
         except ChatRejected:
             return tokenizer.end_of_text
-        special = [id for id in ids[counted].tolist() if not tokenizer.decode([id])]
-        return [tokenizer.end_of_text, *special][-1]
+        special = [
+            id for id in ids[counted].tolist() if not tokenizer.decode([id])
+        ]  # They decode to nothing.
+        return special[-1] if special else tokenizer.end_of_text
     return tokenizer.end_of_text

@@ -32,7 +32,9 @@ class _LimitExceeded(Exception):
 
 def merge_templates(default: str, tool_use: str) -> str:
     """Returns one template that takes the one named tool_use for a chat with tools, as transformers does."""
-    default, tool_use = (x.removesuffix("\n") for x in (default, tool_use))
+    default, tool_use = (
+        x.removesuffix("\n") for x in (default, tool_use)
+    )  # as Jinja would at a template's end
     return f"{{% if tools is not none %}}\n{tool_use}{{%+ else %}}\n{default}{{%+ endif %}}"
 
 
@@ -138,7 +140,7 @@ class SandboxedTemplate:
         self, name: str, function: Callable[..., Any], owner: Sequence[Any], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Calls a function unless its result could exceed the budget, and counts the result."""
-        if name == "join":
+        if name == "join":  # An iterator has no length by which to bound the result.
             args = tuple(list(x) if isinstance(x, Iterator) else x for x in args)
         # Jinja adds a loop's variables to each call, under names with an underscore.
         named = [x for key, x in kwargs.items() if not key.startswith("_")]

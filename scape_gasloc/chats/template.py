@@ -49,13 +49,17 @@ class ChatTemplate:
         """Renders a chat, and returns its text and the spans that count in the loss, each including its end token."""
         values = {**(variables or {}), "tools": tools}
         marked, render = self._render_marked(values, messages), functools.partial(self._render, values)
-        text, turns = _strip_markers(marked), [i for i, x in enumerate(messages) if x["role"] == "assistant"]
-        trained, declared = [has_loss(messages[i]) for i in turns], _declared_spans(marked)
+        text = _strip_markers(marked)
+        turns = [i for i, x in enumerate(messages) if x["role"] == "assistant"]
+        trained = [has_loss(messages[i]) for i in turns]
+        # A template may declare its answers. They serve if all count, or if each can be matched to its turn.
+        declared = _declared_spans(marked)
         if declared and all(trained):
             return text, declared
         if declared and len(declared) == len(turns):
             return text, list(itertools.compress(declared, trained))
-        located, spans, done = self._locate_turns(render, text, messages, turns), [], 0
+        located = self._locate_turns(render, text, messages, turns)
+        spans, done = [], 0  # `done` is the end of the turn before
         for i, is_trained in zip(turns, trained, strict=True):
             span = self._widen_to_whole_turn(text, located[i], done)
             done = span[1]
@@ -66,7 +70,8 @@ class ChatTemplate:
     def _widen_to_whole_turn(self, text: str, span: Span, earliest: int) -> Span:
         """Extends a span back to the assistant's header and on over the end token, but not to before `earliest`."""
         start, end = span
-        if self._assistant_header and (header := text.rfind(self._assistant_header, earliest, start)) >= 0:
+        header = text.rfind(self._assistant_header, earliest, start) if self._assistant_header else -1
+        if header >= 0:
             start = header + len(self._assistant_header)
         end_token = self._end_of_turn.match(text, end)
         return max(earliest, start), max(earliest, end_token.end() if end_token else end)
@@ -86,13 +91,13 @@ class ChatTemplate:
         Every second turn is replaced at once to avoid quadratic time. If that fails, these are halved again.
         """
         if len(turns) == 1:
-            without, locate = self._render_without(render, messages, set(turns))
-            return {
-                i: (locate if messages[i].get("tool_calls") else _diff_span)(text, without) for i in turns
-            }
+            (turn,) = turns
+            without, locate_call = self._render_without(render, messages, {turn})
+            locate = locate_call if messages[turn].get("tool_calls") else _diff_span
+            return {turn: locate(text, without)}
         spans: dict[int, Span] = {}
         for half in filter(None, (turns[::2], turns[1::2])):
-            found = self._locate_at_once(render, text, messages, half) if half[1:] else None
+            found = self._locate_at_once(render, text, messages, half) if len(half) > 1 else None
             spans |= found or self._locate_turns(render, text, messages, half)
         return spans
 
@@ -103,7 +108,7 @@ class ChatTemplate:
         chosen = set(turns)
         fenced = [x if i in chosen else _probe.add_sentinel(x) for i, x in enumerate(messages)]
         try:
-            without, locate = self._render_without(render, fenced, chosen)
+            without, locate_call = self._render_without(render, fenced, chosen)
             pieces, others = (x.split(_probe.SENTINEL) for x in (render(fenced), without))
         except ChatRejected:
             return None
@@ -113,7 +118,8 @@ class ChatTemplate:
             return None
         spans = {}
         for i, n in zip(turns, changed, strict=True):
-            start, end = (locate if messages[i].get("tool_calls") else _diff_span)(pieces[n], others[n])
+            locate = locate_call if messages[i].get("tool_calls") else _diff_span
+            start, end = locate(pieces[n], others[n])
             spans[i] = offsets[n] + start, offsets[n] + end
         return spans
 
@@ -140,17 +146,25 @@ class ChatTemplate:
 
     def _diff_to_end_of_turn(self, text: str, other: str) -> Span:
         start, end = _diff_span(text, other)
-        return start, found.start() if (found := self._end_of_turn.search(text, end)) else end
+        end_token = self._end_of_turn.search(text, end)
+        return start, end_token.start() if end_token else end
 
     def _removed_turn_span(self, text: str, without: str) -> Span:
         """Returns the span of the turn that `without` lacks, excluding its header and end token."""
         start, end = _diff_span(text, without)  # which is too late if the next turn begins alike
-        after = self._render({}, _EXCHANGE).rpartition(_BLANK)[2]
-        closing = match[0].strip() if (match := self._end_of_turn.match(after)) else ""
-        if closing and (last := text.rfind(closing, start, end)) >= 0:
-            start, end = max(0, start - (end - last - len(closing))), last
+        after_answer = self._render({}, _EXCHANGE).rpartition(_BLANK)[2]
+        match = self._end_of_turn.match(after_answer)
+        end_token = match[0].strip() if match else ""
+        last = text.rfind(end_token, start, end) if end_token else -1
+        if (
+            last >= 0
+        ):  # What the span has after its end token is the next turn's, so it moves back by as much.
+            overshoot = end - (last + len(end_token))
+            start, end = max(0, start - overshoot), last
         header = text.find(self._assistant_header, start, end)
-        return header + len(self._assistant_header) if header >= 0 else start, end
+        if header >= 0:
+            start = header + len(self._assistant_header)
+        return start, end
 
     @functools.cached_property
     def turn_separator(self) -> str:
@@ -218,6 +232,7 @@ def _tool_results(render: Render, messages: Sequence[Message], turn: int) -> str
     end = next((i for i in range(turn + 1, len(messages)) if messages[i]["role"] != "tool"), len(messages))
     if end == turn + 1:
         return ""
+    # The results are what they add to a short chat that ends with the call.
     call = [_EXCHANGE[0], {**messages[turn], "content": ""}]
     try:
         text = render([*call, *messages[turn + 1 : end]])

@@ -67,7 +67,8 @@ def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     rest = {bare_name(key): x for key, x in cells if x is not None}
     value = rest.pop(bare_name(name), None)
     if as_answer:
-        turns = _qa_to_turns(rest.pop(bare_name(qa_columns(record)[1]), None), value, rest)
+        _, question_column = qa_columns(record)
+        turns = _qa_to_turns(rest.pop(bare_name(question_column), None), value, rest)
     else:
         turns = _parse_literal(value, "the chat")
     if isinstance(turns, dict) and chat_columns(turns):  # The string was a whole record.
@@ -137,9 +138,17 @@ def _parse_literal(value: Any, what: str) -> Any:
     except (ValueError, RecursionError) as error:
         try:
             with warnings.catch_warnings(action="ignore"):
-                return ast.literal_eval(_NUMPY.sub(lambda x: x[1] or "}, " * bool(x[2]), value).strip())
+                return ast.literal_eval(_NUMPY.sub(_as_python, value).strip())
         except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
             raise InvalidChat(f"{what} is a string, but no JSON: {error}") from None
+
+
+def _as_python(match: re.Match[str]) -> str:
+    """Replaces a match of `_NUMPY`: a string stays, a missing comma is added, and the rest is dropped."""
+    string, missing_comma = match.groups()
+    if string:
+        return string
+    return "}, " if missing_comma else ""
 
 
 def _normalize_turn(turn: Any) -> dict[str, Any]:
@@ -148,17 +157,21 @@ def _normalize_turn(turn: Any) -> dict[str, Any]:
         raise InvalidChat(f"a turn is no object, but {turn!r:.40}")
     turn = {key: value for key, value in turn.items() if value is not None}
     given = turn.pop("role", None) or turn.pop("from", None)
-    name, content = str(given).strip().lower(), turn.pop("content", turn.pop("value", None))
-    if (role := _ROLES.get(name, name)) not in _KNOWN_ROLES:
+    name = str(given).strip().lower()
+    content = turn.pop("content", turn.pop("value", None))  # ShareGPT has "from" and "value".
+    role = _ROLES.get(name, name)
+    if role not in _KNOWN_ROLES:
         unknown = f"the role {given!r:.40} is none of {', '.join(_KNOWN_ROLES)}"
         raise InvalidChat(unknown if given else "a turn has no role")
     if name == "function_call":  # as in ShareGPT
         turn["function_call"], content = content, None
-    if calls := _parse_literal(turn.pop("function_call", None), "a function_call"):
-        turn["tool_calls"] = [{"type": "function", "function": x} for x in _as_list(calls)]
-    if calls := _parse_literal(turn.pop("tool_calls", None), "tool_calls"):
+    old_style_calls = _parse_literal(turn.pop("function_call", None), "a function_call")
+    if old_style_calls:
+        turn["tool_calls"] = [{"type": "function", "function": x} for x in _as_list(old_style_calls)]
+    calls = _parse_literal(turn.pop("tool_calls", None), "tool_calls")
+    if calls:
         turn["tool_calls"] = [*map(_normalize_tool_call, _as_list(calls))]
-    if content is None and (calls or turn.keys() & REASONING):
+    if content is None and (calls or turn.keys() & REASONING):  # Such a turn needs no text.
         content = ""
     if isinstance(content, list) and all(isinstance(_part_text(x), str) for x in content):
         content, more_keys = _join_parts(content)

@@ -62,7 +62,7 @@ def select_bins(path: pathlib.Path, settings: Settings) -> BinSelection:
         return _select_in_folder(path, names, settings)
     names = _discovery.filter_by_glob(names, settings.files)
     bins = [name for name in _bin_names(path, names) if other_format(path / name) != TEXT]
-    if not all(name.endswith((*SUFFIXES, IDX)) for name in names):
+    if not all(name.endswith((*SUFFIXES, IDX)) for name in names):  # Among other files a .bin needs evidence.
         bins = [name for name in bins if _looks_like_tokens(path, name)]
     return _open_token_files(path, bins, settings) if bins else BinSelection(path)
 
@@ -75,6 +75,7 @@ def _bin_names(folder: pathlib.Path, names: Iterable[str]) -> list[str]:
         is_index = name.endswith(IDX) and ((folder / bin).is_file() or has_tokens(folder / bin))
         if name.endswith(SUFFIXES) or is_index:
             bins.add(bin)
+    # The numbers in a name are padded, so that they sort by value.
     return sorted(bins, key=lambda name: (re.sub(r"\d+", lambda number: number[0].zfill(20), name), name))
 
 
@@ -109,6 +110,7 @@ def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSele
         return BinSelection(folder)
 
     def data_stem(name: str) -> str:
+        """Returns what the names of a data set's shards have in common, whatever their split."""
         return shard_stem(name.lower()).replace(_split_word(name), "")
 
     if all(_split_word(name) in _TRAIN for name in chosen):
@@ -129,19 +131,22 @@ def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings
             f"{folder} has both token files ({list_names(tokens)}) and text ({list_names(corpus)}). Choose by --files "
             f"{_pattern(tokens[0])} or --files {_pattern(corpus[0])}."
         )
-    if bins and not corpus:
+    if corpus:
+        return BinSelection(folder)
+    if bins:
         readable = [name for name in bins if not other_format(folder / name)]
-        chosen = readable or bins
-        if tokens:
+        if tokens:  # Beside certain token files, others count only if they are named for a split.
             chosen = [x for x in bins if x in tokens or (x in readable and _split_word(x))]
+        else:  # If none is readable, opening them says why.
+            chosen = readable or bins
         _check_one_set(folder, chosen)
         choice = _open_token_files(folder, chosen, settings)
         if unread := [x for x in bins if x not in chosen]:
-            choice = dataclasses.replace(
-                choice, remarks=(*choice.remarks, f"Not read: {list_names(unread)}.")
-            )
+            return dataclasses.replace(choice, remarks=(*choice.remarks, f"Not read: {list_names(unread)}."))
         return choice
-    if text and not corpus and (arrays := [name for name in names if _OTHER_ARRAYS.search(name)]):
+    # Scripts beside arrays that cannot be read are hardly what the user means.
+    arrays = [name for name in names if _OTHER_ARRAYS.search(name)]
+    if text and arrays:
         raise ValueError(
             f"{folder} has no text but {list_names(text)}, and {list_names(arrays)} cannot be read. Token files must be "
             "whole, unpacked and end in .bin, .npy or .ds. To prepare that text, choose it by --files."
@@ -151,6 +156,7 @@ def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings
 
 def _check_one_set(folder: pathlib.Path, names: Sequence[str]) -> None:
     """Raises ValueError for files in several folders, which may have a tokenizer each."""
+    # Folders that differ only in numbers, or that are named for a split, belong to one set.
     sets = {
         tuple(shard_stem(x) for x in name.split("/")[:-1] if x.lower() not in _PARTS): name for name in names
     }
@@ -191,7 +197,7 @@ def _assign_splits(folder: pathlib.Path, files: dict[str, BinFile]) -> BinSelect
     def with_split_word(words: set[str]) -> list[str]:
         return [name for name in files if _split_word(name) in words]
 
-    if with_split_word(_TRAIN):
+    if with_split_word(_TRAIN):  # Only then do words such as test count anywhere in a name.
         held_out = with_split_word(_HELD_OUT)
     else:
         uses = _splits.infer_splits(list(files), is_records=lambda _: True, is_code=lambda _: False)
@@ -199,7 +205,7 @@ def _assign_splits(folder: pathlib.Path, files: dict[str, BinFile]) -> BinSelect
     not_for_tests = [name for name in held_out if _split_word(name) != "test"]
     validation = with_split_word(_VALIDATION) or not_for_tests or held_out
     train = [name for name in files if name not in validation and name not in held_out]
-    if not train:
+    if not train:  # Held-out files are all there is, so they are trained on.
         train, validation = validation, []
     parts: dict[Split, dict[str, BinFile]] = {
         "train": {name: files[name] for name in train},

@@ -56,7 +56,7 @@ class Index:
         self._pointers = FileArray(path, "<i8", lengths.end, sequences)
         self._documents = FileArray(path, "<i8", self._pointers.end, documents)
         size, wanted = path.stat().st_size, self._documents.end
-        if size not in (wanted, wanted + sequences):
+        if size not in (wanted, wanted + sequences):  # without or with a byte for the mode of each sequence
             raise ValueError(
                 f"{path} must have {wanted:,} bytes for its {sequences:,} sequences, got {size:,}. {_AGAIN}"
             )
@@ -65,7 +65,7 @@ class Index:
         count = sum(int(piece.sum(dtype=np.int64)) for piece in lengths.chunks())
         size = bin_path.stat().st_size
         dtype = np.dtype(_TYPES[code])
-        # Versions differ in which code has which width.
+        # Versions differ in which code has which width of float, so the file's size decides.
         if dtype.kind == "f" and size in (4 * count, 8 * count):
             dtype = np.dtype("<f4" if size == 4 * count else "<f8")
         self.ids = FileArray(bin_path, dtype, 0, count)
@@ -100,17 +100,17 @@ class Index:
 
     def _check_order(self, lengths: FileArray) -> None:
         """Raises ValueError unless the sequences lie end to end in the .bin, and the documents' first sequences ascend."""
-        last, is_sound = 0, True
+        end, is_ordered = 0, True
         for length, pointers in zip(lengths.chunks(), self._pointers.chunks(), strict=True):
             sizes = length.astype(np.int64) * self.ids.dtype.itemsize
-            ends = last + np.cumsum(sizes)
-            is_sound &= bool(sizes.min() >= 0) and np.array_equal(ends - sizes, pointers)
-            last = int(ends[-1])
-        last = 0
+            ends = end + np.cumsum(sizes)
+            is_ordered &= bool(sizes.min() >= 0) and np.array_equal(ends - sizes, pointers)
+            end = int(ends[-1])
+        previous = 0
         for firsts in self._documents.chunks():
-            is_sound &= bool(np.diff(firsts, prepend=last).min() >= 0 and firsts.max() <= lengths.count)
-            last = int(firsts[-1])
-        if not is_sound:
+            is_ordered &= bool(np.diff(firsts, prepend=previous).min() >= 0 and firsts.max() <= lengths.count)
+            previous = int(firsts[-1])
+        if not is_ordered:
             raise ValueError(
                 f"{self._path} is damaged: its sequences or documents do not follow each other. {_AGAIN}"
             )
@@ -118,9 +118,12 @@ class Index:
     def starts(self, after: int, up_to: int) -> NDArray[np.int64]:
         """Returns the positions p with after < p <= up_to at which a document with tokens begins, or the last one ends."""
         width = self.ids.dtype.itemsize
+        # The sequences from `first` to before `last` begin in this range.
         first, last = (self._pointers.count_below(position * width + 1) for position in (after, up_to))
         pointers = self._pointers.read(first, last)
         if self._documents.count > 1:  # Else its writer never ended a document, and each sequence is one.
-            sequences = self._documents.read(*map(self._documents.count_below, (first, last)))
+            sequences = self._documents.read(
+                self._documents.count_below(first), self._documents.count_below(last)
+            )
             pointers = pointers[sequences - first]
         return np.unique(pointers // width)

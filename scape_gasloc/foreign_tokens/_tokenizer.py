@@ -32,17 +32,18 @@ def tokenizer_for(choice: BinSelection, spec: str, is_for_model: bool = False) -
     One that the user named may fit badly, since ids may be of anything. One that came with a model must fit.
     """
     names = list_names(name for files in choice.parts.values() for name in files)
-    home, samples = next(iter(choice.parts["train"].values())).path.parent, _samples(choice)
+    home = next(iter(choice.parts["train"].values())).path.parent
+    samples = _samples(choice)
     characters = read_char_vocab(home / META)
     if spec:
         tokenizer = get_tokenizer(spec)
-        fits = bool(characters) and _has_char_vocab(tokenizer, characters)
-        if is_for_model and not (fits if characters else has_made(tokenizer, samples)):
+        has_characters = bool(characters) and _has_char_vocab(tokenizer, characters)
+        if is_for_model and not (has_characters if characters else has_made(tokenizer, samples)):
             raise ValueError(
                 f"{choice.folder} has token ids in {names}, and the model's tokenizer does not seem to have made them. Give "
                 "the text that they were made of."
             )
-        if characters and not fits:
+        if characters and not has_characters:
             raise ValueError(
                 f"by {home / META} the ids in {names} stand for {len(characters)} characters, and they are not those of "
                 f"tokenizer {spec!r}. Leave --tokenizer out to keep the characters."
@@ -84,7 +85,7 @@ def _samples(choice: BinSelection) -> list[NDArray[np.integer]]:
     """Returns runs of ids from all over the training split, the first from its beginning."""
     files, samples = list(choice.parts["train"].values()), []
     for number in range(SAMPLES):
-        index, part = divmod(number * len(files), SAMPLES)
+        index, part = divmod(number * len(files), SAMPLES)  # a file, and so many SAMPLES-ths into it
         start = part * files[index].ids.count // SAMPLES
         samples.append(files[index].read(start, start + SAMPLE_TOKENS))
     return samples
@@ -96,11 +97,12 @@ def _pickled_constants(pickled: bytes) -> list[object]:
     memo: dict[object, object] = {}
     last: object = None
     for code, argument, _ in pickletools.genops(pickled):
-        if code.name == "MEMOIZE" or code.name.endswith("PUT"):
+        if code.name == "MEMOIZE" or code.name.endswith("PUT"):  # These store the last value for a later GET.
             memo[len(memo) if argument is None else argument] = last
-        elif code.name not in ("PROTO", "FRAME"):
+        elif code.name not in ("PROTO", "FRAME"):  # whose numbers are no data
             last = memo.get(argument) if code.name.endswith("GET") else argument
-            values += [] if last is None else [last]
+            if last is not None:
+                values.append(last)
     return values
 
 
@@ -119,6 +121,7 @@ def read_char_vocab(path: pathlib.Path) -> list[str]:
         entries = itertools.takewhile(lambda x: isinstance(x[0], int) and isinstance(x[1], str), pairs)
         table = {entry[0]: entry[1] for entry in entries}
         characters = [str(table.get(id, "")) for id in range(len(table))]
+        # It must have one distinct character for each id from 0 on.
         if table and all(len(x) == 1 for x in characters) and len({*characters}) == len(table):
             return characters
     return []

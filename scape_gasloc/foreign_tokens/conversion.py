@@ -69,7 +69,7 @@ class TokenFiles(Converter):
         train, validation = (list_names(self.choice.parts[split]) for split in SPLITS)
         validation = validation or f"the last {100 * self._settings.validation_fraction:g} % of each file"
         added = tokens - sum(span.stop - span.start for span in self._split_spans(tokenizer))
-        ends = f" Documents without an end token got one, {added:,} in all." * bool(added)
+        ends = f" Documents without an end token got one, {added:,} in all." if added else ""
         summary = f"Converted {self.describe()['format']}'s token files: {train} for training, {validation} for validation."
         return *self.choice.remarks, summary + ends, *_tokenizer.remarks(self.choice, tokenizer)
 
@@ -77,10 +77,12 @@ class TokenFiles(Converter):
         """Yields the converted blocks after `position`, which is a span's index and a token offset within it."""
         spans, sizes, end = self._split_spans(tokenizer), TextBytes(tokenizer), tokenizer.end_of_text
         offsets = list(itertools.accumulate((span.stop - span.start for span in spans), initial=0))
-        self.total, (first, done, _) = offsets[-1], position
+        self.total = offsets[-1]  # which is less than the files have after --max-text-mb
+        first, done, _ = position
         empty = dict.fromkeys(SPLITS, Part(b"", np.zeros(0, np.int64), 0))
         for number, span in enumerate(spans[first:], first):
-            for start in range(span.start + done * (number == first), span.stop, BLOCK_TOKENS):
+            skipped = done if number == first else 0
+            for start in range(span.start + skipped, span.stop, BLOCK_TOKENS):
                 stop = min(start + BLOCK_TOKENS, span.stop)
                 ids = self._read_ids(span.file, start, stop, tokenizer)
                 ids = ids.astype(token_dtype(tokenizer.vocab_size))
@@ -90,7 +92,7 @@ class TokenFiles(Converter):
                 # `ends` are the offsets after the documents. An inserted end token shifts its own and all later ones.
                 lacks_end = ids[ends - 1] != end
                 ids, ends = np.insert(ids, ends[lacks_end], end), ends + np.cumsum(lacks_end)
-                text_bytes = int(sizes.of_targets(np.insert(ids, 0, end)).sum())
+                text_bytes = int(sizes.of_targets(np.insert(ids, 0, end)).sum())  # with every id as a target
                 lengths = np.diff(ends, prepend=0)
                 part = Part(ids.tobytes(), lengths, text_bytes, unfinished=len(ids) - int(lengths.sum()))
                 after = (number, stop - span.start, 0)
@@ -140,19 +142,20 @@ def _document_ends(file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -
         return file.index.starts(start, stop)
     ids, end = file.read(start, stop + 1), tokenizer.end_of_text
     is_last = ids == end
-    for first in {*getattr(tokenizer, "beginning", ())[:1]} - {end}:
-        is_last[:-1] |= ids[1:] == first
+    beginning = getattr(tokenizer, "beginning", ())
+    if beginning and beginning[0] != end:  # A document also ends before the first token of the next.
+        is_last[:-1] |= ids[1:] == beginning[0]
     return start + 1 + np.flatnonzero(is_last[: stop - start])
 
 
 def _document_continues(span: _Span, later: list[_Span]) -> bool:
     """Returns whether a span's last document continues in the next shard, as llm.c's do."""
-    return any(
-        (next.split, shard_stem(next.name), next.start) == (span.split, shard_stem(span.name), 0)
-        and span.stop == span.file.ids.count
-        and span.file.index is None
-        for next in later[:1]
-    )
+    reaches_end_of_file = span.stop == span.file.ids.count
+    if not later or not reaches_end_of_file or span.file.index is not None:
+        return False
+    following = later[0]
+    is_next_shard = following.split == span.split and shard_stem(following.name) == shard_stem(span.name)
+    return is_next_shard and following.start == 0
 
 
 def _take_leading_fraction(spans: list[_Span], share: float) -> Iterator[_Span]:

@@ -60,7 +60,9 @@ class BinFile:
         ids = self.ids.read(start, stop)
         if ids.dtype.kind != "f":
             return ids
-        if (wrong := np.flatnonzero(~(np.abs(ids) < 2**31) | (ids != np.floor(ids)))).size:
+        is_id = (np.abs(ids) < 2**31) & (ids == np.floor(ids))  # Megatron may store ids as floats.
+        wrong = np.flatnonzero(~is_id)
+        if wrong.size:
             raise ValueError(
                 f"{self.path} has the number {ids[wrong[0]]} at position {start + wrong[0]:,}, which is not a token id. "
                 "Choose only token files by --files."
@@ -96,9 +98,9 @@ def other_format(path: pathlib.Path) -> str | None:
         return "a model, a tokenizer or a benchmark of llm.c"
     if head.startswith(MAGIC_PREFIX):
         return None if _NUMPY_INTEGERS.search(head) else "an array of other values than integers"
-    if head[8:10] == b'{"' and head[4:8] == bytes(4):
+    if head[8:10] == b'{"' and head[4:8] == bytes(4):  # a small length in eight bytes, and then JSON
         return "weights in the format safetensors"
-    # The last character may be cut.
+    # Text has no control characters, and is valid UTF-8 but for the last character, which may be cut.
     if head and not _CONTROLS.search(head) and "\ufffd" not in head.decode("utf-8", "replace")[:-1]:
         return None if is_lfs_pointer(head) else TEXT
     return next((kind for mark, kind in _OTHER_KINDS.items() if head.startswith(mark)), None)
@@ -186,9 +188,10 @@ def _guess_dtype(head: bytes) -> np.dtype:
     """Guesses a headerless file's dtype: uint16, unless every second value looks like the high bits of a wider id."""
     if len(head) < 64:  # too few ids to tell
         return np.dtype("<u2")
-    low, high = np.frombuffer(head[: len(head) // 8 * 8], "<u4").reshape(-1, 2).max(axis=0)
+    head = head[: len(head) // 8 * 8]
+    low, high = np.frombuffer(head, "<u4").reshape(-1, 2).max(axis=0)
     if low and not high:
         return np.dtype("<i8")
-    low, high = np.frombuffer(head[: len(head) // 8 * 8], "<u2").reshape(-1, 2).max(axis=0)
+    low, high = np.frombuffer(head, "<u2").reshape(-1, 2).max(axis=0)
     is_large_vocabulary = high < 16 and low >= 256  # of up to 2**20 ids, whose low halves take any value
     return np.dtype("<u4" if low and (not high or is_large_vocabulary) else "<u2")

@@ -58,19 +58,11 @@ def tokenize_cached(
     is resumed, which keeps its own, of whatever revision.
     """
     root = on_disk(cache or default_cache_folder(), "data.cache") / PREPARED_FOLDER
-    loaded = get_tokenizer(tokenizer)
-    template = getattr(loaded, "template", None)
-    about = loaded.name, getattr(loaded, "beginning", ()), template and template.source
-    digest, size = hashlib.blake2b(repr(about).encode(), digest_size=6), 0
-    path = pathlib.Path(source)
-    for name in () if source == "stdlib" else all_names(path) if path.is_dir() else [""]:
-        with open(path / name, "rb") as file:
-            digest.update(os.fsencode(name) + hashlib.file_digest(file, "blake2b").digest())
-            size += file.tell()
+    digest, size = _fingerprint(source, tokenizer)
     name = re.sub(r"[^\w.-]", "_", pathlib.Path(source).absolute().name)[:40]
-    stem = f"{name}-{digest.hexdigest()}"
-    stored = (x for x in (pathlib.PurePath(x).name for x in known) if x.startswith(stem))
-    out = root / next(stored, f"{stem}-{_REVISION}")
+    stem = f"{name}-{digest}"
+    known_names = (pathlib.PurePath(x).name for x in known)
+    out = root / next((x for x in known_names if x.startswith(stem)), f"{stem}-{_REVISION}")
     root.mkdir(parents=True, exist_ok=True)
     settings = _Settings(
         source=source,
@@ -78,7 +70,7 @@ def tokenize_cached(
         tokenizer=tokenizer,
         first_token=True,
         max_document_mb=1024,
-        workers=1 if 0 < size < _ONE_PROCESS_BYTES else 0,
+        workers=1 if 0 < size < _ONE_PROCESS_BYTES else 0,  # 0 takes all cores
         long_bytes=max(_LONG_BYTES, int(_LONG_SHARE * size)) if size else 0,
     )
     with lock_folder(root):
@@ -93,6 +85,22 @@ def tokenize_cached(
             ) from error
     assert manifest is not None
     return out, manifest
+
+
+def _fingerprint(source: str, tokenizer: str) -> tuple[str, int]:
+    """Returns a digest of a tokenizer and a source's files, and the bytes of these. stdlib counts as having none."""
+    loaded = get_tokenizer(tokenizer)
+    template = getattr(loaded, "template", None)
+    about = loaded.name, getattr(loaded, "beginning", ()), template.source if template else None
+    digest, size = hashlib.blake2b(repr(about).encode(), digest_size=6), 0
+    if source == "stdlib":
+        return digest.hexdigest(), 0
+    path = pathlib.Path(source)
+    for name in all_names(path) if path.is_dir() else [""]:  # "" is the path itself
+        with open(path / name, "rb") as file:
+            digest.update(os.fsencode(name) + hashlib.file_digest(file, "blake2b").digest())
+            size += file.tell()
+    return digest.hexdigest(), size
 
 
 def _prepare_splits(settings: _Settings, size: int, show: Show) -> dict[str, Any] | None:

@@ -67,7 +67,8 @@ def lost_text(manifest: dict[str, Any]) -> str:
     lost, total = (sum(x.get(key, 0) for x in splits) for key in ("lost_bytes", "text_bytes"))
     if not lost:
         return ""
-    advice = " Use a --tokenizer that knows this script, or one of bytes." if 100 * lost > total else ""
+    is_over_one_percent = 100 * lost > total
+    advice = " Use a --tokenizer that knows this script, or one of bytes." if is_over_one_percent else ""
     return (
         f"The tokenizer has no token for {lost:,} bytes of the text ({100 * lost / total:.2f} %), which became the unknown "
         f"token or were dropped.{advice}"
@@ -78,21 +79,7 @@ def unused_flags(settings: Settings, source: Source, documents: float = math.inf
     """Returns a sentence for each flag without effect on this source. For a separator, only the `documents` tell."""
     unused = {}
     if isinstance(source, Files):
-        # After a resume, this opens files again, which only these two settings are worth.
-        is_asked = settings.separator or settings.column != Settings.column
-        kinds = [source.format(name) for name in source.names if is_asked]
-        of_hub = ("subset", "revision", *["split"] * (settings.split != _splits.ALL))
-        unused = dict.fromkeys(of_hub, "it is for data sets on the hub")
-        if source.validation and not settings.is_for_model:
-            unused["validation_fraction"] = "there are files for validation"
-        if not pathlib.Path(settings.source).is_dir() and not filter_by_glob([*source.names], settings.files):
-            unused["files"] = "the source is no folder"
-        if {*kinds} == {"text"}:
-            unused["column"] = "the source was read as plain text"
-        if "text" not in kinds:
-            unused["separator"] = "it cuts only plain text"
-        elif {*kinds} == {"text"} and documents <= len(kinds) and settings.max_text_mb == math.inf:
-            unused["separator"] = "there are no more documents than files"
+        unused = _unused_for_files(settings, source, documents)
     elif isinstance(source, HubSource):
         unused = dict.fromkeys(("files", "separator", "encoding"), "it is for files on this machine")
         if settings.source in PRESETS:
@@ -102,6 +89,29 @@ def unused_flags(settings: Settings, source: Source, documents: float = math.inf
         for name, why in unused.items()
         if (value := getattr(settings, name)) != getattr(Settings, name)
     )
+
+
+def _unused_for_files(settings: Settings, source: Files, documents: float) -> dict[str, str]:
+    """Returns the settings that would have no effect on these files if they were given, each with the reason."""
+    of_hub = ["subset", "revision"]
+    if settings.split != _splits.ALL:  # which also applies to files
+        of_hub.append("split")
+    unused = dict.fromkeys(of_hub, "it is for data sets on the hub")
+    if source.validation and not settings.is_for_model:
+        unused["validation_fraction"] = "there are files for validation"
+    if not pathlib.Path(settings.source).is_dir() and not filter_by_glob([*source.names], settings.files):
+        unused["files"] = "the source is no folder"
+    # Finding the formats opens every file, which is only worth it if one of these two settings is given.
+    if not settings.separator and settings.column == Settings.column:
+        return unused
+    formats = {source.format(name) for name in source.names}
+    if formats == {"text"}:
+        unused["column"] = "the source was read as plain text"
+    if "text" not in formats:
+        unused["separator"] = "it cuts only plain text"
+    elif formats == {"text"} and documents <= len(source.names) and settings.max_text_mb == math.inf:
+        unused["separator"] = "there are no more documents than files"
+    return unused
 
 
 def has_too_many_faults(notes: Notes, documents: dict[Any, int]) -> bool:
@@ -115,7 +125,8 @@ def loss_error(state: State, *, is_final: bool) -> ValueError | None:
     if not is_final and documents < _MAX_FAULTS:
         return None
     for why, advice in OF_SETTINGS.items():
-        if is_common(count := notes.counts.get(why, 0), documents + count):
+        count = notes.counts.get(why, 0)
+        if is_common(count, documents + count):
             found = describe_notes({why: notes.as_json()[why]})
             return ValueError(
                 f"too many of {documents + count:,} documents cannot be read: {found}. {advice}"
@@ -127,7 +138,9 @@ def loss_error(state: State, *, is_final: bool) -> ValueError | None:
             f"{sanitize(notes.places[_documents.UNKNOWN][0])}. Use a --tokenizer that knows this script, or one of bytes."
         )
     for kind in ("reasoning", "tools"):
-        if (count := notes.counts.get(why := chat_faults.LOST[kind], 0)) > _MAX_LOST * documents:
+        why = chat_faults.LOST[kind]
+        count = notes.counts.get(why, 0)
+        if count > _MAX_LOST * documents:
             return ValueError(
                 f"{count:,} of {documents:,} {why}, such as {sanitize(notes.places[why][0])}. Put a "
                 f"chat_template.jinja that has the {kind} into a copy of the tokenizer's folder, or remove the {kind} "
@@ -146,8 +159,9 @@ def data_error(
     """Returns an error if a split is empty or most documents were skipped, or else None."""
     total, faults, left_out = sum(documents.values()), _count_faults(notes), describe_notes(notes.as_json())
     if total == 0:
+        reasons = f": {left_out}" if left_out else ""
         return ValueError(
-            f"{settings.source} has no document with text{left_out and ': ' + left_out}. {_advice(settings, source, notes)}"
+            f"{settings.source} has no document with text{reasons}. {_advice(settings, source, notes)}"
         )
     if faults > total:
         return ValueError(
@@ -161,11 +175,12 @@ def data_error(
         return ValueError(
             f"the files for {empty} in {settings.source} have no document. Repair or remove them."
         )
-    separator = _suggest_separator(source, next(iter(getattr(source, "names", ())), ""))
+    first_file = next(iter(getattr(source, "names", ())), "")
+    separator = _suggest_separator(source, first_file) or _EMPTY_LINE
+    direction = "larger" if documents["train"] else "smaller"
     return EmptySplit(
-        f"none of the {total} documents went to the {empty} part. Use a {'larger' if documents['train'] else 'smaller'} "
-        "--validation-fraction, or cut long "
-        f"text files into documents by --separator '{separator or _EMPTY_LINE}'."
+        f"none of the {total} documents went to the {empty} part. Use a {direction} --validation-fraction, or cut long "
+        f"text files into documents by --separator '{separator}'."
     )
 
 
@@ -201,5 +216,5 @@ def _suggest_separator(source: Source, place: str) -> str | None:
     for separator in ("\n\n", "\n"):
         mean_piece_fits = len(head) < source.limit_bytes * head.count(separator)
         if separator != source.separator and mean_piece_fits:
-            return repr(separator)[1:-1]
+            return repr(separator)[1:-1]  # with escapes, as the user would type it
     return None

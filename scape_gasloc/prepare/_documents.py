@@ -79,9 +79,12 @@ def documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[D
     """Yields a block's documents, and notes those that are empty, broken, over `limit` bytes or without `column`."""
     for document in _raw_documents(block, column, limit, notes):
         place, text, is_broken, _ = document
-        if isinstance(text, str) and "\0" in text:
+        if (
+            isinstance(text, str) and "\0" in text
+        ):  # Zeros that pad a line are dropped, and others are damage.
             text = _PADDING.sub("", text)
-            text, is_broken = text.replace("\0", "\ufffd"), is_broken or "\0" in text
+            is_broken = is_broken or "\0" in text
+            text = text.replace("\0", "\ufffd")
         if not text or (isinstance(text, str) and text.isspace()):
             notes.add(EMPTY, place)
             continue
@@ -91,20 +94,22 @@ def documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[D
 
 
 def _is_binary(text: str) -> bool:
-    """Returns whether a text has more zeros than one after a crash, or one with fields of a fixed width."""
-    size = len(text)
-    return "\0" in text and (4 * text.count("\0") > size or 100 * len(_CONTROLS.findall(text)) > size)
+    """Returns whether a text has more zeros or control characters than damage or fields of a fixed width explain."""
+    if "\0" not in text:
+        return False
+    return text.count("\0") > len(text) / 4 or len(_CONTROLS.findall(text)) > len(text) / 100
 
 
 def _raw_documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[Document]:
-    """Yields every document of a block, with surrogates replaced."""
+    """Yields the documents of a block with surrogates replaced, and notes the items that give none."""
     for place, kind, value in block.items:
         if kind is Kind.PYTHON:
             text, is_broken = decode_source(value)
         else:
             # Files that were joined have byte-order marks in their middle.
-            text = replace_surrogates(value := value.replace("\ufeff", ""))
-            is_broken = text is not value
+            value = value.replace("\ufeff", "")
+            text = replace_surrogates(value)
+            is_broken = text is not value  # A valid text is returned as it is.
         if kind in (Kind.TOO_LONG, Kind.BROKEN_ROW, Kind.DAMAGED, Kind.UNREADABLE):
             notes.add(kind.value, place)
         elif len(text) * 4 > limit and len(text.encode()) > limit:  # a character has at most 4 bytes
@@ -117,7 +122,7 @@ def _raw_documents(block: Block, column: str, limit: int, notes: Notes) -> Itera
         elif kind is Kind.JSON:
             if text and not text.isspace():
                 yield from _parse_json_record(text, is_broken, column, place, notes)
-        elif kind is Kind.CELL:
+        elif kind is Kind.CELL:  # It may hold a chat, so it is read as a record with one unnamed column.
             yield from _extract_document({"": text}, "", False, Document(place, "", is_broken), notes)
         else:
             yield Document(place, text, is_broken)
@@ -128,21 +133,22 @@ def _parse_json_record(line: str, broken: bool, column: str, place: str, notes: 
     try:
         # A line that was copied from an array ends with a comma.
         record = original = JSON.decode(line.rstrip(" \t,"))
-        if _SURROGATE.search(line):
+        if _SURROGATE.search(line):  # Escapes may spell lone surrogates, anywhere in the record.
             written = json.dumps(record, ensure_ascii=False)
-            if (repaired := replace_surrogates(written)) is not written:
+            repaired = replace_surrogates(written)
+            if repaired is not written:
                 record = json.loads(repaired)
     except ValueError, RecursionError:
         notes.add(NO_JSON, place)
         return
-    if isinstance(record, str) or is_chat(record):
+    if isinstance(record, str) or is_chat(record):  # It is read as a record with one unnamed column.
         record, original, column = {"": record}, {"": original}, ""
     name = _choose_column(record, column, place, notes) if isinstance(record, dict) else None
     if name is None:
         content = f"columns {', '.join(record)}" if isinstance(record, dict) else f"a {type(record).__name__}"
         notes.add(NO_TEXT, f"{place}: got {content[:200]}")
         return
-    if isinstance(record[name], str) and line.count(f'"{name}"') > 1:
+    if isinstance(record[name], str) and line.count(f'"{name}"') > 1:  # The key may occur in inner records.
         _note_inner_records(record, name, place, notes)
     document = Document(place, "", is_broken=broken or record[name] != original.get(name))
     yield from _read_column(record, name, column != DEFAULT_COLUMN, document, notes)
@@ -161,18 +167,19 @@ def _choose_column(record: dict[str, Any], column: str, place: str, notes: Notes
     if column != DEFAULT_COLUMN:
         return name
     if name is None:  # The chat may be empty or broken.
-        chats = [x for x in COLUMNS if isinstance(record.get(x, 0), list | str | None)]
+        chats = [x for x in COLUMNS if x in record and isinstance(record[x], list | str | None)]
         return next(iter(chats or qa_columns(record)), None)
-    return _choose_text_or_chat(record, name, place, notes) if bare_name(name) == column else name
+    has_text_column = bare_name(name) == column
+    return _choose_text_or_chat(record, name, place, notes) if has_text_column else name
 
 
 def _read_column(
     record: dict[str, Any], name: str, is_asked: bool, found: Document, notes: Notes
 ) -> Iterator[Document]:
     """Yields the document in a column, with the record's split. A column that --column asks for is read alone."""
-    pair = qa_columns(record)
+    pair = qa_columns(record)  # the answer's column, and the question's
     is_answer = pair[:1] == [name]
-    is_whole_chat = is_answer and is_chat(record[name]) and len(record[name]) > 1
+    is_whole_chat = is_answer and is_chat(record[name]) and len(record[name]) > 1  # It has the question too.
     if is_asked and name in pair and not is_whole_chat:
         notes.add(BARE, found.place)
     use = _splits.parse_split(record.get(find_column(record, _splits.COLUMN) or _splits.COLUMN))
@@ -185,9 +192,11 @@ def _read_column(
 def _unpadded_ids(record: dict[str, Any], name: str, place: str, notes: Notes) -> list[int]:
     """Returns a record's token ids without its padding, and notes a column that would leave others out of the loss."""
     ids, mask = record[name], record.get(PADDING)
-    mask = mask if isinstance(mask, list) and len(mask) == len(ids) else [1] * len(ids)
+    if not isinstance(mask, list) or len(mask) != len(ids):
+        mask = [1] * len(ids)
     ids = [*itertools.compress(ids, mask)]
     for key in (x for x in LOSS_MASKS if isinstance(record.get(x), list)):
+        # Labels that repeat the ids, and a mask of ones, leave nothing out.
         if [*itertools.compress(record[key], mask)] not in (ids, [1] * len(ids)):
             notes.add(UNREAD, f"{place}: {key!r}, so the loss counts all tokens")
     return ids
@@ -196,8 +205,10 @@ def _unpadded_ids(record: dict[str, Any], name: str, place: str, notes: Notes) -
 def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: Notes) -> str:
     """Returns the column to read, of a record that has a text and perhaps also a chat."""
     other = next((x for x in COLUMNS if is_chat(record.get(x))), None)
-    if other is None or not record[name]:
-        return other or name
+    if other is None:
+        return name
+    if not record[name]:
+        return other
     # A text that contains the chat's last answer is probably the same chat, rendered.
     answer = last_content(record[other])
     if answer is None or answer.strip() not in str(record[name]):
@@ -209,21 +220,24 @@ def _extract_document(
     record: dict[str, Any], name: str, is_answer: bool, found: Document, notes: Notes
 ) -> Iterator[Document]:
     """Yields the text or the chat that is in this column, or that this answer belongs to."""
-    value, is_of_chats = record[name], bare_name(name) in COLUMNS
-    is_json_chat = isinstance(value, str) and (
-        is_chat(value) or (is_of_chats and value.lstrip()[:2] in ("[{", "[]", "[\n"))
-    )
-    is_text = isinstance(value, str) and name != IDS  # A table of text has only spelled the ids out.
-    if not is_answer and not is_json_chat and (value is None or value == [] or is_text):
-        yield found._replace(text=value or "")
-    elif not (is_answer or is_json_chat or is_chat(value) or (is_of_chats and isinstance(value, list))):
-        notes.add(NO_TEXT, f"{found.place}: got {type(value).__name__} in {name!r}")
+    value, is_chat_column = record[name], bare_name(name) in COLUMNS
+    if isinstance(value, str):
+        looks_like_chat = is_chat(value) or (is_chat_column and value.lstrip()[:2] in ("[{", "[]", "[\n"))
+        is_text = name != IDS  # A table of text has only spelled the ids out.
     else:
-        try:
-            yield found._replace(text=parse_chat(name, record, is_answer))
-        except InvalidChat as error:
-            # Outside a column of chats, a string that does not parse is plain text that happens to begin like one.
-            if isinstance(value, str) and not is_answer and not is_of_chats:
-                yield found._replace(text=value)
-            else:
-                notes.add(BROKEN_CHAT, f"{found.place}: {error}")
+        looks_like_chat = is_chat(value) or (is_chat_column and isinstance(value, list) and value != [])
+        is_text = value is None or value == []  # an empty one
+    if not is_answer and not looks_like_chat:
+        if is_text:
+            yield found._replace(text=value or "")
+        else:
+            notes.add(NO_TEXT, f"{found.place}: got {type(value).__name__} in {name!r}")
+        return
+    try:
+        yield found._replace(text=parse_chat(name, record, is_answer))
+    except InvalidChat as error:
+        # Outside a column of chats, a string that does not parse is plain text that happens to begin like one.
+        if isinstance(value, str) and not is_answer and not is_chat_column:
+            yield found._replace(text=value)
+        else:
+            notes.add(BROKEN_CHAT, f"{found.place}: {error}")

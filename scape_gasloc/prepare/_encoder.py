@@ -91,7 +91,7 @@ class Encoder:
         """Yields the texts of a block that belong to one split."""
         for _, named, doc in self._usable_documents(block, notes):
             text = "".join(doc.as_prompt_and_answer()) if isinstance(doc, Chat) else doc
-            if isinstance(text, list):
+            if isinstance(text, list):  # ready ids
                 continue
             if (named or split_of_text(text.encode(), self._validation_fraction)) == split:
                 yield text
@@ -108,11 +108,11 @@ class Encoder:
                 # The loss mask is stored as the (start, stop) positions of the runs of tokens that do not count.
                 changes = np.flatnonzero(np.diff(document.counted, prepend=True, append=True))
                 prompts[split].append(tokens[split] + changes)
-            if isinstance(tokenizer, FastTokenizer) and (
-                n := tokenizer.lost_bytes(document.text, document.ids)
-            ):
-                notes.add(UNKNOWN, place)
-                lost[split] += n
+            if isinstance(tokenizer, FastTokenizer):
+                lost_bytes = tokenizer.lost_bytes(document.text, document.ids)
+                if lost_bytes:
+                    notes.add(UNKNOWN, place)
+                    lost[split] += lost_bytes
             ids[split] += [document.ids.astype(self._dtype, copy=False).tobytes(), self._end]
             lengths[split].append(len(document.ids) + 1)
             tokens[split] += lengths[split][-1]
@@ -127,6 +127,7 @@ class Encoder:
         """Yields (location, explicit split or None, document) for each document that is not in the test split."""
         has_template, size = getattr(self.tokenizer, "template", None), self.tokenizer.vocab_size
         for place, text, _, use in documents(block, *self._format, notes):
+            # Without a template, a text that only looked like a chat is read as it was written.
             if isinstance(text, Chat) and text.written and not has_template:
                 text = text.written
             if self._by_names and use == "test":
@@ -141,7 +142,8 @@ class Encoder:
 
     def _encode_documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split, _Document]]:
         """Yields (location, split, tokens) for each usable document. A long text yields one part for each split."""
-        fraction, samples = self._validation_fraction, dict[str, NDArray[np.integer]]()
+        fraction = self._validation_fraction
+        samples: dict[str, NDArray[np.integer]] = {}  # of ready ids, to check that this tokenizer made them
         for place, named, content in self._usable_documents(block, notes):
             if isinstance(content, Chat):
                 document = self._encode_chat(content, place, notes)
@@ -149,15 +151,14 @@ class Encoder:
                 document = self._from_ids(content)
                 if len(samples) < SAMPLES:
                     samples[place] = np.array(content[:SAMPLE_TOKENS])
-            elif not (text := self._strip_eos(content, place, notes)):
-                continue
-            elif named is None and 0 < self._long_bytes < len(text):
-                cut = _line_before(text, int((1 - fraction) * len(text)))
-                yield place, "train", self._encode_text(text[:cut])
-                yield place, "validation", self._encode_text(text[cut:])
-                continue
             else:
-                document = self._encode_text(text)
+                text = self._strip_eos(content, place, notes)
+                if named is None and 0 < self._long_bytes < len(text):
+                    cut = _line_before(text, int((1 - fraction) * len(text)))
+                    yield place, "train", self._encode_text(text[:cut])
+                    yield place, "validation", self._encode_text(text[cut:])
+                    continue
+                document = self._encode_text(text) if text else None
             if document:
                 yield place, named or split_of_text(document.text.encode(), fraction), document
         if samples and not has_made(self.tokenizer, [*samples.values()]):
@@ -169,18 +170,20 @@ class Encoder:
         return _Document(self.tokenizer.decode(array), array)
 
     def _strip_eos(self, text: str, place: str, notes: Notes) -> str:
-        """Removes the end marker from the end of a text, where its token will stand."""
+        """Removes end markers from the end of a text, where the token will stand. Returns "" if nothing else is left."""
         tokenizer = self.tokenizer
         if not isinstance(tokenizer, FastTokenizer) or not tokenizer.spells_end(text):
             return text
-        end = len(text.rstrip())
-        while text.endswith(tokenizer.end, 0, end):
-            end -= len(tokenizer.end)
-        if tokenizer.end in (text := text if end == len(text.rstrip()) else text[:end]):
+        content = text.rstrip()
+        while content.endswith(tokenizer.end):
+            content = content.removesuffix(tokenizer.end)
+            text = content  # Without such a marker, the text keeps its last blanks.
+        if tokenizer.end in text:
             notes.add(_documents.SPELLED, f"{place}: {tokenizer.end}")
         if not text.strip():
             notes.add(_documents.EMPTY, place)
-        return text if text.strip() else ""
+            return ""
+        return text
 
     def _encode_text(self, text: str) -> _Document:
         # `tokenizers` takes a few hundred bytes of memory for each byte of text.
@@ -204,13 +207,18 @@ class Encoder:
 def _line_before(text: str, position: int) -> int:
     """Returns where the line at a position begins, or else its word, if that is near."""
     near = max(0, position - min(2000, len(text) // 50))
-    return text.rfind("\n", near, position) + 1 or max(text.rfind(" ", near, position), 0) or position
+    newline, blank = text.rfind("\n", near, position), text.rfind(" ", near, position)
+    if newline >= 0:
+        return newline + 1
+    return blank if blank > 0 else position  # A word begins with the blank before it.
 
 
 def _chunk_at_lines(text: str) -> Iterator[str]:
     start = 0
     while len(text) - start > _PIECE_CHARACTERS:
-        yield text[start : (start := _line_before(text, start + _PIECE_CHARACTERS))]
+        end = _line_before(text, start + _PIECE_CHARACTERS)
+        yield text[start:end]
+        start = end
     yield text[start:]
 
 
@@ -221,7 +229,8 @@ def start_worker(folder: str, *settings: Any) -> None:
     """Makes the `Encoder` of a worker process, with the tokenizer in `folder`."""
     # Ctrl-C reaches all processes. Only the parent reacts to it, and then ends the workers.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    if (parent := multiprocessing.parent_process()) is not None:
+    parent = multiprocessing.parent_process()
+    if parent is not None:
 
         def exit_with_parent() -> None:
             parent.join()

@@ -93,6 +93,7 @@ def _tokenizer_sidecars(out: pathlib.Path) -> list[str]:
     """Returns the tokenizer's optional files that the manifest lists, or none if it cannot be read."""
     try:
         checksums_by_file = json.loads((out / MANIFEST).read_bytes())["tokenizer"]["blake2b"]
+        # Every tokenizer writes CONFIG anew.
         return [name for name in (*SIDECARS, TEMPLATE) if name in checksums_by_file and name != CONFIG]
     except OSError, ValueError, KeyError, TypeError:
         return []

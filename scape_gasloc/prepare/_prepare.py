@@ -57,7 +57,7 @@ def prepare(
         before, state = _output_folder.previous_request(out), State.load(work / STATE)
         is_complete = (out / MANIFEST).exists()
         source, remarks = open_source(settings, before)
-        if not settings.tokenizer and not isinstance(source, Converter):
+        if not settings.tokenizer and not isinstance(source, Converter):  # Ready ids have no default.
             settings = dataclasses.replace(settings, tokenizer="byte")
         request = {"format": MANIFEST_FORMAT, "settings": settings.as_json, "source": source.describe()}
         if before:
@@ -76,13 +76,15 @@ def prepare(
             writers[split] = PartWriter(work, split, tokenizer.vocab_size, *counts)
             stack.callback(writers[split].close)
         try:
-            if not _encode_source(settings, source, tokenizer, state, writers, show, should_stop):
+            is_finished = _encode_source(settings, source, tokenizer, state, writers, show, should_stop)
+            if not is_finished:
                 return None
         except WrongTokenizer:
             _output_folder.clear_work(work)  # The call with another one then needs no --restart.
             raise
         problem = _diagnostics.data_error(settings, source, state.notes, state.documents)
-        if problem := problem or _diagnostics.loss_error(state, is_final=True):
+        problem = problem or _diagnostics.loss_error(state, is_final=True)
+        if problem:
             _output_folder.clear_work(work)
             raise problem
         if isinstance(source, Converter):
@@ -124,7 +126,7 @@ def _encode_source(
         state.save(settings.out / WORK / STATE)
 
     def is_enough() -> bool:
-        if isinstance(source, Converter):
+        if isinstance(source, Converter):  # It ends by itself.
             return False
         # Files for validation are read first, and in full.
         splits = ("train",) if getattr(source, "validation", ()) else SPLITS
@@ -134,13 +136,17 @@ def _encode_source(
 
     next_commit, stopped = time.monotonic() + _COMMIT_SECS, False
     with contextlib.closing(_encoded_blocks(settings, source, tokenizer, state.position)) as blocks:
-        while not is_enough() and not stopped and (pair := next(blocks, None)):
+        while not is_enough() and not stopped:
+            pair = next(blocks, None)
+            if pair is None:
+                break
             block, encoded = pair
             for split, writer in writers.items():
                 writer.add(encoded.parts[split])
             state.add(block, encoded)
             show("encoding", state, source)
-            if (started := time.monotonic()) > next_commit:
+            started = time.monotonic()
+            if started > next_commit:
                 commit()
                 # On a busy disk this takes seconds, which should not be more than a tenth of the time.
                 next_commit = time.monotonic() + max(_COMMIT_SECS, 9 * (time.monotonic() - started))
@@ -193,6 +199,7 @@ def _load_or_train_tokenizer(
             return None
     else:
         tokenizer = get_tokenizer(settings.tokenizer)
+    # The folder gets its name only when it is complete, since a later call takes it as it is.
     partial = folder.with_name("tokenizer.partial")
     shutil.rmtree(partial, ignore_errors=True)
     tokenizer.save(partial)
@@ -209,7 +216,9 @@ def _train_tokenizer(
         raise ValueError(
             f"--tokenizer {settings.tokenizer!r} does not give the size of the vocabulary to train. Use train:32000."
         )
-    encoder = Encoder(ByteTokenizer(), *settings.for_encoder)
+    encoder = Encoder(
+        ByteTokenizer(), *settings.for_encoder
+    )  # It only selects texts, so any tokenizer will do.
 
     def texts() -> Iterator[str]:
         state = State()

@@ -61,7 +61,7 @@ class Settings:
             object.__setattr__(self, name, os.path.expanduser(getattr(self, name)))
         object.__setattr__(self, "out", pathlib.Path(os.path.expanduser(str(self.out))))
         try:
-            b"    ".decode(self.encoding or "utf-8", "ignore")
+            b"    ".decode(self.encoding or "utf-8", "ignore")  # Four bytes are a character even in UTF-32.
         except LookupError, UnicodeError:
             raise ValueError(
                 f"encoding must be one that Python knows, got {self.encoding!r}. Use cp1252 for Windows in Western Europe, "
@@ -93,14 +93,10 @@ class Settings:
     @property
     def for_encoder(self) -> tuple[Any, ...]:
         """Returns the arguments of `Encoder` that follow the tokenizer."""
-        return (
-            self.column,
-            self.limit_bytes,
-            self.validation_fraction,
-            self.first_token,
-            # Whoever names a split of the hub has chosen it.
-            self.split == "train" or (self.split != "all" and pathlib.Path(self.source).exists()),
-        )
+        # Records are held out by their own split's name, unless the user takes all or has chosen a split of the hub.
+        is_local = pathlib.Path(self.source).exists()
+        by_names = self.split == "train" or (self.split != "all" and is_local)
+        return self.column, self.limit_bytes, self.validation_fraction, self.first_token, by_names
 
     @property
     def as_json(self) -> dict[str, Any]:

@@ -41,14 +41,16 @@ def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Sour
     if settings.source == "stdlib" or (settings.source in PRESETS and not path.exists()):
         return _open_text_source(settings, before), ()
     for open_converter in _CONVERTERS:
-        if converter := open_converter(path, settings):
+        converter = open_converter(path, settings)
+        if converter is not None:
             return converter, ()
     source = _open_text_source(settings, before)
     remarks: list[str] = []
     if isinstance(source, Files) and path.is_dir():
         remarks += _describe_choice(source, settings)
     named = path.absolute().name.partition(".")[0] if path.exists() else settings.split
-    if _splits.parse_split(named) not in (None, "train") and (not path.is_dir() or named.isalpha()):
+    is_held_out = _splits.parse_split(named) not in (None, "train")
+    if is_held_out and (not path.is_dir() or named.isalpha()):  # A folder such as test_1 may mean anything.
         remarks.append(
             f"WARNING: {named} is named as held out, but it is all that was given, so it is trained on."
         )
@@ -68,7 +70,7 @@ def _open_text_source(settings: Settings, before: dict[str, Any] | None) -> Sour
         return Files(path.parent if path.is_file() else path, validation + train, *layout, validation)
     if _is_path(settings.source):
         raise not_found(path)
-    if not (before or settings.source in PRESETS or _is_hub_dataset(settings)):
+    if not (before or settings.source in PRESETS or _is_hub_dataset(settings)):  # It may be a mistyped path.
         raise ValueError(f"{not_found(path)} For a data set of this name on the hub, add --revision main.")
     name, subset, split = PRESETS.get(settings.source, (settings.source, settings.subset, settings.split))
     revision = before["source"]["revision"] if before else settings.revision
@@ -92,7 +94,9 @@ def _choose_files(folder: pathlib.Path, settings: Settings) -> tuple[list[str], 
         names = [name for name in uses if uses[name] == use]
         return names if settings.files else select_files(folder, names, settings.column, settings.encoding)
 
-    train, held_out = choose("train"), [name for name in uses if uses[name] != "train"]
+    train = choose("train")
+    held_out = [name for name in uses if uses[name] != "train"]
+    # One or two scripts or readmes beside held-out records are not what the user wants to train on.
     is_no_corpus = all(is_auxiliary(x) and not is_records(x) for x in train) and len(train) < 3
     if held_out and (not train or (is_no_corpus and any(map(is_records, held_out)))):
         raise ValueError(
@@ -108,7 +112,8 @@ def _choose_files(folder: pathlib.Path, settings: Settings) -> tuple[list[str], 
             f"{count_suffixes(all_names(folder)) or 'no file'}). Choose files by --files '*.log'."
         )
     # A corpus of books is not validated on a table that lies among them, nor records on a note.
-    return train, [x for x in choose("validation") or choose("dev") if is_records(x) == is_records(train[0])]
+    validation = choose("validation") or choose("dev")
+    return train, [x for x in validation if is_records(x) == is_records(train[0])]
 
 
 def _describe_choice(source: Files, settings: Settings) -> Iterator[str]:
@@ -116,7 +121,7 @@ def _describe_choice(source: Files, settings: Settings) -> Iterator[str]:
     read = set(source.names)
     others = [name for name in all_names(source.folder) if name not in read]
     if others and not settings.files:
-        first = ", ".join(source.names[:3]) + ", ..." * (len(read) > 3)
+        first = ", ".join(source.names if len(read) <= 3 else [*source.names[:3], "..."])
         yield f"Read {len(read)} of {len(read) + len(others)} files ({first}). Passed over: {count_suffixes(others)}."
     if source.validation:
         yield f"For validation, by their names: {list_names(source.validation)}."

@@ -28,9 +28,9 @@ class _Appender:
                 f"{path} has {size} bytes, but {header_bytes + payload_bytes} were written to it before the interruption. "
                 "Start again with --restart."
             )
-        self._file.truncate(header_bytes + payload_bytes)
+        self._file.truncate(header_bytes + payload_bytes)  # drops what came after the last commit
         self._file.seek(header_bytes)
-        while payload_bytes:
+        while payload_bytes:  # The checksum must cover what is kept, too.
             data = self._file.read(min(payload_bytes, _CHUNK_BYTES))
             self.checksum.update(data)
             payload_bytes -= len(data)
@@ -88,7 +88,7 @@ class PartWriter:
         if len(part.prompts):
             if self._prompts is None:
                 self._prompts = _Appender(self._prompts_path, HEADER_BYTES, 0)
-                self._prompts.add(bytes(8))
+                self._prompts.add(bytes(8))  # the first position, 0
             self._prompts.add((self.tokens + part.prompts).astype("<u8").tobytes())
             self._prompt_count += len(part.prompts)
         self.tokens += part.tokens
@@ -108,7 +108,7 @@ class PartWriter:
         self._starts.finish(index.pack())
         checksums = {"tokens": checksum, "documents": index.checksum}
         if self._prompts is not None:
-            self._prompts.add(self.tokens.to_bytes(8, "little"))
+            self._prompts.add(self.tokens.to_bytes(8, "little"))  # An index ends with the number of tokens.
             checksums["prompts"] = self._prompts.checksum.hexdigest()
             index = IndexHeader(2 * self._prompt_count + 1, checksums["prompts"], checksum)
             self._prompts.finish(index.pack())
