@@ -153,26 +153,28 @@ class Settings:
 
     section: ClassVar[str] = ""  # before the names of the fields in messages
     paths: ClassVar[tuple[str, ...]] = ()  # fields with paths, in which ~ is the home folder
-    sound: ClassVar[bool] = True  # set at construction: whether all values have their types, for other checks
+    well_typed: ClassVar[bool] = (
+        True  # set at construction: whether all values have their types, for other checks
+    )
 
     def __post_init__(self) -> None:
         """Gives each field its annotated type, and checks the ranges if all fields could be converted."""
         hints = _type_hints(type(self))
         with gather_problems():
-            sound = True
+            well_typed = True
             for field in dataclasses.fields(self):
                 try:
                     value = coerce(getattr(self, field.name), hints[field.name], self._full_name(field.name))
                 except ValueError as error:
                     record_problem(str(error))
-                    sound = False
+                    well_typed = False
                     continue
                 if field.name in self.paths:
                     expand = os.path.expanduser
                     value = expand(value) if isinstance(value, str) else tuple(map(expand, value))
                 object.__setattr__(self, field.name, value)
-            object.__setattr__(self, "sound", sound)
-            if sound:
+            object.__setattr__(self, "well_typed", well_typed)
+            if well_typed:
                 self.check()
 
     def check(self) -> None:

@@ -67,7 +67,7 @@ def names_below(folder: Place) -> list[str]:
     return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
 
 
-def write_whole(path: Place, data: bytes) -> None:
+def write_atomically(path: Place, data: bytes) -> None:
     """Writes a file atomically."""
     if isinstance(path, BucketPath):
         path.write_bytes(data)

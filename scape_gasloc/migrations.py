@@ -42,13 +42,13 @@ class StoredSettings(NamedTuple):
     Attributes:
       values: those that it states.
       migrated: those that it needs besides, or instead, to keep its meaning.
-      is_whole: whether it has the sections of a whole run.
+      is_run_config: whether it has the sections of a whole run.
       notes: what the user should know if the run cannot go on as it began.
     """
 
     values: Mapping[str, Any] = {}
     migrated: Mapping[str, Any] = {}
-    is_whole: bool = False
+    is_run_config: bool = False
     notes: tuple[str, ...] = ()
 
     @property
@@ -69,7 +69,7 @@ def migrate_settings(document: Mapping[str, Any], name: object) -> StoredSetting
         else:
             values[str(key)] = x
     _require_known(version, RUN_FORMAT, name)
-    return _migrate_values(values, version)._replace(is_whole=document.keys() >= _FIRST_SECTIONS)
+    return _migrate_values(values, version)._replace(is_run_config=document.keys() >= _FIRST_SECTIONS)
 
 
 def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:

@@ -92,5 +92,5 @@ def test_the_guide_ends_with_the_model_that_came_in(transformers, name, tmp_path
     original = transformers.AutoTokenizer.from_pretrained(name)
     for key in ("chat_template", "bos_token_id", "eos_token_id", "pad_token_id"):
         assert getattr(tokenizer, key) == getattr(original, key), key
-    settings = (folder / "generation_config.json" for folder in (exported, trained.hf_here(name)))
+    settings = (folder / "generation_config.json" for folder in (exported, trained.local_hf_folder(name)))
     assert len({json.dumps(json.loads(file.read_text()), sort_keys=True) for file in settings}) == 1

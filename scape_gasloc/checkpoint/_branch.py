@@ -12,7 +12,7 @@ from pathlib import Path
 
 import jax
 
-from scape_gasloc._files import Place, names_below, place, write_whole
+from scape_gasloc._files import Place, names_below, place, write_atomically
 from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished_steps
@@ -65,7 +65,7 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
         is_interrupted_branch = (folder / _UNFINISHED).exists() and not (folder / CONFIG_FILE).exists()
         if not is_interrupted_branch:
             runs._require_unused(folder)
-        write_whole(folder / _UNFINISHED, b"")
+        write_atomically(folder / _UNFINISHED, b"")
 
     def copy() -> None:
         store.remove_unfinished()

@@ -18,13 +18,13 @@ import jax
 
 from _scape_common.typing import OptState, Params
 from scape_gasloc._buckets import BucketError, BucketPath
-from scape_gasloc._files import Place, place, write_whole
+from scape_gasloc._files import Place, place, write_atomically
 from scape_gasloc.checkpoint import _integrity, _parameters, _shared_fs
 from scape_gasloc.checkpoint._common_step import FOLLOWS, newest_common, newest_save, verify
 from scape_gasloc.checkpoint._disks import Disks
 from scape_gasloc.checkpoint._integrity import FILE as SUMS
 from scape_gasloc.checkpoint._integrity import META, newest_intact, seal
-from scape_gasloc.checkpoint._leaves import by_path, like, shapes, zeros_of
+from scape_gasloc.checkpoint._leaves import by_path, shapes, unflatten_like, zeros_of
 from scape_gasloc.checkpoint._reader import Reader
 from scape_gasloc.checkpoint._resize import Resize, keep_means, make_resize
 from scape_gasloc.checkpoint._run_lock import LockedFolder
@@ -54,7 +54,7 @@ class Restored:
     opt_state: Any
     data_state: dict[str, Any]
     totals: dict[str, float]
-    told: str = ""  # a note on how the state was adapted, as to another number of workers
+    resume_note: str = ""  # a note on how the state was adapted, as to another number of workers
     config: Config = dataclasses.field(default_factory=Config)  # of the run that saved it
 
 
@@ -67,7 +67,7 @@ class Checkpoints:
       folder: of the run, on a disk or in a bucket.
       keep, keep_every: the newest `keep` checkpoints stay, and the first from each multiple of a nonzero `keep_every` on.
       own: whether this run is the only writer, and so removes what is left of an unfinished save.
-      held: the folder's lock, from `runs.lock_run`. It knows whether the hosts have separate disks.
+      locked: the folder's lock, from `runs.lock_run`. It knows whether the hosts have separate disks.
     """
 
     def __init__(
@@ -77,16 +77,16 @@ class Checkpoints:
         keep: int = 2,
         keep_every: int = 0,
         own: bool = False,
-        held: LockedFolder | None = None,
+        locked: LockedFolder | None = None,
     ):
         self.folder = place(folder).absolute() / CHECKPOINT_FOLDER
-        if held is not None:
-            self.folder = held.guard_writes(self.folder)
+        if locked is not None:
+            self.folder = locked.guard_writes(self.folder)
         self._store = open_store(self.folder)
-        self._held = held
-        self._disks = held.disks if held else Disks()
+        self._locked = locked
+        self._disks = locked.disks if locked else Disks()
         # The ranks on a disk share the reading of checksums. Without the lock the disks are unknown, and rank 0 reads alone.
-        are_disks_known = held is not None or isinstance(self.folder, BucketPath)
+        are_disks_known = locked is not None or isinstance(self.folder, BucketPath)
         self._verifiers = self._disks.ranks_with(jax.process_index()) if are_disks_known else [0]
         self._not_on_this_disk: set[int] = set()
         self._was_scattered = False  # the restored checkpoint, over several disks
@@ -96,7 +96,7 @@ class Checkpoints:
         self.steps: list[int] = []
         self._has_room = False  # for a copy of the state; once there was, it is not asked again
         self._writer = Writer(
-            self.folder, lambda: self.steps, keep=keep, keep_every=keep_every, own=own, held=held
+            self.folder, lambda: self.steps, keep=keep, keep_every=keep_every, own=own, locked=locked
         )
         self.look()
         self._ancestry: dict[
@@ -155,7 +155,7 @@ class Checkpoints:
         self.set_aside(step, note)
         folder = self.folder / str(step)
         if is_first() and isinstance(folder, Path) and not (folder / SUMS).exists():
-            with self._writer.clearly():
+            with self._writer.explaining_errors():
                 seal(folder)
 
     def set_aside(self, after: int, note: Callable[[str], Any] = print) -> None:
@@ -165,8 +165,8 @@ class Checkpoints:
 
     def _rewind(self, step: int, note: Callable[[str], Any]) -> None:
         """Makes all that comes after `step` a run of its own in FOLDER/rewound/N, so that the rewind can be undone."""
-        assert self._held is not None
-        run, files = self.folder.parent, self._held.files
+        assert self._locked is not None
+        run, files = self.folder.parent, self._locked.files
 
         def name_folder() -> str:
             """Returns the N of the folder, or "" if nothing comes after `step`."""
@@ -178,13 +178,13 @@ class Checkpoints:
             # Without a later checkpoint the undo needs this one, which the run is going to prune.
             if self._store.committed_steps()[-1:] == [step]:
                 open_store(aside / CHECKPOINT_FOLDER).copy_in(self.folder / str(step), step)
-            write_whole(aside / CONFIG_FILE, (files / CONFIG_FILE).read_bytes())
+            write_atomically(aside / CONFIG_FILE, (files / CONFIG_FILE).read_bytes())
 
         number = from_first(name_folder)
         if not number:
             return
         aside = run / _REWOUND_FOLDER / number
-        with self._writer.clearly(then=_REPEAT):  # A resume would go on without the rewind.
+        with self._writer.explaining_errors(then=_REPEAT):  # A resume would go on without the rewind.
             self._disks.on_each(copy)
         self._set_aside(step, note, aside, lambda later: aside / CHECKPOINT_FOLDER / str(later))
 
@@ -211,7 +211,7 @@ class Checkpoints:
             disk = f" on the disk of process {jax.process_index()}" if self._disks.are_separate else ""
             return f"moved {noun} {', '.join(map(str, steps))} to {aside}{disk}"
 
-        with self._writer.clearly(then=_REPEAT):
+        with self._writer.explaining_errors(then=_REPEAT):
             moves = self._disks.on_each(move)
         for text in filter(None, dict.fromkeys(moves)):  # The ranks of a disk have the same message.
             note(text)
@@ -323,7 +323,7 @@ class Checkpoints:
             restored["opt_state"] = from_stored_layout(restored["opt_state"], opt_state)
         if convert:
             restored = convert(restored)
-            restored["opt_state"] = like(opt_state, by_path(restored["opt_state"]) | restarted)
+            restored["opt_state"] = unflatten_like(opt_state, by_path(restored["opt_state"]) | restarted)
             if saved.changes_workers(config):
                 notes.append(saved.resize_note(config))
         # A run that switches to SCAPE keeps its momentum. `saved` was adapted above, so the metadata is read anew.
@@ -336,7 +336,7 @@ class Checkpoints:
             **restored,
             data_state=saved.meta["data"],
             totals=saved.totals,
-            told="\n".join(notes),
+            resume_note="\n".join(notes),
             config=saved.config,
         )
 
@@ -376,7 +376,7 @@ class Checkpoints:
 
         return _parameters.restore(saved, read, params, config)
 
-    def told_params(self, config: Config, step: int | None = None) -> str:
+    def describe_params(self, config: Config, step: int | None = None) -> str:
         """Says which parameters `restore_params` takes."""
         return _parameters.describe_source(self._load_metadata(step), config)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import jax
 
-from scape_gasloc._files import Place, write_whole
+from scape_gasloc._files import Place, write_atomically
 from scape_gasloc.checkpoint._shared_fs import sees
 from scape_gasloc.distributed._host_collectives import from_all, from_first, is_first
 
@@ -60,7 +60,7 @@ def find_disks(folder: Place) -> Disks:
         return Disks()
     token, rank = from_first(lambda: secrets.token_hex(8)), jax.process_index()
     markers = [f".seen-{token}-{index}" for index in range(rank + 1)]
-    write_marker = functools.partial(write_whole, folder / markers[rank], b"")
+    write_marker = functools.partial(write_atomically, folder / markers[rank], b"")
 
     def probe() -> None:
         """Writes this rank's marker. A disk may be another than rank 0's, but a bucket must be the same."""

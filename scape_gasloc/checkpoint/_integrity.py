@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from scape_gasloc._buckets import BucketError, BucketPath
-from scape_gasloc._files import Place, names_below, write_whole
+from scape_gasloc._files import Place, names_below, write_atomically
 from scape_gasloc._shell_commands import here, quote_path
 
 FILE = "checksums.json"
@@ -29,7 +29,7 @@ def checksum_bytes(data: bytes) -> tuple[int, int]:
 
 
 def write_checksums(folder: Place, sums: Sums) -> None:
-    write_whole(folder / FILE, (json.dumps(sums, indent=0, sort_keys=True) + "\n").encode())
+    write_atomically(folder / FILE, (json.dumps(sums, indent=0, sort_keys=True) + "\n").encode())
 
 
 def read_checksums(folder: Place) -> Sums:

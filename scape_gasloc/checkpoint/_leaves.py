@@ -18,7 +18,7 @@ def by_path(tree: PyTree) -> dict[str, Any]:
     return {jax.tree_util.keystr(path, simple=True, separator="/"): leaf for path, leaf in leaves}
 
 
-def like(tree: PyTree, leaves: Mapping[str, Any]) -> Any:
+def unflatten_like(tree: PyTree, leaves: Mapping[str, Any]) -> Any:
     """Unflattens path-keyed `leaves` into the structure of `tree`."""
     return jax.tree.unflatten(jax.tree.structure(tree), [leaves[path] for path in by_path(tree)])
 

@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec
 from _scape_common.mesh.replica import axes_in
 from _scape_common.typing import Params
 from scape_gasloc import models
-from scape_gasloc.checkpoint._leaves import by_path, like, parse_leaf, shapes
+from scape_gasloc.checkpoint._leaves import by_path, parse_leaf, shapes, unflatten_like
 from scape_gasloc.checkpoint._saved import MEAN, Saved
 from scape_gasloc.config import Config, division_of, path_predicate, update
 
@@ -34,12 +34,12 @@ def restore(saved: Saved, read: Read, params: Params, config: Config) -> Any:
     stacked = {path: jax.ShapeDtypeStruct((workers, *x.shape), x.dtype) for path, x in wanted.items()}
     saved.check_leaves({"params": stacked if workers else wanted}, config)
     if saved.has_mean_for(config):
-        return like(params, read(MEAN, wanted, None))
+        return unflatten_like(params, read(MEAN, wanted, None))
     averaged = range(workers) if worker is None else range(worker, worker + 1)
     arrays = read("params", wanted, averaged if workers else None)
     if sharded:
         arrays |= _restore_masters(read, saved.meta, by_path(params))
-    return like(params, arrays)
+    return unflatten_like(params, arrays)
 
 
 def describe_source(saved: Saved, config: Config) -> str:

@@ -12,7 +12,7 @@ from _scape_common.typing import OptState, Params, PyTree
 from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.checkpoint import _arrays
 from scape_gasloc.checkpoint._arrays import Block
-from scape_gasloc.checkpoint._leaves import by_path, like, parse_shape
+from scape_gasloc.checkpoint._leaves import by_path, parse_shape, unflatten_like
 from scape_gasloc.checkpoint._saved import Saved
 from scape_gasloc.checkpoint._scattered import Scattered, assemble, replace_lost_workers, workers_left
 
@@ -83,7 +83,7 @@ class Reader:
                 moment = self.read("opt_state", {old: x}, {})[old]
                 broadcast = jax.jit(jnp.broadcast_to, static_argnums=1, out_shardings=leaves[new].sharding)
                 leaves[new] = broadcast(moment, leaves[new].shape)
-        return like(opt_state, leaves)
+        return unflatten_like(opt_state, leaves)
 
     def loss_notes(self) -> list[str]:
         """Says if some of the optimizer's state is lost."""
@@ -119,7 +119,7 @@ class Reader:
                 arrays[path] = jax.random.wrap_key_data(x, dtype=leaf.dtype) if is_key(leaf) else x
                 if workers:
                     trim_heap()  # each of TensorStore's threads would keep the chunks that it has freed
-        return like(tree, arrays)
+        return unflatten_like(tree, arrays)
 
     def _readers(self, item: str, path: str, shape: tuple[int, ...]) -> Mapping[Block, Sequence[int]]:
         if self._scattered:

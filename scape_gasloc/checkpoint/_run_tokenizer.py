@@ -12,7 +12,7 @@ from scape_gasloc._files import Place
 from scape_gasloc.chats.encoding import end_of_answer
 from scape_gasloc.config import Config
 from scape_gasloc.data import _hf_metadata
-from scape_gasloc.data._downloads import tokens_here
+from scape_gasloc.data._downloads import local_tokens_folder
 from scape_gasloc.data._fast_tokenizer import FILE, SIDECARS, TEMPLATE
 from scape_gasloc.data._packing import has_prompts
 from scape_gasloc.data._tokenizer_comparison import source_tokenizer, tokenizer_mismatch
@@ -27,7 +27,7 @@ def keep(config: Config, folder: Path, note: Callable[[str], Any], origin: Path 
         return
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir()
-    sources = [tokens_here(source, config.data.cache) for source in config.data.sources]
+    sources = [local_tokens_folder(source, config.data.cache) for source in config.data.sources]
     was_saved = _save_prompting(sources, origin, partial, note)
     problem = "" if was_saved else _copy_tokenizer(sources[0], partial)
     if problem:
@@ -41,7 +41,7 @@ def of_run(config: Config, folder: Place) -> Tokenizer:
     """Loads the tokenizer stored with a run, or for a legacy run that of its token files."""
     if (folder / KEPT_FOLDER).is_dir():
         return get_tokenizer(str(folder / KEPT_FOLDER))
-    source = tokens_here(config.data.sources[0], config.data.cache)
+    source = local_tokens_folder(config.data.sources[0], config.data.cache)
     if source != "stdlib" and not (Path(source) / "train.tokens").is_file():
         raise ValueError(
             f"the run in {folder} has no tokenizer, and its token files in {source}, which would name one, are gone. "

@@ -13,10 +13,10 @@ from scape_gasloc.checkpoint._leaves import (
     by_path,
     describe_changes,
     differences,
-    like,
     parse_leaf,
     parse_shape,
     shapes,
+    unflatten_like,
 )
 from scape_gasloc.config import Config, dotted, update
 from scape_gasloc.config._config import restarts_optimizer
@@ -43,7 +43,7 @@ _MAY_CHANGE = (
 _PAYLOAD = ("outer.payload_dtype", "outer.payload_density")
 _OUTER_RESIDUAL = "outer/residual/"
 _SPIKE_EMA = "stats/usual_loss"
-_OF_COMPRESS = "0/usual_norm"  # the end of a path that only the state of `compress` has
+_COMPRESS_LEAF = "0/usual_norm"  # the end of a path that only the state of `compress` has
 
 
 class Saved:
@@ -92,7 +92,9 @@ class Saved:
         if any(set(leaves[name]) != set(saved[name]) for name in wanted):  # `check_leaves` reports that
             return None
         return {
-            name: like(tree, {path: parse_leaf(x, saved[name][path]) for path, x in leaves[name].items()})
+            name: unflatten_like(
+                tree, {path: parse_leaf(x, saved[name][path]) for path, x in leaves[name].items()}
+            )
             for name, tree in wanted.items()
         }
 
@@ -132,7 +134,7 @@ class Saved:
 
     def switches_bits(self, config: Config) -> bool:
         """Returns whether only one of the two runs has the state of `optimizer.bits`."""
-        return bool(self.config._bits) != bool(config._bits)
+        return bool(self.config._bits_in_use) != bool(config._bits_in_use)
 
     def switch_bits(self, opt_state: OptState, config: Config) -> None:
         """Renames the saved leaves to those of `opt_state`, which has gained or lost the state of `compress`.
@@ -140,15 +142,19 @@ class Saved:
         With bits, the pair of that state (PREFIX0/) and the optimizer's (PREFIX1/) stands in the optimizer's place (PREFIX).
         """
         saved, wanted = self.meta["leaves"]["opt_state"], by_path(opt_state)
-        with_bits = wanted if config._bits else saved
-        prefix = next(path for path in with_bits if path.endswith(_OF_COMPRESS)).removesuffix(_OF_COMPRESS)
+        with_bits = wanted if config._bits_in_use else saved
+        prefix = next(path for path in with_bits if path.endswith(_COMPRESS_LEAF)).removesuffix(
+            _COMPRESS_LEAF
+        )
         stored, added = {}, {}
         for path in with_bits:
             if not path.startswith(f"{prefix}0/"):  # a leaf of the optimizer, which both runs have
                 dense = prefix + path.removeprefix(f"{prefix}1/") if path.startswith(prefix) else path
-                new, old = (path, dense) if config._bits else (dense, path)
+                new, old = (path, dense) if config._bits_in_use else (dense, path)
                 stored[new] = old
-            elif config._bits:  # as if the saved islands had had it, so that their number may change too
+            elif (
+                config._bits_in_use
+            ):  # as if the saved islands had had it, so that their number may change too
                 shape = (self.workers, *wanted[path].shape[1:]) if self.workers else wanted[path].shape
                 added[path] = jax.ShapeDtypeStruct(shape, wanted[path].dtype)
         self.stored_paths["opt_state"] = stored
@@ -216,7 +222,7 @@ class Saved:
         if self.restarts_optimizer(config):
             notes.append("the new optimizer warms up from here; the step and the data go on")
         elif self.switches_bits(config):
-            how = "on, with a new residual" if config._bits else "off, and its residual is dropped"
+            how = "on, with a new residual" if config._bits_in_use else "off, and its residual is dropped"
             notes.append(f"optimizer.bits is now {how}; the optimizer keeps its moments")
         if self.switches_payload(config) and self.config.outer.has_residual and self.workers > 1:
             how = "takes over" if self._keeps_residual(config) else "drops"

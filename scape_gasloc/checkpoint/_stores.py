@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from scape_gasloc._buckets import BucketError, BucketPath
-from scape_gasloc._files import Place, names_below, write_whole
+from scape_gasloc._files import Place, names_below, write_atomically
 from scape_gasloc.checkpoint import _arrays, _integrity, _shared_fs
 from scape_gasloc.checkpoint._integrity import ORBAX_DONE, Sums
 from scape_gasloc.checkpoint._run_lock import scratch_dir
@@ -184,7 +184,7 @@ def first_unused(folder: Place, prefix: str = "") -> Place:
 def copy_history(origin: Place, folder: Place, step: int) -> None:
     """Copies what a run needs beside its settings and checkpoints: the tokenizer, and the metrics up to `step`."""
     for name in names_below(origin / KEPT_FOLDER):
-        write_whole(folder / KEPT_FOLDER / name, (origin / KEPT_FOLDER / name).read_bytes())
+        write_atomically(folder / KEPT_FOLDER / name, (origin / KEPT_FOLDER / name).read_bytes())
     metrics._copy_until(origin, folder, step)
 
 
@@ -201,6 +201,6 @@ def _finalize(folder: Place, sums_by_rank: Sequence[Sums], last: Mapping[str, by
         inside = [name.removeprefix(f"{item}/") for name in sums if name.startswith(f"{item}/")]
         files |= {f"{item}/{name}": data for name, data in _arrays.index_files(folder / item, inside).items()}
     for name, data in (files | dict(last or {})).items():
-        write_whole(folder / name, data)
+        write_atomically(folder / name, data)
         sums[name] = _integrity.checksum_bytes(data)
     _integrity.write_checksums(folder, sums)

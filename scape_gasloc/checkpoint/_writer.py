@@ -116,7 +116,7 @@ class Writer:
     """Writes the checkpoints of one run.
 
     `folder` is RUN/checkpoints. `steps` returns the saved steps, with the one that is being written last. `keep` and
-    `keep_every` say which ones stay. `own` says that this run is the only writer, and `held` is its lock.
+    `keep_every` say which ones stay. `own` says that this run is the only writer, and `locked` is its lock.
     """
 
     def __init__(
@@ -127,11 +127,11 @@ class Writer:
         keep: int,
         keep_every: int,
         own: bool,
-        held: LockedFolder | None = None,
+        locked: LockedFolder | None = None,
     ):
-        self._folder, self._steps, self._held = folder, steps, held
+        self._folder, self._steps, self._locked = folder, steps, locked
         self._keep, self._keep_every = keep, keep_every
-        self._disks = held.disks if held else Disks()
+        self._disks = locked.disks if locked else Disks()
         # If the run's config.json vanishes, another folder has taken the run's name.
         settings = folder.parent / "config.json"
         self._marker = settings if isinstance(settings, Path) and settings.is_file() else None
@@ -194,8 +194,8 @@ class Writer:
             if disks.are_separate:
                 gather_text("checkpoint", "committed")  # Rank 0 waits here for the others.
             if is_first():
-                if self._held is not None:  # a run that resumes from here finds its metrics up to this step
-                    self._held.publish(self._retry_timeout)
+                if self._locked is not None:  # a run that resumes from here finds its metrics up to this step
+                    self._locked.publish(self._retry_timeout)
                 store.commit(step, sums_by_rank)
                 self._unfinished = None
                 self._prune(also_keep)
@@ -216,12 +216,12 @@ class Writer:
 
     def check(self) -> None:
         """Raises NotWritten if a save has failed or is bound to. Does not block."""
-        with self.clearly():
+        with self.explaining_errors():
             error = self._error or _ERRORS.first
             if error is not None:
                 raise error
-            if self._held is not None:
-                self._held.check()
+            if self._locked is not None:
+                self._locked.check()
             if self._disks.is_primary and isinstance(self._folder, Path):
                 was_replaced = self._marker is not None and not self._marker.is_file()
                 if was_replaced or not self._folder.is_dir():
@@ -236,7 +236,7 @@ class Writer:
         self.check()
 
     @contextlib.contextmanager
-    def clearly(self, then: str = "") -> Iterator[None]:
+    def explaining_errors(self, then: str = "") -> Iterator[None]:
         """Turns any error inside into NotWritten, or into LostPeer if another process did not take part."""
         try:
             yield

@@ -18,7 +18,7 @@ import jax
 from _scape_common.hosts.texts import gather_text
 from _scape_common.imports import package_version
 from scape_gasloc._buckets import BucketPath
-from scape_gasloc._files import ABOUT, Place, names_below, place, write_whole
+from scape_gasloc._files import ABOUT, Place, names_below, place, write_atomically
 from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.checkpoint._checkpoints import CHECKPOINT_FOLDER, finished_steps
 from scape_gasloc.checkpoint._integrity import META
@@ -105,7 +105,7 @@ def save_config(config: Config, folder: Place) -> None:
         if config.data.source == _locate_sources(folder, typed):
             config = update(config, {"data.source": typed.source})
     settings = to_dict(dataclasses.replace(config, run=dataclasses.replace(config.run, folder="")))
-    write_whole(path, (json.dumps({**settings, ABOUT: about(config)}, indent=2) + "\n").encode())
+    write_atomically(path, (json.dumps({**settings, ABOUT: about(config)}, indent=2) + "\n").encode())
 
 
 def cpu_devices(folder: Place) -> int | None:

@@ -13,7 +13,7 @@ from scape_gasloc._terminal import console_on
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.config import Config, dotted, preset, to_dict, update
 from scape_gasloc.config._resolution import Resolution, changes
-from scape_gasloc.data._downloads import PREPARED_FOLDER, tokens_here
+from scape_gasloc.data._downloads import PREPARED_FOLDER, local_tokens_folder
 from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
@@ -59,80 +59,84 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     return update(base, {"model": to_dict(model), "data.length": length})
 
 
-def set_up_data(now: Resolution, processes: int, gpu: Device | None = None) -> Resolution:
+def set_up_data(settings: Resolution, processes: int, gpu: Device | None = None) -> Resolution:
     """Tokenizes the text for the model that the run starts from, checks the tokens, and picks the workers of `finetune`.
 
     It runs before the devices start. A run that is only planned, for the card `gpu`, needs no text.
     """
-    config, is_finetune = now.config, now.preset == "finetune"
+    config, is_finetune = settings.config, settings.preset == "finetune"
     source = config.checkpoint.parameters_from
-    has_text = "data.source" in now.given if is_finetune else config.data.sources != ("stdlib",)
+    has_text = "data.source" in settings.given if is_finetune else config.data.sources != ("stdlib",)
     if is_finetune and not (source and (has_text or gpu)):
         example = f"scape-gasloc train --config finetune {trained.FLAG} HuggingFaceTB/SmolLM2-135M --data.source FOLDER"
         raise ValueError(f"finetune needs a model to start from, and a text: {here(example)}")
     if not source:
-        return now
+        return settings
     if not trained.is_hf(source):
         runs.load_config(trained._run_and_step(source)[0])  # raises a clear error if this is no run
     if has_text or not gpu:
         config = tokenize_sources(config, source, must_exist=is_finetune)
     if preflight.lacking_source(config) is None:
-        for folder in (tokens_here(x, config.data.cache) for x in config.data.sources if x != "stdlib"):
+        for folder in (
+            local_tokens_folder(x, config.data.cache) for x in config.data.sources if x != "stdlib"
+        ):
             trained.check_tokens(
                 place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False)
             )
     of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
-    now = now.set(changes(now.config, config), "derived")
+    settings = settings.set(changes(settings.config, config), "derived")
     if not is_finetune:
-        return now
-    return now.derive(_autoconfig.pick_workers(config, now.given, processes), _MACHINE)
+        return settings
+    return settings.derive(_autoconfig.pick_workers(config, settings.given, processes), _MACHINE)
 
 
-def fit_to_devices(now: Resolution, gpu: Device | None = None) -> Resolution:
+def fit_to_devices(settings: Resolution, gpu: Device | None = None) -> Resolution:
     """Adds the settings that depend on the tokens and the devices."""
-    return _fit_finetune(now, gpu) if now.preset == "finetune" else _fit_preset(now, gpu)
+    return _fit_finetune(settings, gpu) if settings.preset == "finetune" else _fit_preset(settings, gpu)
 
 
-def _fit_preset(now: Resolution, gpu: Device | None) -> Resolution:
+def _fit_preset(settings: Resolution, gpu: Device | None) -> Resolution:
     """Adjusts a preset's masking to the tokens, and its recomputation and dtype to the devices."""
-    config, source = now.config, now.config.checkpoint.parameters_from
+    config, source = settings.config, settings.config.checkpoint.parameters_from
     if not preflight.missing_data(config) and preflight.has_chats(config):
-        now = now.set({"data.mask_documents": True}, "derived", "chats, which never attend to each other")
-    if "model.remat" not in now.given and config.model.build().remat and not _on_cpu(gpu):
+        settings = settings.set(
+            {"data.mask_documents": True}, "derived", "chats, which never attend to each other"
+        )
+    if "model.remat" not in settings.given and config.model.build().remat and not _on_cpu(gpu):
         # The first process decides, since hosts may differ in free memory.
         fits = from_first(lambda: json.dumps(fits_with_checkpoint(update(config, _KEEP_ACTIVATIONS), gpu)))
         if json.loads(fits):
-            now = now.derive(_KEEP_ACTIVATIONS, "a card that has room for all activations")
+            settings = settings.derive(_KEEP_ACTIVATIONS, "a card that has room for all activations")
     is_narrow_by_default = config.model.dtype is None and config.model.build().dtype != "float32"
     if source and is_narrow_by_default and _on_cpu(gpu) and trained.is_hf(source):
-        now = now.set({"model.dtype": "float32"}, "derived", "a CPU")
-    return now
+        settings = settings.set({"model.dtype": "float32"}, "derived", "a CPU")
+    return settings
 
 
-def _fit_finetune(now: Resolution, gpu: Device | None) -> Resolution:
+def _fit_finetune(settings: Resolution, gpu: Device | None) -> Resolution:
     """Picks all settings of `finetune` that the user left open, and prints them with an example of the text."""
-    config = now.config
+    config = settings.config
     if problem := preflight.missing_data(config):
         raise ValueError(problem)
     # The first process decides, since hosts may differ in cores and free memory.
     with announce_if_slow("picking the settings", _print_on_rank_zero):
-        reply = from_first(lambda: json.dumps(_autoconfig.pick_settings(config, now.given, gpu)))
-    picked = now.derive(json.loads(reply), _MACHINE)
+        reply = from_first(lambda: json.dumps(_autoconfig.pick_settings(config, settings.given, gpu)))
+    picked = settings.derive(json.loads(reply), _MACHINE)
     smallest_batch = config.mesh.batch_parts * config.data.accumulate
     defaults = dotted(preset("finetune")) | {"data.global_batch": smallest_batch}
 
     def without(keys: Collection[str]) -> Resolution:
         """Returns the settings that would be picked if the user had not given `keys`."""
-        other = dataclasses.replace(now, given=now.given - {*keys})
+        other = dataclasses.replace(settings, given=settings.given - {*keys})
         other = other.set({key: defaults[key] for key in keys}, "preset")
         return other.derive(_autoconfig.pick_settings(other.config, other.given, gpu), _MACHINE)
 
     is_only_planned = gpu is not None
     if is_first() and not is_only_planned:
-        print(example(tokens_here(config.data.sources[0], config.data.cache)))
-        for warning in picked.side_effects(without, now.typed - {"data.source"}):
+        print(example(local_tokens_folder(config.data.sources[0], config.data.cache)))
+        for warning in picked.side_effects(without, settings.typed - {"data.source"}):
             print(f"WARNING: {warning}")
-    _print_on_rank_zero(_autoconfig.describe(picked.config, now.given, gpu))
+    _print_on_rank_zero(_autoconfig.describe(picked.config, settings.given, gpu))
     return picked
 
 

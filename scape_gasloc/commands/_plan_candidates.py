@@ -15,7 +15,7 @@ from scape_gasloc.commands import _finetuning, pretrain
 from scape_gasloc.commands._flag_values import flag_name
 from scape_gasloc.commands._plan_memory import Changes
 from scape_gasloc.config import Config, dotted, update
-from scape_gasloc.config._config import OF_THE_EXCHANGE
+from scape_gasloc.config._config import EXCHANGE_SECTIONS
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.config._resolver import resolve
@@ -141,7 +141,7 @@ class Search:
         if nodes == 1:  # the micro-batches stay as large
             layout["data.accumulate"] = config.data.accumulate * self.plan.num_links
         # The user's settings of the exchange and of a particular optimizer give way to `method`.
-        replaced = [key for key in current if key.startswith(OF_THE_EXCHANGE) or not allows_bits([key])]
+        replaced = [key for key in current if key.startswith(EXCHANGE_SECTIONS) or not allows_bits([key])]
         arguments = _without(self.arguments, replaced)
         changes = {"optimizer.bits": 0, "optimizer.overlap": False, "outer.name": "none"} | method | layout
         # The steps depend only on the method and the islands. Any batch that these divide makes a valid config.

@@ -34,7 +34,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from rich.table import Table
 
 from scape_gasloc import _json
-from scape_gasloc._files import place, write_whole
+from scape_gasloc._files import place, write_atomically
 from scape_gasloc._shell_commands import install
 from scape_gasloc._terminal import console_on
 from scape_gasloc.commands._cli import run
@@ -130,7 +130,7 @@ def _score_models(settings: Settings, results: dict[str, Any]) -> None:
             )
             scores: dict[str, dict[str, float]] = {}
             length = model.config.max_length
-            results[str(folder)] = {"parameters_from": model.told, "length": length, "scores": scores}
+            results[str(folder)] = {"parameters_from": model.description, "length": length, "scores": scores}
             if settings.tokens is not None:
                 scores[str(settings.tokens)] = score_tokens(
                     model, mesh, settings.tokens, settings.batch_tokens, settings.most_tokens
@@ -139,9 +139,9 @@ def _score_models(settings: Settings, results: dict[str, Any]) -> None:
                 scores |= tasks.score(model, mesh)
             if settings.out is not None:
                 record = {"models": results, "examples": settings.examples, "limit": settings.limit}
-                write_whole(settings.out, (_json.dumps(record, indent=1) + "\n").encode())
+                write_atomically(settings.out, (_json.dumps(record, indent=1) + "\n").encode())
             secs = time.perf_counter() - began
-            line = f"{model.told}, with a context of {length:,} tokens: {secs:.0f} s"
+            line = f"{model.description}, with a context of {length:,} tokens: {secs:.0f} s"
             console.print(line, highlight=False, soft_wrap=True)
 
 

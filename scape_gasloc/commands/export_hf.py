@@ -26,7 +26,7 @@ import tyro
 from _scape_common.memory.heap import share_one_arena
 from scape_gasloc import models
 from scape_gasloc._buckets import MAX_S3_BYTES, BucketPath
-from scape_gasloc._files import Place, names_below, place, write_whole
+from scape_gasloc._files import Place, names_below, place, write_atomically
 from scape_gasloc.commands._cli import run
 from scape_gasloc.data import _hf_metadata
 from scape_gasloc.evaluate import trained
@@ -97,10 +97,10 @@ def _digest(source: str) -> bytes:
 def write(model: trained.Trained, out: Place, dtype: Literal["float32", "bfloat16"], source: str) -> None:
     """Writes a model with its tokenizer, and says so."""
     out = place(out)
-    write_whole(out / _MARK, _digest(source))
+    write_atomically(out / _MARK, _digest(source))
     size = _upload_model(model, out, dtype) if isinstance(out, BucketPath) else _save_model(model, out, dtype)
     shape = f"a context of {model.config.max_length:,} tokens, {models.num_params(model.config):,} parameters"
-    print(f"{model.told}: {shape} in {dtype}, {amount(size)} in {out}")
+    print(f"{model.description}: {shape} in {dtype}, {amount(size)} in {out}")
 
 
 def _save_model(model: trained.Trained, out: Path, dtype: Literal["float32", "bfloat16"]) -> int:

@@ -121,7 +121,7 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
         context = _encode_chat(model, prompt)
     else:
         context = model._encode(prompt) or [tokenizer.end_of_text]  # An empty prompt starts a new document.
-    _log(f"{model.told}: {models.num_params(model.config):,} parameters; compiling")
+    _log(f"{model.description}: {models.num_params(model.config):,} parameters; compiling")
     printer = TokenPrinter(tokenizer, out)
     printer.add([] if settings.chat else model._encode(prompt, begin=False))
     started, times = time.perf_counter(), []
@@ -147,15 +147,15 @@ def _encode_chat(model: trained.Trained, prompt: str) -> list[int]:
     template = getattr(model.tokenizer, "template", None)
     if template is None:
         raise ValueError(
-            f"--chat needs a model with a chat template, and {model.told} has none. Leave --chat out, or name a "
+            f"--chat needs a model with a chat template, and {model.description} has none. Leave --chat out, or name a "
             "--tokenizer that has one."
         )
     try:
         text = template.render([{"role": "user", "content": prompt}], answer_next=True)
     except ValueError as error:
         raise ValueError(
-            f"the chat template of {model.told} does not take a single question: {error}. Leave --chat out, and format the "
-            "--prompt yourself."
+            f"the chat template of {model.description} does not take a single question: {error}. Leave --chat out, and "
+            "format the --prompt yourself."
         ) from error
     return model._encode(text, begin=False)
 

@@ -38,7 +38,7 @@ class Settings:
 
 
 def main(settings: Settings) -> None:
-    folder, files = place(settings.folder), trained.hf_here(settings.folder)
+    folder, files = place(settings.folder), trained.local_hf_folder(settings.folder)
     config, params = models.import_hf(files)
     broken = [name for name, x in named_leaves(params) if not np.isfinite(np.asarray(x)).all()]
     if broken:

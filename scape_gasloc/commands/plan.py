@@ -46,7 +46,7 @@ from scape_gasloc.commands._plan_memory import Changes, advice
 from scape_gasloc.commands._supervised import read_addresses
 from scape_gasloc.config import _resolver
 from scape_gasloc.config._resolution import as_flags
-from scape_gasloc.config._unmatched_patterns import idle_words
+from scape_gasloc.config._unmatched_patterns import unmatched_word_warnings
 from scape_gasloc.config.presets import PRESETS
 from scape_gasloc.launch import parse_bandwidth
 from scape_gasloc.launch._bandwidth import parse_latency
@@ -173,7 +173,7 @@ def _show_candidates(
     config: settings.Config, candidates: Sequence[Candidate], left_out: dict[str, str], console: Console
 ) -> None:
     """Prints warnings on the settings, the table of candidates, and why methods were left out of it."""
-    for warning in idle_words(config):
+    for warning in unmatched_word_warnings(config):
         console.print(f"WARNING: {warning}", soft_wrap=True)
     if candidates:
         title = f"Time to the loss of {config.run.steps:,} dense steps"
@@ -258,11 +258,14 @@ def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Change
 
     For example, --workers 48 gives mesh.data = 48, and rounds a batch of 1,024 rows up to 1,056.
     """
-    asked, typed = _resolver.adapt(_resolver.layer(request)), request.flags
+    asked, typed = _resolver.apply_remedies(_resolver.stack_layers(request)), request.flags
     config, before = asked.unchecked, settings.dotted(asked.unchecked)
-    if not (config.mesh.sound and config.data.sound):  # the resolver says what is wrong
+    if not (config.mesh.well_typed and config.data.well_typed):  # the resolver says what is wrong
         return {}, {}
-    base, in_rounds = _resolver.layer(request._replace(flags={})).unchecked, config.outer.name != "none"
+    base, in_rounds = (
+        _resolver.stack_layers(request._replace(flags={})).unchecked,
+        config.outer.name != "none",
+    )
     axis, other_axis = ("mesh.worker", "mesh.data") if in_rounds else ("mesh.data", "mesh.worker")
     workers = options.workers or max(before[axis], options.nodes or 1)
     # A plan is for GPUs, also if the preset is for CPUs.

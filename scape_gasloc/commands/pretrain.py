@@ -65,7 +65,7 @@ from scape_gasloc.commands._cli import print_anywhere, program
 from scape_gasloc.commands._flag_values import flag_name, respell_values
 from scape_gasloc.config import _resolver
 from scape_gasloc.config._resolution import Resolution
-from scape_gasloc.config._unused_settings import OF_A_RESUME, harmless_settings, unused_settings
+from scape_gasloc.config._unused_settings import SET_BY_RESUME, harmless_settings, unused_settings
 from scape_gasloc.config.presets import _PAPER_RECIPES, PRESETS
 from scape_gasloc.distributed import join, peers, require_same_devices, take_flags
 from scape_gasloc.distributed._host_collectives import from_first, is_first
@@ -285,7 +285,7 @@ def _prepare_start(given: _Arguments, flags: Flags) -> tuple[_resolver.Request |
     source = config.checkpoint.parameters_from
     if not resumed and source and trained.is_hf(source):
         # The weights are fetched before other processes wait for this one.
-        if not any(trained.hf_here(source).glob("*.safetensors")):
+        if not any(trained.local_hf_folder(source).glob("*.safetensors")):
             raise ValueError(f"there are no .safetensors files in {source}. Save the model in that format.")
     return request, resumed
 
@@ -324,7 +324,7 @@ def _facts_to_compare(
     if (
         config
     ):  # Process 0 derives the settings of a resume anew, whatever an earlier start has left on each disk.
-        return {key: x for key, x in settings.dotted(config).items() if key not in OF_A_RESUME} | resume
+        return {key: x for key, x in settings.dotted(config).items() if key not in SET_BY_RESUME} | resume
     facts: dict[str, object] = {NO_SETTINGS: True}
     is_branch = any(flag.startswith("--run.folder") for flag in arguments.flags)
     if not is_branch:  # else the others' run.folder is the new one

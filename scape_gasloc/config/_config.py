@@ -14,7 +14,7 @@ from pathlib import Path
 
 from scape_gasloc import models
 from scape_gasloc._fields import Settings, record_problem, require, to_dict, update
-from scape_gasloc._files import ABOUT, Place, write_whole
+from scape_gasloc._files import ABOUT, Place, write_atomically
 from scape_gasloc.config._link_section import LinkConfig
 from scape_gasloc.config._model_section import ModelConfig
 from scape_gasloc.config._optimizer_section import OptimizerConfig
@@ -37,7 +37,7 @@ from scape_jax.methods import METHODS
 AXIS_NAME = "data"  # inside an island
 WORKER_AXIS = "worker"  # between islands
 REPLICA_AXIS, FSDP_AXIS, TENSOR_AXIS = "replicas", "fsdp", "tensor"  # inside a worker of AXIS_NAME
-OF_THE_EXCHANGE = ("outer.", "link.", "swarm.")  # the sections that say how islands exchange
+EXCHANGE_SECTIONS = ("outer.", "link.", "swarm.")  # the sections that say how islands exchange
 FLAGS_TO_STAY_LOCAL = (
     "--log.trackers --swarm.join '' --swarm.listen ''"  # turn off the sections' `outward_keys`
 )
@@ -63,40 +63,40 @@ class Config(Settings):
     def check(self) -> None:
         """Checks what must hold between sections. A section with a value of the wrong type is left out."""
         run, data, outer, shape = self.run, self.data, self.outer, self.model.shape()
-        if self.mesh.sound and data.sound:
+        if self.mesh.well_typed and data.well_typed:
             self._check_batch()
-        if run.sound and self.schedule.sound:
+        if run.well_typed and self.schedule.well_typed:
             require(
                 self.schedule.start_step < max(1, run.steps),
                 f"schedule.start_step must be below run.steps = {run.steps}, got {self.schedule.start_step}. Give the "
                 "step from which the run resumes, and more --run.steps.",
             )
-        if self.mesh.sound and outer.sound and run.sound:
+        if self.mesh.well_typed and outer.well_typed and run.well_typed:
             if outer.name == "none":
                 self._check_without_rounds()
             else:
                 self._check_rounds()
-        if self.mesh.sound and self.optimizer.sound:
+        if self.mesh.well_typed and self.optimizer.well_typed:
             require(
                 self.mesh.devices_of_worker <= 1 or not METHODS[self.optimizer.name].needs_whole_matrices,
                 f"optimizer.name {self.optimizer.name} works on whole matrices, but mesh.fsdp or mesh.tensor divides them. "
                 "Set both to 1, or choose another optimizer.",
             )
-        if self.swarm.sound:
+        if self.swarm.well_typed:
             self.swarm.check_run(self)
-        if self.mesh.sound and outer.sound and self.link.sound:
+        if self.mesh.well_typed and outer.well_typed and self.link.well_typed:
             require(
                 len(self.link.rates) in (0, 1, self.linked_workers),
                 f"link.bandwidth must be one rate or one for each of the {self.linked_workers} workers, got "
                 f"{len(self.link.rates)}. Give each worker its own.",
             )
-        if shape is not None and data.sound:
+        if shape is not None and data.well_typed:
             require(
                 data.length <= shape.max_length,
                 f"data.length must be at most the model's max_length {shape.max_length}, got {data.length}. Shorten it, or "
                 "raise --model.max_length.",
             )
-        if shape is not None and outer.sound and outer.name != "none":
+        if shape is not None and outer.well_typed and outer.name != "none":
             require(
                 outer.fragments <= shape.n_layers,
                 f"outer.fragments must be at most the model's {shape.n_layers} layers, got {outer.fragments}. Use "
@@ -176,7 +176,7 @@ class Config(Settings):
         return self.mesh.data if self.outer.name == "none" else self.mesh.worker
 
     @property
-    def _bits(self) -> int:
+    def _bits_in_use(self) -> int:
         """Returns `optimizer.bits`, or 0 for single-worker islands, which send nothing internally and need no residual.
 
         A single worker without rounds keeps one, so that a run can shrink to it and grow again.
@@ -188,13 +188,13 @@ class Config(Settings):
         """Returns the steps in which the density falls to its final value, counted from `optimizer.switched_at`."""
         optimizer, start = self.optimizer, self.optimizer.switched_at
         has_switched_to_scape = optimizer.name == "scape" and start != 0
-        needs_warmup = optimizer._compensates or has_switched_to_scape
+        needs_warmup = optimizer._is_compensated or has_switched_to_scape
         if optimizer.density_warmup_fraction or not needs_warmup:
             return round(optimizer.density_warmup_fraction * self.run.steps)
         # It takes at most half of the remaining steps, so that a short run reaches its density too.
         default = min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - start, 0) // 2)
         rest_of_rate_warmup = round(self.schedule.warmup_fraction * self.run.steps) - start
-        return max(default, rest_of_rate_warmup) if optimizer._compensates else default
+        return max(default, rest_of_rate_warmup) if optimizer._is_compensated else default
 
     @property
     def _density_warmup_end(self) -> int:
@@ -229,7 +229,7 @@ class Config(Settings):
 
     def save(self, path: str | Path) -> None:
         text = json.dumps(to_dict(self) | {ABOUT: SETTINGS_STAMP}, indent=2) + "\n"
-        write_whole(Path(path), text.encode())
+        write_atomically(Path(path), text.encode())
 
     @classmethod
     def load(cls, path: str | Place) -> Config:
@@ -249,7 +249,7 @@ def restarts_optimizer(before: Config, now: Config) -> bool:
 
     def method(optimizer: OptimizerConfig) -> tuple[str, bool, bool]:
         is_sparse_scape = optimizer.name == "scape" and optimizer.density < 1
-        return optimizer.name, optimizer._compensates, is_sparse_scape
+        return optimizer.name, optimizer._is_compensated, is_sparse_scape
 
     def can_switch(config: Config) -> bool:
         optimizer = config.optimizer

@@ -110,7 +110,7 @@ class ModelConfig(Settings):
     def shape(self) -> models.Config | None:
         """Returns the result of `build`, or None on an error, which `check` reports."""
         try:
-            return self.build() if self.sound else None
+            return self.build() if self.well_typed else None
         except ValueError, TypeError:
             return None
 

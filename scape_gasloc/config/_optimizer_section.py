@@ -105,7 +105,7 @@ class OptimizerConfig(Settings):
         return self._method.takes("density")
 
     @property
-    def _compensates(self) -> bool:
+    def _is_compensated(self) -> bool:
         return self.name == "scape" and self.rule == "compensated"
 
     @property
@@ -173,7 +173,7 @@ class OptimizerConfig(Settings):
             f"{self.name} and {self.implementation}. Leave it out for the others.",
         )
         require(
-            not self._compensates or (self.clip_order == "before" and allows_xla),
+            not self._is_compensated or (self.clip_order == "before" and allows_xla),
             f"optimizer.rule compensated needs optimizer.clip_order before and implementation auto or xla, got "
             f"{self.clip_order} and {self.implementation}. Leave these out, or use --optimizer.rule paper.",
         )

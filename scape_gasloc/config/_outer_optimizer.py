@@ -26,7 +26,7 @@ def make_outer(config: Config) -> gasloc_jax.OuterOptimizer:
     if settings.name == "local_sgd":
         return gasloc_jax.local_sgd(WORKER_AXIS, **exchange)
     # Below 8 bits, the complete graph carries pseudo-gradients, which local_dadam takes without an outer step.
-    sends_pseudo_gradients = settings.payload_dtype in FEW_BITS and settings._averages
+    sends_pseudo_gradients = settings.payload_dtype in FEW_BITS and settings._averages_globally
     if settings.name in WITHOUT_STEP or (settings.name == "local_dadam" and sends_pseudo_gradients):
         return getattr(gasloc_jax, settings.name)(topology, WORKER_AXIS, **exchange)
     if settings.name == "local_dadam":

@@ -86,14 +86,14 @@ class OuterConfig(Settings):
         return self.group_size > 1 or (is_lossy and not self._is_modulo)
 
     @property
-    def _averages(self) -> bool:
+    def _averages_globally(self) -> bool:
         """Returns whether a payload below 8 bits would carry pseudo-gradients to all workers."""
         return self.name in _ALL_TO_ALL or (self.topology == "complete" and self.name != "noloco")
 
     @property
     def _is_modulo(self) -> bool:
         """Returns whether workers gossip by modulo quantization."""
-        return self.payload_dtype == "int4" and not self._averages
+        return self.payload_dtype == "int4" and not self._averages_globally
 
     @property
     def steps_per_round(self) -> int:
@@ -179,7 +179,7 @@ class OuterConfig(Settings):
         )
         if is_dense:
             require(
-                self._averages or self._is_modulo,
+                self._averages_globally or self._is_modulo,
                 f"outer.payload_dtype {self.payload_dtype} is too coarse for parameters, which {self.name} exchanges with "
                 f"{self.topology or 'random_pairs'}. Use int4, or --outer.name diloco.",
             )

@@ -16,7 +16,7 @@ from scape_gasloc.config._config import Config
 from scape_gasloc.config._optimizer_section import allows_bits
 from scape_gasloc.config._outer_section import PUBLISHED_STEP
 from scape_gasloc.config._resolution import Resolution, as_flags, changes
-from scape_gasloc.config._unused_settings import OF_A_RESUME
+from scape_gasloc.config._unused_settings import SET_BY_RESUME
 from scape_gasloc.config.presets import _FULL_SIZE, _UNTUNED, gossip_defaults, preset
 from scape_gasloc.migrations import StoredSettings
 from scape_gasloc.whitening.defaults import whitened_defaults
@@ -51,7 +51,7 @@ class Request(NamedTuple):
     def without(self, keys: Collection[str]) -> Request:
         """Returns the request as if the user had not typed these settings. A run's own config.json stays whole."""
         flags = {key: x for key, x in self.flags.items() if key not in keys}
-        if self.file.is_whole:
+        if self.file.is_run_config:
             return self._replace(flags=flags)
         values = {key: x for key, x in self.file.values.items() if key not in keys}
         return self._replace(file=self.file._replace(values=values), flags=flags)
@@ -59,58 +59,60 @@ class Request(NamedTuple):
 
 def resolve(request: Request) -> Resolution:
     """Applies all rules, and raises one ValueError that lists all problems."""
-    now, stored = adapt(layer(request)), request.stored
+    settings, stored = apply_remedies(stack_layers(request)), request.stored
     if stored is not None:
-        now = _keep_batch(now, stored)
-    now = _tune_peak_early(now, request)
-    explained = [_name_cause(problem, request, now) for problem in now.problems]
+        settings = _keep_batch(settings, stored)
+    settings = _tune_peak_early(settings, request)
+    explained = [_name_cause(problem, request, settings) for problem in settings.problems]
     with gather_problems() as problems:  # which raises them
         problems += explained
-    now = _count_steps(now, request)
+    settings = _count_steps(settings, request)
     if stored is not None:
-        return _keep_density_warmup(_follow_switch(now, stored), stored)
+        return _keep_density_warmup(_follow_switch(settings, stored), stored)
     # A new run that starts from another's config.json does not inherit what resumes have written into it.
-    now = now.set({key: _DEFAULTS[key] for key in OF_A_RESUME if key not in now.typed}, "default")
+    settings = settings.set(
+        {key: _DEFAULTS[key] for key in SET_BY_RESUME if key not in settings.typed}, "default"
+    )
     # A run's config.json is tuned already, and `finetune` is tuned later, for its text and devices.
-    if request.file.is_whole or now.preset == "finetune":
-        return now
-    return _tune_preset(now)
+    if request.file.is_run_config or settings.preset == "finetune":
+        return settings
+    return _tune_preset(settings)
 
 
-def _tune_peak_early(now: Resolution, request: Request) -> Resolution:
+def _tune_peak_early(settings: Resolution, request: Request) -> Resolution:
     """Sets the tuned peak rate if the only problem is a typed end rate above the preset's peak, which tuning may raise."""
-    at_fault = [_settings_at_fault(problem) for problem in now.problems]
-    if at_fault != [[_END]] or _END not in request.flags or _PEAK in now.given:
-        return now
+    at_fault = [_settings_at_fault(problem) for problem in settings.problems]
+    if at_fault != [[_END]] or _END not in request.flags or _PEAK in settings.given:
+        return settings
     tuned = resolve(request.without([_END]))
-    return now.set({_PEAK: tuned.values[_PEAK]}, *tuned.origins[_PEAK])
+    return settings.set({_PEAK: tuned.values[_PEAK]}, *tuned.origins[_PEAK])
 
 
-def _count_steps(now: Resolution, request: Request) -> Resolution:
+def _count_steps(settings: Resolution, request: Request) -> Resolution:
     """Derives the steps from `run.tokens`, unless they were typed in a higher layer: the flags are above the file."""
-    config, reached = now.config, request.reached
+    config, reached = settings.config, request.reached
     if not config.run.tokens:
-        return now
-    if _STEPS in now.typed:
+        return settings
+    if _STEPS in settings.typed:
         steps_in_flags, tokens_in_flags = _STEPS in request.flags, _TOKENS in request.flags
-        if _TOKENS in now.typed and steps_in_flags == tokens_in_flags:
+        if _TOKENS in settings.typed and steps_in_flags == tokens_in_flags:
             raise ValueError(
                 "run.steps and run.tokens both set the length of the run. Leave one of them out."
             )
         if steps_in_flags or not tokens_in_flags:
-            return now.set({_TOKENS: 0.0}, "default")
+            return settings.set({_TOKENS: 0.0}, "default")
     if request.stored is not None:  # A resume with the same tokens and batch keeps its length.
         before = reached.config if reached else request.stored
         if (before.run.tokens, before.tokens_per_step) == (config.run.tokens, config.tokens_per_step):
-            return now.set({_STEPS: before.run.steps}, "file")
+            return settings.set({_STEPS: before.run.steps}, "file")
     if reached and config.run.tokens < reached.tokens:
         raise ValueError(
             f"run.tokens must be at least the {reached.tokens:,.0f} that the run has trained on. Give more."
         )
     steps = config._steps_for_tokens(reached.step, reached.tokens) if reached else config._steps_for_tokens()
     if steps == config.run.steps:
-        return now
-    return now.set({_STEPS: steps}, "derived", f"{config.run.tokens:,.0f} tokens")
+        return settings
+    return settings.set({_STEPS: steps}, "derived", f"{config.run.tokens:,.0f} tokens")
 
 
 def spread_batch(config: Config, shards: int) -> dict[str, int]:
@@ -121,155 +123,161 @@ def spread_batch(config: Config, shards: int) -> dict[str, int]:
     return {"data.accumulate": accumulate, "data.padding": -batch % (shards * accumulate)}
 
 
-def _keep_batch(now: Resolution, stored: Config) -> Resolution:
+def _keep_batch(settings: Resolution, stored: Config) -> Resolution:
     """Lets a run resume with workers that do not divide its batch."""
-    now = now.derive({"data.padding": 0}, "")  # The stored padding was for the earlier workers.
-    mesh, data = now.unchecked.mesh, now.unchecked.data
+    settings = settings.derive({"data.padding": 0}, "")  # The stored padding was for the earlier workers.
+    mesh, data = settings.unchecked.mesh, settings.unchecked.data
     is_same_batch = data.global_batch == stored.data.global_batch
-    is_indivisible = "data.global_batch" in _blamed_settings(now)
-    every_shard_gets_a_row = mesh.sound and 0 < mesh.batch_parts <= data.global_batch
+    is_indivisible = "data.global_batch" in _blamed_settings(settings)
+    every_shard_gets_a_row = mesh.well_typed and 0 < mesh.batch_parts <= data.global_batch
     if is_same_batch and is_indivisible and every_shard_gets_a_row:
-        return now.derive(spread_batch(stored, mesh.batch_parts), "workers that do not divide the batch")
-    return now
+        return settings.derive(spread_batch(stored, mesh.batch_parts), "workers that do not divide the batch")
+    return settings
 
 
-def _follow_switch(now: Resolution, stored: Config) -> Resolution:
+def _follow_switch(settings: Resolution, stored: Config) -> Resolution:
     """Lowers a b2 that was AdamW's. AdamS lets the squared momentum stand in for that share of its second moment."""
-    is_switch = stored.optimizer.name == "adamw" and now.values["optimizer.name"] in ("adams", "scape")
-    if is_switch and now.values[_B2] > _DEFAULTS[_B2]:
-        return now.derive({_B2: _DEFAULTS[_B2]}, "the switch from AdamW")
-    return now
+    is_switch = stored.optimizer.name == "adamw" and settings.values["optimizer.name"] in ("adams", "scape")
+    if is_switch and settings.values[_B2] > _DEFAULTS[_B2]:
+        return settings.derive({_B2: _DEFAULTS[_B2]}, "the switch from AdamW")
+    return settings
 
 
-def _keep_density_warmup(now: Resolution, stored: Config) -> Resolution:
+def _keep_density_warmup(settings: Resolution, stored: Config) -> Resolution:
     """Keeps the steps of a resumed run's density warm-up, which is stored as a fraction of a length that may change."""
-    steps, old, new = stored._density_warmup_steps, stored.optimizer, now.config.optimizer
+    steps, old, new = stored._density_warmup_steps, stored.optimizer, settings.config.optimizer
     is_same_method = new.has_density and (old.name, old.rule) == (new.name, new.rule)
-    if steps == now.config._density_warmup_steps or not is_same_method:
-        return now
-    return now.derive(
-        {_WARMUP: min(1.0, steps / now.config.run.steps)}, "a density warm-up of unchanged length"
+    if steps == settings.config._density_warmup_steps or not is_same_method:
+        return settings
+    return settings.derive(
+        {_WARMUP: min(1.0, steps / settings.config.run.steps)}, "a density warm-up of unchanged length"
     )
 
 
-def _tune_preset(now: Resolution) -> Resolution:
+def _tune_preset(settings: Resolution) -> Resolution:
     """Derives the settings of a new run that are tuned for its method, size and length, unless the user gave them."""
     # A preset's long density warm-up would send most of the bytes.
-    if now.config.optimizer._compensates and now.values[_WARMUP]:
-        now = now.derive({_WARMUP: 0.0}, "the rule, which has its own default")
-    optimizer = now.config.optimizer
-    if now.config.mesh.data == 1 and optimizer.name == "scape" and optimizer.density < 1:
-        now = now.derive({"optimizer.density": 1.0}, "a worker that sends no gradients")
-    if now.preset == "gasloc-demo":
-        now = now.derive(gossip_defaults(now.config, now.given), "gossip in the demo")
+    if settings.config.optimizer._is_compensated and settings.values[_WARMUP]:
+        settings = settings.derive({_WARMUP: 0.0}, "the rule, which has its own default")
+    optimizer = settings.config.optimizer
+    if settings.config.mesh.data == 1 and optimizer.name == "scape" and optimizer.density < 1:
+        settings = settings.derive({"optimizer.density": 1.0}, "a worker that sends no gradients")
+    if settings.preset == "gasloc-demo":
+        settings = settings.derive(gossip_defaults(settings.config, settings.given), "gossip in the demo")
     # A preset that has a momentum keeps its step.
-    if not now.preset or preset(now.preset).outer.momentum is None:
-        now = now.derive(tuning.outer_step(now.config, now.given), "the length and number of the rounds")
-    whitened = whitened_defaults(now.config, now.given) if now.preset in _UNTUNED else {}
+    if not settings.preset or preset(settings.preset).outer.momentum is None:
+        settings = settings.derive(
+            tuning.outer_step(settings.config, settings.given), "the length and number of the rounds"
+        )
+    whitened = whitened_defaults(settings.config, settings.given) if settings.preset in _UNTUNED else {}
     # The scaling rule is for training from scratch, and yields to any other choice of the rate.
-    has_rate = _PEAK in whitened or _PEAK in now.given
-    if now.preset in _FULL_SIZE and not has_rate and not now.config.checkpoint.parameters_from:
-        scaled = tuning.scaled_schedule(now.config, preset(now.preset), now.given)
-        now = now.derive(scaled, tuning.SCALING_RULE)
-    return now.derive(whitened, "this optimizer, width, batch and length")
+    has_rate = _PEAK in whitened or _PEAK in settings.given
+    if settings.preset in _FULL_SIZE and not has_rate and not settings.config.checkpoint.parameters_from:
+        scaled = tuning.scaled_schedule(settings.config, preset(settings.preset), settings.given)
+        settings = settings.derive(scaled, tuning.SCALING_RULE)
+    return settings.derive(whitened, "this optimizer, width, batch and length")
 
 
-def layer(request: Request) -> Resolution:
+def stack_layers(request: Request) -> Resolution:
     """Puts the defaults, the preset, the file, a pretrained model's shape and the flags on top of each other."""
     below = _below_flags(request)
-    now = below.set(request.flags, "flag")
+    settings = below.set(request.flags, "flag")
     if request.stored is not None:
-        now = _drop_stale_weights(now, request.stored)
+        settings = _drop_stale_weights(settings, request.stored)
     elif "optimizer.rule" in request.flags:
-        now = _choose_scape_for_rule(now)
+        settings = _choose_scape_for_rule(settings)
     # A run's config.json was valid when it was written. So a problem that it has both with and without the flags
     # means that the user has edited it, and its values then count as typed.
-    if request.file.is_whole and set(_blamed_settings(below)) & set(_blamed_settings(now)):
-        return dataclasses.replace(now, typed=now.given)
-    return now
+    if request.file.is_run_config and set(_blamed_settings(below)) & set(_blamed_settings(settings)):
+        return dataclasses.replace(settings, typed=settings.given)
+    return settings
 
 
-def _drop_stale_weights(now: Resolution, stored: Config) -> Resolution:
+def _drop_stale_weights(settings: Resolution, stored: Config) -> Resolution:
     """Drops a resumed run's sampling weights if there is no longer one for each source."""
-    if stored.data.weights and len(now.unchecked.data.sources) != len(stored.data.weights):
-        return now.derive({"data.weights": ()}, "another number of sources")
-    return now
+    if stored.data.weights and len(settings.unchecked.data.sources) != len(stored.data.weights):
+        return settings.derive({"data.weights": ()}, "another number of sources")
+    return settings
 
 
-def _choose_scape_for_rule(now: Resolution) -> Resolution:
+def _choose_scape_for_rule(settings: Resolution) -> Resolution:
     """Replaces the preset's optimizer by SCAPE, the only one that has rules, unless the user has named one."""
-    if "optimizer.name" in now.given or now.values["optimizer.name"] == "scape":
-        return now
+    if "optimizer.name" in settings.given or settings.values["optimizer.name"] == "scape":
+        return settings
     scape = {key: _DEFAULTS[key] for key in ("optimizer.name", "optimizer.density")}
-    return now.derive(scape, "a rule of SCAPE")
+    return settings.derive(scape, "a rule of SCAPE")
 
 
 def _below_flags(request: Request) -> Resolution:
-    """Returns all layers of `layer` but the flags."""
+    """Returns all layers of `stack_layers` but the flags."""
     name, file, flags = request.preset, request.file, request.flags
     given = frozenset({*file.values, *flags})
-    typed = frozenset(flags) if file.is_whole else given
-    now = Resolution(name, values={}, origins={}, given=given, typed=typed).set(_DEFAULTS, "default")
+    typed = frozenset(flags) if file.is_run_config else given
+    settings = Resolution(name, values={}, origins={}, given=given, typed=typed).set(_DEFAULTS, "default")
     if request.stored is not None:
-        now = now.set(changes(Config(), request.stored), "file")
+        settings = settings.set(changes(Config(), request.stored), "file")
     else:
         base = _UNTUNED[name]() if name in _UNTUNED else preset(name)  # `_tune_preset` comes after the flags
-        now = now.set(changes(Config(), base), "preset")
-    now = now.set(file.values, "file")
-    migrated = {key: x for key, x in file.migrated.items() if x != now.values[key]}
-    now = now.set(migrated, "migrated", "a file of an earlier version")
+        settings = settings.set(changes(Config(), base), "preset")
+    settings = settings.set(file.values, "file")
+    migrated = {key: x for key, x in file.migrated.items() if x != settings.values[key]}
+    settings = settings.set(migrated, "migrated", "a file of an earlier version")
     # The optimizer of `finetune` has neither of these two settings.
     if name == "finetune" and given & {"optimizer.bits", "optimizer.overlap"} and allows_bits(given):
-        now = now.derive({"optimizer.name": "adamw"}, "bits or overlap")
-    if file.is_whole and "outer.name" in flags and flags["outer.name"] not in tuning.PICKED_FOR:
-        now = _reset_derived_outer_step(now)
-    source = flags.get(_SOURCE, now.values[_SOURCE])  # not checked yet, so of any type
+        settings = settings.derive({"optimizer.name": "adamw"}, "bits or overlap")
+    if file.is_run_config and "outer.name" in flags and flags["outer.name"] not in tuning.PICKED_FOR:
+        settings = _reset_derived_outer_step(settings)
+    source = flags.get(_SOURCE, settings.values[_SOURCE])  # not checked yet, so of any type
     if request.stored is None and source and isinstance(source, str):
-        return _with_shape_of(source, now, request)
-    return now
+        return _with_shape_of(source, settings, request)
+    return settings
 
 
-def _reset_derived_outer_step(now: Resolution) -> Resolution:
+def _reset_derived_outer_step(settings: Resolution) -> Resolution:
     """Resets an outer step that was derived for another method. config.json does not mark it, so its values tell."""
-    derived = tuning.outer_step(now.config)
-    current = tuple(now.values[key] for key in derived)
+    derived = tuning.outer_step(settings.config)
+    current = tuple(settings.values[key] for key in derived)
     if current == tuple(derived.values()) and current != PUBLISHED_STEP:  # which is a preset's
-        return now.set({key: _DEFAULTS[key] for key in derived}, "default")
-    return now
+        return settings.set({key: _DEFAULTS[key] for key in derived}, "default")
+    return settings
 
 
-def _with_shape_of(source: str, now: Resolution, request: Request) -> Resolution:
+def _with_shape_of(source: str, settings: Resolution, request: Request) -> Resolution:
     """Sets the architecture of the pretrained model that `source` names."""
-    model = update(Config(), {k: x for k, x in now.values.items() if k.startswith(("model.", "data.length"))})
-    shape = changes(model, request.with_model(model, source, now.preset == "finetune"))
+    model = update(
+        Config(), {k: x for k, x in settings.values.items() if k.startswith(("model.", "data.length"))}
+    )
+    shape = changes(model, request.with_model(model, source, settings.preset == "finetune"))
     # A stage with a longer context has positions of its own.
     own_positions = {key for key in request.file.values if key.startswith("model.rope_")}
-    return now.set({key: x for key, x in shape.items() if key not in own_positions}, "derived", source)
+    return settings.set({key: x for key, x in shape.items() if key not in own_positions}, "derived", source)
 
 
-def adapt(now: Resolution) -> Resolution:
+def apply_remedies(settings: Resolution) -> Resolution:
     """Replaces the values that a new run would refuse although the user did not type them, if the remedy is clear."""
-    config = now.unchecked
-    can_compute_remedies = config.mesh.sound and config.data.sound and config.schedule.sound
-    if not now.preset or not now.problems or not can_compute_remedies:
-        return now
-    remedies = _remedies(now)
+    config = settings.unchecked
+    can_compute_remedies = config.mesh.well_typed and config.data.well_typed and config.schedule.well_typed
+    if not settings.preset or not settings.problems or not can_compute_remedies:
+        return settings
+    remedies = _remedies(settings)
     values: dict[str, Any] = {}
-    for key in _blamed_settings(now):
+    for key in _blamed_settings(settings):
         values |= remedies.get(key, {})
-    values = {key: x for key, x in values.items() if key not in now.typed and x != now.values[key]}
+    values = {key: x for key, x in values.items() if key not in settings.typed and x != settings.values[key]}
     # A remedy may bring another problem to light.
-    return adapt(now.set(values, "derived", "the settings that you gave")) if values else now
+    return (
+        apply_remedies(settings.set(values, "derived", "the settings that you gave")) if values else settings
+    )
 
 
-def _remedies(now: Resolution) -> dict[str, dict[str, Any]]:
+def _remedies(settings: Resolution) -> dict[str, dict[str, Any]]:
     """Maps a setting that a problem may blame to the values that solve that problem."""
-    config, mesh, data = now.unchecked, now.unchecked.mesh, now.unchecked.data
+    config, mesh, data = settings.unchecked, settings.unchecked.mesh, settings.unchecked.data
     # Only a run without rounds resets these. In rounds, a stored run's topology or delay is part of the experiment.
     unused = [key for key in _DEFAULTS if key.startswith("outer.") and config.outer.name == "none"]
     remedies = {key: {key: _DEFAULTS[key]} for key in ("optimizer.bits", *unused)}
     remedies[_END] = {_END: config.schedule.learning_rate / 10}  # the usual ratio to the peak
-    if "mesh.worker" not in now.typed:  # Without rounds, the islands become data-parallel workers.
+    if "mesh.worker" not in settings.typed:  # Without rounds, the islands become data-parallel workers.
         remedies["mesh.worker"] = {"mesh.worker": 1, "mesh.data": mesh.workers}
     if model := config.model.shape():
         remedies["data.length"] = {"data.length": model.max_length}
@@ -281,7 +289,7 @@ def _remedies(now: Resolution) -> dict[str, dict[str, Any]]:
         remedies["outer.local_steps"] = {"outer.local_steps": 1}
     # An indivisible batch grows if the run may pick it, and is otherwise cut into fewer micro-batches.
     rows, rest = divmod(data.global_batch, max(mesh.batch_parts, 1))
-    if now.picks_batch:
+    if settings.picks_batch:
         batch = math.lcm(data.global_batch, mesh.batch_parts * data.accumulate)
         remedies["data.global_batch"] = {"data.global_batch": batch}
     elif not rest and min(rows, data.accumulate) > 0:
@@ -289,8 +297,8 @@ def _remedies(now: Resolution) -> dict[str, dict[str, Any]]:
     return remedies
 
 
-def _blamed_settings(now: Resolution) -> list[str]:
-    return [key for problem in now.problems for key in _settings_at_fault(problem)]
+def _blamed_settings(settings: Resolution) -> list[str]:
+    return [key for problem in settings.problems for key in _settings_at_fault(problem)]
 
 
 def _settings_at_fault(problem: str) -> list[str]:
@@ -299,17 +307,21 @@ def _settings_at_fault(problem: str) -> list[str]:
     return re.findall(r"\w+\.\w+", subject)
 
 
-def _name_cause(problem: str, request: Request, now: Resolution) -> str:
+def _name_cause(problem: str, request: Request, settings: Resolution) -> str:
     """Puts the user's settings that cause a problem before it, if it begins with others."""
     blamed = _settings_at_fault(problem)
-    if not blamed or now.typed.intersection(blamed):
+    if not blamed or settings.typed.intersection(blamed):
         return problem
 
     def is_solved_without(key: str) -> bool:
-        return problem not in adapt(layer(request.without([key]))).problems
+        return problem not in apply_remedies(stack_layers(request.without([key]))).problems
 
     # If no single setting causes it, all are named.
-    causes = [key for key in sorted(now.typed) if is_solved_without(key)]
-    flags = as_flags({key: now.values[key] for key in causes or sorted(now.typed)})
-    source = f"--config {now.preset}" if now.preset and not request.file.is_whole else "the stored run"
+    causes = [key for key in sorted(settings.typed) if is_solved_without(key)]
+    flags = as_flags({key: settings.values[key] for key in causes or sorted(settings.typed)})
+    source = (
+        f"--config {settings.preset}"
+        if settings.preset and not request.file.is_run_config
+        else "the stored run"
+    )
     return f"{flags} does not go with the settings of {source}: {problem}" if flags else problem

@@ -10,7 +10,7 @@ from scape_gasloc.config._config import Config
 from scape_gasloc.config._optimizer_section import OptimizerConfig, path_predicate
 
 
-def idle_words(config: Config, keys: Collection[str] = ("no_decay", "dense")) -> list[str]:
+def unmatched_word_warnings(config: Config, keys: Collection[str] = ("no_decay", "dense")) -> list[str]:
     """Returns messages about the words of these settings that match no parameter."""
     if not keys:
         return []

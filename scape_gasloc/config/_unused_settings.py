@@ -9,9 +9,9 @@ from scape_gasloc._fields import dotted
 from scape_gasloc.config._config import Config
 from scape_gasloc.config._optimizer_section import names_taking
 from scape_gasloc.config._outer_section import _ALL_TO_ALL, FEW_BITS, WITHOUT_STEP
-from scape_gasloc.config._unmatched_patterns import idle_words
+from scape_gasloc.config._unmatched_patterns import unmatched_word_warnings
 
-OF_A_RESUME = ("optimizer.switched_at", "schedule.resumed", "schedule.restarted", "data.padding")
+SET_BY_RESUME = ("optimizer.switched_at", "schedule.resumed", "schedule.restarted", "data.padding")
 Rule = tuple[str, str]  # a dotted setting or a whole section, and why it has no effect
 # Setting -> an argument that exactly those optimizers have which use it.
 _ARGUMENTS = {
@@ -24,7 +24,9 @@ _ARGUMENTS = {
 
 def unused_settings(config: Config, given: Collection[str]) -> list[str]:
     """Returns one message for each reason for which some of the `given` dotted settings have no effect."""
-    words = idle_words(config, [key for key in ("no_decay", "dense") if f"optimizer.{key}" in given])
+    words = unmatched_word_warnings(
+        config, [key for key in ("no_decay", "dense") if f"optimizer.{key}" in given]
+    )
     return _describe(config, given, [*_of_optimizer(config), *_of_rounds(config), *_of_run(config)]) + words
 
 
@@ -69,12 +71,12 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
     optimizer = config.optimizer
     for key in dotted(optimizer):
         argument = _ARGUMENTS.get(key, key)
-        is_for_quantizer = key == "implementation" and config._bits != 0
+        is_for_quantizer = key == "implementation" and config._bits_in_use != 0
         is_used = optimizer._method.takes(argument) or is_for_quantizer
         # What no optimizer takes is applied by the trainer.
         if not is_used and (others := names_taking(argument)):
             yield f"optimizer.{key}", f"with optimizer.name {optimizer.name}, only with {others}"
-    if optimizer._compensates:
+    if optimizer._is_compensated:
         for key in ("selection", "codec", "finite_check"):
             yield f"optimizer.{key}", "without optimizer.rule paper"
     if config.mesh.data == 1 and config.outer.name != "none":
@@ -110,7 +112,7 @@ def _of_rounds(config: Config) -> Iterator[Rule]:
 def _of_run(config: Config) -> Iterator[Rule]:
     """Yields the other settings that this run ignores, each with the end of the sentence "... has no effect"."""
     schedule = config.schedule
-    for key in OF_A_RESUME:
+    for key in SET_BY_RESUME:
         yield key, "since the trainer sets it"
     if not config.checkpoint.every:
         yield "checkpoint.keep_every", "with checkpoint.every 0, which saves only at the end"

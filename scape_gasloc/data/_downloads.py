@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from scape_gasloc._buckets import BucketPath
-from scape_gasloc._files import on_disk, place, replace_atomically, write_whole
+from scape_gasloc._files import on_disk, place, replace_atomically, write_atomically
 from scape_gasloc.data.token_file import TOKENS_OFFSET, bytes_of_file
 
 _VERSIONS = ".versions.json"
@@ -33,15 +33,15 @@ def is_of_tokenizer(name: str) -> bool:
     return name.endswith((".json", ".jinja")) or name == "merges.txt"
 
 
-def tokens_here(source: str, cache: str = "") -> str:
+def local_tokens_folder(source: str, cache: str = "") -> str:
     """Returns a local folder for a token source, downloading it first if it is in a bucket."""
     folder = place(source)
     if not isinstance(folder, BucketPath):
         return source
-    return str(copy_of(folder, lambda x: bool(_TOKEN_FILE.fullmatch(x)) or is_of_tokenizer(x), cache))
+    return str(cached_copy(folder, lambda x: bool(_TOKEN_FILE.fullmatch(x)) or is_of_tokenizer(x), cache))
 
 
-def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "") -> Path:
+def cached_copy(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "") -> Path:
     """Syncs the wanted top-level files of a bucket folder into the cache, and returns the local folder."""
     digest = hashlib.sha256(str(folder).encode()).hexdigest()[:8]
     name = re.sub(r"[^\w.-]", "_", folder.name)[:40]
@@ -62,7 +62,7 @@ def copy_of(folder: BucketPath, is_wanted: Callable[[str], bool], cache: str = "
             if versions.get(name) != version or not (copy / name).is_file():
                 _download(folder / name, copy / name, version)
                 versions[name] = version
-                write_whole(copy / _VERSIONS, json.dumps(versions).encode())
+                write_atomically(copy / _VERSIONS, json.dumps(versions).encode())
     return copy
 
 
@@ -79,7 +79,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
 
 def _download(source: BucketPath, to: Path, version: str) -> None:
     if not source.name.endswith(".tokens"):
-        write_whole(to, source.read_bytes())
+        write_atomically(to, source.read_bytes())
         return
     # In pieces, since it may be larger than the memory, and a broken connection then costs one piece.
     size = bytes_of_file(source.read_bytes(0, TOKENS_OFFSET), str(source))

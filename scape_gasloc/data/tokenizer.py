@@ -15,7 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 from scape_gasloc._buckets import BucketPath
 from scape_gasloc._files import place
 from scape_gasloc.data import _fast_tokenizer
-from scape_gasloc.data._downloads import copy_of, is_of_tokenizer, tokens_here
+from scape_gasloc.data._downloads import cached_copy, is_of_tokenizer, local_tokens_folder
 from scape_gasloc.data._fast_tokenizer import CONFIG, FILE, byte_level_json, config_of, replace_surrogates
 from scape_gasloc.data._hub import is_hub_name
 from scape_gasloc.data._tiktoken_bpe import byte_characters
@@ -113,7 +113,7 @@ def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
         kept = path / KEPT_FOLDER
         if not (kept / FILE).is_file() and not path.is_dir():
             raise ValueError(f"there is no tokenizer in {path}, which is empty. Name a folder with a {FILE}.")
-        path = copy_of(
+        path = cached_copy(
             kept if (kept / FILE).is_file() else path, is_of_tokenizer
         )  # The rest works on this copy.
     if (path / "manifest.json").is_file():
@@ -132,7 +132,7 @@ def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
 
 def tokenizer_of(source: str | os.PathLike[str]) -> Tokenizer:
     """Returns the tokenizer that made the tokens of a source: a folder of token files, or "stdlib"."""
-    folder = pathlib.Path(tokens_here(os.fspath(source)))
+    folder = pathlib.Path(local_tokens_folder(os.fspath(source)))
     if source == "stdlib":
         return ByteTokenizer()
     if (folder / "manifest.json").is_file():

@@ -23,7 +23,7 @@ from scape_gasloc.checkpoint._run_tokenizer import of_run
 from scape_gasloc.config import Config, update
 from scape_gasloc.config._model_section import section_for
 from scape_gasloc.data import _hf_metadata, _hub
-from scape_gasloc.data._downloads import copy_of, is_of_tokenizer
+from scape_gasloc.data._downloads import cached_copy, is_of_tokenizer
 from scape_gasloc.data._fast_tokenizer import with_special_tokens
 from scape_gasloc.data._packing import has_prompts
 from scape_gasloc.data._tokenizer_comparison import tokenizer_mismatch
@@ -43,7 +43,7 @@ class Trained:
     config: models.Config
     params: Any
     tokenizer: Tokenizer
-    told: str
+    description: str
     """The origin of the parameters, as a text for the user."""
     beginning: tuple[int, ...] = ()
     """The tokens that the model's tokenizer puts before a prompt."""
@@ -76,11 +76,11 @@ def is_hf(folder: str | Place) -> bool:
     return any(folder.glob("*.safetensors")) or (not is_marked_as_path and _hub.is_hub_name(str(folder)))
 
 
-def hf_here(folder: str | Place, *, weights: bool = True) -> Path:
+def local_hf_folder(folder: str | Place, *, weights: bool = True) -> Path:
     """Returns a local folder with a Hugging Face model, downloading it from a bucket or the hub if needed."""
     folder = place(folder)
     if isinstance(folder, BucketPath):
-        return copy_of(folder, lambda x: (weights and x.endswith(".safetensors")) or is_of_tokenizer(x))
+        return cached_copy(folder, lambda x: (weights and x.endswith(".safetensors")) or is_of_tokenizer(x))
     name = str(folder)
     if _hub.is_hub_name(name):
         settings = _hub.fetch(name, weights=False)
@@ -101,7 +101,7 @@ def tokenizer_folder(model: str | Place) -> Path | None:
         found = kept if (kept / "tokenizer.json").is_file() else model
         if isinstance(found, BucketPath) and not found.is_dir():
             return None
-        folder = copy_of(found, is_of_tokenizer) if isinstance(found, BucketPath) else found
+        folder = cached_copy(found, is_of_tokenizer) if isinstance(found, BucketPath) else found
     return folder if any((folder / name).is_file() for name in ("tokenizer.json", "merges.txt")) else None
 
 
@@ -157,10 +157,10 @@ def _load_hf(folder: Place, worker: int | None, tokenizer: str, sharding: jax.sh
             f"{folder} is not a run in rounds, so it has no worker {worker} with parameters of its own. Leave the "
             "worker out."
         )
-    origin = hf_here(folder)
+    origin = local_hf_folder(folder)
     config, params = models.import_hf(origin)
     params = _place_weights(params, sharding, folder)
-    return Trained(config, params, get_tokenizer(tokenizer or origin), told=str(folder), origin=origin)
+    return Trained(config, params, get_tokenizer(tokenizer or origin), description=str(folder), origin=origin)
 
 
 def _load_run(
@@ -183,9 +183,12 @@ def _load_run(
     )
     with Checkpoints(folder) as checkpoints:
         step = _intact_step(checkpoints, step, note)
-        params, told = checkpoints.restore_params(like, run, step), checkpoints.told_params(run, step)
+        params, description = (
+            checkpoints.restore_params(like, run, step),
+            checkpoints.describe_params(run, step),
+        )
     config, params = shorten(config, params, trained_length(folder, note))
-    return Trained(config, params, text_tokenizer, told=told, origin=origin)
+    return Trained(config, params, text_tokenizer, description=description, origin=origin)
 
 
 def trained_length(folder: Place, note: Callable[[str], Any]) -> float:
@@ -273,7 +276,7 @@ def run_config(folder: Place) -> Config:
 
 def start_from(folder: Place, config: Config) -> Config:
     """Returns the settings of a run that starts from the Hugging Face model in `folder`, and so has its shape."""
-    model = models.read_hf_config(hf_here(folder, weights=False))
+    model = models.read_hf_config(local_hf_folder(folder, weights=False))
     changes = {
         "model": section_for(model, near=config.model.preset),
         "data.length": min(config.data.length, model.max_length),
@@ -302,7 +305,7 @@ def check_tokens(folder: Place, tokens: TokenFile) -> None:
 
 def start_params(folder: Place, model: models.Config, sharding: jax.sharding.Sharding) -> Any:
     """Returns the parameters of the Hugging Face model in `folder`, for a run of `model`."""
-    _, params = models.import_hf(hf_here(folder))
+    _, params = models.import_hf(local_hf_folder(folder))
     models.merge(model, params)  # This raises an error that names the differences in shape.
     return _place_weights(params, sharding, folder)
 

@@ -41,7 +41,7 @@ _OTHER_KINDS = {
 }
 _NUMPY_INTEGERS = re.compile(rb"'descr': '.[iu]\d'")
 _CONTROLS = re.compile(rb"[\x00-\x08\x0e-\x1f]")
-_OF_MEGATRON = re.compile(r"_(document|sentence)\Z")  # how its preprocess_data.py ends a name
+_MEGATRON_NAME = re.compile(r"_(document|sentence)\Z")  # how its preprocess_data.py ends a name
 
 
 @dataclasses.dataclass(frozen=True)
@@ -86,7 +86,9 @@ def has_tokens(path: pathlib.Path) -> bool:
         head = _read_head(index)
         if head.startswith((_megatron.MAGIC, _megatron.OLD_MAGIC)) or is_lfs_pointer(head):
             return True
-    return path.is_file() and bool(_uint32(_read_head(path)) in _LLMC_TYPES or _OF_MEGATRON.search(path.stem))
+    return path.is_file() and bool(
+        _uint32(_read_head(path)) in _LLMC_TYPES or _MEGATRON_NAME.search(path.stem)
+    )
 
 
 def other_format(path: pathlib.Path) -> str | None:
@@ -127,7 +129,7 @@ def open_bin(path: pathlib.Path, raw_type: np.dtype | None = None) -> BinFile:
     elif index.is_file():
         checked = Index(index, path)
         opened = BinFile(MEGATRON, checked.ids, checked)
-    elif _OF_MEGATRON.search(path.stem):
+    elif _MEGATRON_NAME.search(path.stem):
         raise ValueError(
             f"{path} is Megatron's, and {index.name}, which has its type and its documents, is missing. Copy that file too."
         )

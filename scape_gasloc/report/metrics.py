@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, BinaryIO
 
 from scape_gasloc import _json
-from scape_gasloc._files import Place, place, replace_atomically, write_whole
+from scape_gasloc._files import Place, place, replace_atomically, write_atomically
 from scape_gasloc.report._segments import SUFFIX, read_joined
 from scape_gasloc.report.trackers import TensorBoard, Tracker
 
@@ -101,7 +101,7 @@ def truncate_after(path: Path, step: int) -> None:
     if not path.is_file():
         return
     if (segments := path.with_name(path.name + SUFFIX)).is_dir():  # the run was copied from a bucket
-        write_whole(path, read_joined(path))
+        write_atomically(path, read_joined(path))
         shutil.rmtree(segments)
     end = _end_of_step(path, step)
     if end < path.stat().st_size:

@@ -41,7 +41,7 @@ class Candidate:
         """Returns the run's time, with the exchanges that the density warm-up of SCAPE's default rule adds."""
         config = self.config
         extra_exchanges = 0
-        if config.optimizer._compensates and config.outer.name == "none":
+        if config.optimizer._is_compensated and config.outer.name == "none":
             # Each further exchange of the warm-up is made in every step until its own end.
             ends = warmup_ends(round(1 / config.optimizer.density), config._density_warmup_steps)
             extra_exchanges = int(np.minimum(ends, config.run.steps).sum())
@@ -51,7 +51,7 @@ class Candidate:
 def _sparse_factor(config: Config, steps: int) -> float:
     """Returns how many times `steps` dense steps a sparse method needs for the same loss."""
     optimizer = config.optimizer
-    if not optimizer._compensates:
+    if not optimizer._is_compensated:
         return _SPARSE
     # Interpolate over the logarithm of the steps for each measured density, and then over that of the density.
     by_density = [
@@ -66,7 +66,7 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
     """Returns the steps, in whole rounds, that the config's method needs for the loss of `dense_steps` dense ones."""
     optimizer, outer = config.optimizer, config.outer
     factor = 1.0
-    if optimizer.name == "onebit" or config._bits == 1:
+    if optimizer.name == "onebit" or config._bits_in_use == 1:
         factor = _ONE_BIT
     elif optimizer._method.compresses:
         factor = _sparse_factor(config, dense_steps)
@@ -96,7 +96,7 @@ def basis_of_steps(candidates: Sequence[Candidate]) -> str:
         "The steps are estimated from small runs, and may differ for your model: 0.3 M parameters on four workers for "
         "about 1,000 steps, and 1 M for rounds between two workers."
     )
-    if any(x.config._bits == 1 for x in candidates):
+    if any(x.config._bits_in_use == 1 for x in candidates):
         text += " One bit takes the factor of onebit."
     if any(x.config.optimizer._method.compresses and x.config.optimizer.name != "onebit" for x in candidates):
         text += (

@@ -78,7 +78,7 @@ class SwarmConfig(Settings):
     def check_run(self, config: Any) -> None:
         """Notes the settings of the run's `Config` that members cannot follow independently."""
         run, outer, link = config.run, config.outer, config.link
-        if not (self.is_on and run.sound and outer.sound and link.sound):
+        if not (self.is_on and run.well_typed and outer.well_typed and link.well_typed):
             return
         require(
             outer.name in _OUTERS,

@@ -105,25 +105,25 @@ def describe(config: Config, chosen: Collection[str], gpu: Device | None) -> str
     return text
 
 
-def _pick_optimizer(config: Config, given: _Inputs) -> dict[str, Any]:
+def _pick_optimizer(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Returns the optimizer settings for a run: AdamW, with 2-bit gradients if possible, or the chosen method."""
     name = config.optimizer.name
     # A worker that is alone has nothing to compress, and neither has an island that was laid out on a node.
-    is_node = config.outer.name != "none" and "mesh.data" not in given.chosen
-    has_chosen_exchange = any(key in given.chosen for key in _EXCHANGE_SETTINGS)
+    is_node = config.outer.name != "none" and "mesh.data" not in inputs.chosen
+    has_chosen_exchange = any(key in inputs.chosen for key in _EXCHANGE_SETTINGS)
     if (config.mesh.data == 1 or is_node) and not has_chosen_exchange:
         name = "adamw"
-    elif allows_bits(given.chosen):
+    elif allows_bits(inputs.chosen):
         return {"optimizer.name": "adamw", "optimizer.bits": 2}
     if name == "onebit":
         return {"optimizer.name": name, "optimizer.b1": 0.95}
     if not METHODS[name].takes("density"):
         return {"optimizer.name": name}
-    warmup = 0.0 if config.optimizer._compensates else 0.1  # that rule has a default of its own
+    warmup = 0.0 if config.optimizer._is_compensated else 0.1  # that rule has a default of its own
     return {"optimizer.name": name, "optimizer.density": 0.1, "optimizer.density_warmup_fraction": warmup}
 
 
-def _pick_lr(config: Config, given: _Inputs) -> dict[str, Any]:
+def _pick_lr(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks a peak rate that falls with the width from 128 on, in two digits, and not below the end rate."""
     is_published = config.optimizer.name == "scape" and config.optimizer.rule == "paper"
     factor = _PUBLISHED_RULE_RATE if is_published else config.optimizer._method.finetuning_rate
@@ -131,16 +131,16 @@ def _pick_lr(config: Config, given: _Inputs) -> dict[str, Any]:
     return {"schedule.learning_rate": max(float(f"{rate:.2g}"), config.schedule.end_learning_rate)}
 
 
-def _pick_dtype(config: Config, given: _Inputs) -> dict[str, Any]:
-    version = given.gpu.capability if given.gpu else capability()
-    has_bfloat16 = not _on_cpu(given.gpu) and (version is None or version >= MIN_CAPABILITY)
+def _pick_dtype(config: Config, inputs: _Inputs) -> dict[str, Any]:
+    version = inputs.gpu.capability if inputs.gpu else capability()
+    has_bfloat16 = not _on_cpu(inputs.gpu) and (version is None or version >= MIN_CAPABILITY)
     return {"model.dtype": "bfloat16" if has_bfloat16 else "float32"}
 
 
-def _pick_length(config: Config, given: _Inputs) -> dict[str, Any]:
+def _pick_length(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks a sequence length that fits most chats and, if possible, lets a small text fill a few batches."""
-    default = 256 if _on_cpu(given.gpu) else 1024
-    chats, shortest = _chat_lengths(given.data), _SHORTEST
+    default = 256 if _on_cpu(inputs.gpu) else 1024
+    chats, shortest = _chat_lengths(inputs.data), _SHORTEST
     if (
         chats.size
     ):  # Half of the chats must fit, and 95 % should, unless that takes over four times the default.
@@ -148,10 +148,10 @@ def _pick_length(config: Config, given: _Inputs) -> dict[str, Any]:
         shortest = max(p50, min(p95, 4 * default))
     length = min(max(default, shortest), config.model.build().max_length)
     batch = config.data.global_batch
-    while length // 2 >= shortest and min(_rows_per_file(given.data, length)) < _FEWEST_BATCHES * batch:
+    while length // 2 >= shortest and min(_rows_per_file(inputs.data, length)) < _FEWEST_BATCHES * batch:
         length //= 2
-    rows = sum(_rows_per_file(given.data, length))
-    if "data.length" not in given.chosen and rows < batch:
+    rows = sum(_rows_per_file(inputs.data, length))
+    if "data.length" not in inputs.chosen and rows < batch:
         raise ValueError(
             f"the text fills only {rows} sequences of {length} tokens, and a step takes {batch}. Give more text, or "
             f"use fewer workers and a --data.global_batch of at most {max(rows, 1)}."
@@ -182,11 +182,11 @@ def _token_budget(config: Config, data: preflight.Data | None) -> float:
     return _epoch_tokens(config, data) * (_PASSES if is_small_text else 1)
 
 
-def _pick_batch(config: Config, given: _Inputs) -> dict[str, Any]:
+def _pick_batch(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks a power of two of rows per micro-batch that gives about `_STEPS` steps, and a few in an epoch."""
     shards, length = config.mesh.batch_parts * config.data.accumulate, config.data.length
-    min_tokens, max_tokens = (512, 1024) if _on_cpu(given.gpu) else (4096, 2**18)
-    budget, one_pass = _token_budget(config, given.data), _epoch_tokens(config, given.data)
+    min_tokens, max_tokens = (512, 1024) if _on_cpu(inputs.gpu) else (4096, 2**18)
+    budget, one_pass = _token_budget(config, inputs.data), _epoch_tokens(config, inputs.data)
     step_tokens = min(max(budget / _STEPS, min_tokens), max_tokens, one_pass / _FEWEST_BATCHES)
     rows = 2 ** max(0, math.floor(math.log2(step_tokens / (shards * length))))
     return {"data.global_batch": shards * rows}
@@ -202,9 +202,9 @@ def _cpu_step_limit(config: Config, gpu: Device | None) -> float:
     return max(10, round(_CPU_SECS * _CORE_FLOPS * cores() * jax.process_count() / _step_flops(config)))
 
 
-def _pick_steps(config: Config, given: _Inputs) -> dict[str, Any]:
+def _pick_steps(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks enough steps for the token budget, within the time limit on a CPU, and in whole rounds if there are any."""
-    data, chosen, gpu = given
+    data, chosen, gpu = inputs
     if "run.steps" in chosen:
         steps = config.run.steps
     elif config._has_other_runs:  # They must agree, whatever their texts.
@@ -222,60 +222,60 @@ def _pick_steps(config: Config, given: _Inputs) -> dict[str, Any]:
     return {"run.steps": max(1, rounds) * local, "outer.local_steps": local}
 
 
-def _pick_end_rate(config: Config, given: _Inputs) -> dict[str, Any]:
+def _pick_end_rate(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks a small positive final learning rate, since at 0 the last step would learn nothing."""
     return {"schedule.end_learning_rate": config.schedule.learning_rate / config.run.steps}
 
 
-def _pick_outer_step(config: Config, given: _Inputs) -> dict[str, Any]:
-    return outer_step(config, given.chosen)
+def _pick_outer_step(config: Config, inputs: _Inputs) -> dict[str, Any]:
+    return outer_step(config, inputs.chosen)
 
 
-def _pick_accumulation(config: Config, given: _Inputs) -> dict[str, Any]:
+def _pick_accumulation(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks the fewest micro-batches that fit in memory, with rematerialization only if no number does."""
     rows = config.data.global_batch // config.mesh.batch_parts
     splits = [{}, *({"data.accumulate": n} for n in range(2, rows + 1) if rows % n == 0)]
     options = [
-        {key: value for key, value in (split | more).items() if key not in given.chosen}
+        {key: value for key, value in (split | more).items() if key not in inputs.chosen}
         for more in ({}, {"model.remat": True})
         for split in splits
     ]
     for values in options:
-        if fits_with_checkpoint(update(config, values), given.gpu):
+        if fits_with_checkpoint(update(config, values), inputs.gpu):
             return values
     # The smallest may still fit, without room to spare. It need not have micro-batches, whose sum takes memory too.
     # Among equals, the reversed order takes the last.
-    on_gpu = not _on_cpu(given.gpu)
+    on_gpu = not _on_cpu(inputs.gpu)
     return min(options[::-1], key=lambda x: estimate_memory(update(config, x), on_gpu=on_gpu).total_bytes)
 
 
-def _pick_whitening(config: Config, given: _Inputs) -> dict[str, Any]:
+def _pick_whitening(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Enables whitening, which gains a little per token, where it costs no training tokens and little time."""
     if config.optimizer.name != "onebit" or config.outer.name != "none":
         return {}
     model, flops = config.model.build(), _step_flops(config) / config.mesh.data
-    if _on_cpu(given.gpu):
+    if _on_cpu(inputs.gpu):
         extra_work = WHITEN.cost(models.abstract_params(model), False).operations / flops
-        is_cheap = config.run.steps * (1 + extra_work) <= _cpu_step_limit(config, given.gpu)
+        is_cheap = config.run.steps * (1 + extra_work) <= _cpu_step_limit(config, inputs.gpu)
     else:
         gpu = DEVICES["h100"]  # stands for any GPU
         is_cheap = stage_secs(gpu, WHITEN, model) <= _WHITENING_SHARE * flops / (UTILISATION * gpu.flops)
     picked = {"optimizer.whiten": True}
-    return picked if is_cheap and fits_with_checkpoint(update(config, picked), given.gpu) else {}
+    return picked if is_cheap and fits_with_checkpoint(update(config, picked), inputs.gpu) else {}
 
 
-def _pick_intervals(config: Config, given: _Inputs) -> dict[str, Any]:
+def _pick_intervals(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks how often to log, evaluate and checkpoint, and how many batches to evaluate."""
     steps, batch_tokens = config.run.steps, config._eval_rows * config.data.length
     flops = _CORE_FLOPS * cores()
-    line_steps = math.ceil(_LINE_SECS * flops / _step_flops(config)) if _on_cpu(given.gpu) else math.inf
+    line_steps = math.ceil(_LINE_SECS * flops / _step_flops(config)) if _on_cpu(inputs.gpu) else math.inf
     fewest_tokens = 16 * config.data.length  # A row of a chat may have few targets.
     eval_tokens = min(max(_EVALUATED * steps * config.tokens_per_step, fewest_tokens), _MOST_EVALUATED)
     batches = math.ceil(eval_tokens / batch_tokens)
     # A run has about four evaluations and checkpoints, and at least 30 lines in its log.
     return {
         # Every evaluation takes as many batches as the final one, so that the losses can be compared.
-        "eval.batches": config.eval.final_batches if "eval.final_batches" in given.chosen else batches,
+        "eval.batches": config.eval.final_batches if "eval.final_batches" in inputs.chosen else batches,
         "eval.final_batches": batches,
         "eval.every": max(10, math.ceil(steps / 4)),
         "checkpoint.every": min(1000, max(50, math.ceil(steps / 4))),

@@ -162,7 +162,7 @@ class CommunicationShare:
                 "Most of that is the wait for slower workers, which a resume with --outer.adapt True avoids."
             )
         # SPICE has no int4, and on the complete graph it would turn DAdam into another rule.
-        needs_int8 = outer.payload_density < 1 or ("dadam" in outer.name and outer._averages)
+        needs_int8 = outer.payload_density < 1 or ("dadam" in outer.name and outer._averages_globally)
         dtype = "int8" if needs_int8 else "int4"
         if outer.payload_dtype in {"float32", "bfloat16", "int8"} - {dtype}:
             return f"A resume with --outer.payload_dtype {dtype} would send less."

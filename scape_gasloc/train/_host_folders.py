@@ -8,7 +8,7 @@ from pathlib import Path
 import jax
 
 from scape_gasloc import models
-from scape_gasloc._files import Place, names_below, write_whole
+from scape_gasloc._files import Place, names_below, write_atomically
 from scape_gasloc.checkpoint import runs
 from scape_gasloc.checkpoint._disks import Disks, find_disks
 from scape_gasloc.checkpoint._run_lock import acquire_file_lock
@@ -66,7 +66,7 @@ def copy_tokenizer(folder: Path, disks: Disks) -> None:
         # The folder gets its name only when it is complete.
         shutil.rmtree(partial, ignore_errors=True)
         for name, text in files.items():
-            write_whole(partial / name, text.encode("latin-1"))
+            write_atomically(partial / name, text.encode("latin-1"))
         partial.rename(kept)
 
 

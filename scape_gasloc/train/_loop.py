@@ -39,8 +39,8 @@ class Loop:
         self._began = began - state.totals["secs"]  # so that the time of earlier attempts counts
         self._first_step = state.step
         self._replica_checker = ReplicaChecker(run.setup.mesh)
-        self._report = LiveReport(run.held.files) if run.held.disks.is_primary else None
-        self._log_mirror = LogMirror(run.held.files, run.held.disks)
+        self._report = LiveReport(run.locked.files) if run.locked.disks.is_primary else None
+        self._log_mirror = LogMirror(run.locked.files, run.locked.disks)
         mesh = run.setup.mesh
         kind = mesh.devices.flat[0].device_kind
         self._log = RunLog(
@@ -61,13 +61,13 @@ class Loop:
 
     def _print_startup(self) -> None:
         run, state = self._run, self._state
-        run.progress.note(startup_text(run.setup, run.folder, state, run.held.disks.share))
+        run.progress.note(startup_text(run.setup, run.folder, state, run.locked.disks.share))
         if run.link:
             run.progress.note(f"{'link':<10} {run.link}")
-        if run.held.disks.are_separate:
+        if run.locked.disks.are_separate:
             run.progress.note(f"the hosts do not share {run.folder}: each saves its state on its own disk")
-        if state.told:
-            run.progress.note(state.told)
+        if state.resume_note:
+            run.progress.note(state.resume_note)
 
     def _make_link_clock(self) -> LinkClock | None:
         """Returns the simulated link's clock, or None. Without one, it removes the simulated time from the totals."""

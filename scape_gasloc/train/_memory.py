@@ -26,7 +26,9 @@ from scape_gasloc.train._sharing import devices_for, devices_in_use, vmaps_worke
 from scape_gasloc.train.optimizers import stages_of
 from scape_jax.methods import Cost
 
-_BUDGET = 0.8  # share of the memory that picked settings should take, since a run holds more than its step
+_SAFE_SHARE = (
+    0.8  # share of the memory that picked settings should take, since a run holds more than its step
+)
 _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
 _OVERLAP_BYTES = 8  # per parameter, with a prediction in float32; one in bfloat16 needs less
 _WORKSPACE_BYTES = 2**25  # of cuBLAS
@@ -101,7 +103,7 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
     if on_gpu and optimizer.name != "scape" and not _is_unrolled(config):
         zeros = _F32 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
     # The point at which a worker looks ahead lives as long as its activations.
-    point = _F32 * parameters if optimizer._compensates else 0
+    point = _F32 * parameters if optimizer._is_compensated else 0
     gradient_copies = 2 if config.data.accumulate > 1 else 1  # a micro-batch's, and the sum
     fetched = int(parameters * max(offloaded, outer_offloaded))  # Offloaded state returns for its update.
     return MemoryEstimate(
@@ -143,9 +145,9 @@ def _scale_to_workers(
     copies = islands + 1 if islands > 1 and not together else islands
     waiting = members if members > 1 and not together else 0
     # So do the points at which the members will look ahead. That of the one that computes is among its activations.
-    waiting_points = max(0, waiting - 1) if config.optimizer._compensates else 0
+    waiting_points = max(0, waiting - 1) if config.optimizer._is_compensated else 0
     # Update and exchange work in the memory that the activations have left, the exchange leaf by leaf.
-    update = busy_islands * members * one.update_bytes if kind.compresses or config._bits else 0
+    update = busy_islands * members * one.update_bytes if kind.compresses or config._bits_in_use else 0
     density = config.outer.payload_density  # Sparse gossip holds each worker's messages to all of its peers.
     messages = int(islands * config.outer.peers * density * model_bytes) if density < 1 else 0
     return MemoryEstimate(
@@ -250,7 +252,7 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     # The bytes per parameter below are fitted to XLA's compiled programs.
     if not on_gpu:
         per_parameter = _F32
-    elif optimizer._compensates:
+    elif optimizer._is_compensated:
         per_parameter = 2
     elif optimizer.sharded:  # the new bfloat16 copy of the parameters
         per_parameter = 1 + _BF16
@@ -272,16 +274,16 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
     """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
     optimizer, workers, kind = config.optimizer, config.mesh.data, config.optimizer._method
     # SCAPE counts in one byte for how many steps an entry was not sent, if its rule needs that.
-    age_bytes = 1 if optimizer._compensates else 0
+    age_bytes = 1 if optimizer._is_compensated else 0
     # What differs between workers can be offloaded: the residual, and moments and masters of the rows that they own.
     if optimizer.sharded:
-        owned_arrays = 1 if optimizer._compensates else 2
+        owned_arrays = 1 if optimizer._is_compensated else 2
         offloadable = _F32 + _F32 * owned_arrays / workers
         size = offloadable + _MASK_BYTES + age_bytes
     else:
         size = kind.state_bytes + kind.sharded_bytes / workers + age_bytes
         offloadable = size - age_bytes - kind.replicated_bytes
-        if config._bits:  # the quantizer's residual, which its stage adds to `size` below
+        if config._bits_in_use:  # the quantizer's residual, which its stage adds to `size` below
             offloadable += _F32
     size += sum(cost.state_bytes for cost in _stage_costs(config)) / _local_size(config)
     offloaded = offloadable if optimizer.offload != "off" and on_gpu and config.outer.name == "none" else 0
@@ -324,7 +326,7 @@ def memory_problem(config: Config) -> str | None:
     who = f"{workers} workers on one CPU need" if on_cpu else f"each {kind} needs"
     lines = [f"memory: {who} about {amount(needed)}, {amount(available)} are available."]
     lines.append(f"Estimated: {estimate_memory(config, devices=devices_in_use(config))}.")
-    fitting = what_fits(config, _BUDGET * available) or what_fits(config, available)
+    fitting = what_fits(config, _SAFE_SHARE * available) or what_fits(config, available)
     if fitting is None:
         lines.append("Here it cannot fit, whatever the workers and micro-batches: take a smaller --config.")
     else:
@@ -366,7 +368,7 @@ def fits_with_checkpoint(config: Config, gpu: Device | None = None) -> bool:
         one = estimate_memory(config, devices=config.mesh.devices)
         needed += config.mesh.devices * (one.parameters_bytes + one.optimizer_bytes + one.outer_bytes)
     available = _memory_limit(gpu)
-    return available is None or needed <= _BUDGET * available
+    return available is None or needed <= _SAFE_SHARE * available
 
 
 def _needed_bytes(config: Config, gpu: Device | None = None) -> int:

@@ -30,12 +30,12 @@ def node_layout(nodes: int, per_node: int, in_rounds: bool) -> dict[str, int]:
     return {"mesh.worker": 1, "mesh.data": nodes, "mesh.replicas": per_node}
 
 
-def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolution]:
+def node_rule(settings: Resolution, processes: int) -> Callable[[Resolution], Resolution]:
     """Returns the rule that gives a new run one worker per node, unless the user's settings fix its workers.
 
     All processes call this before `prepare_for`. The rule itself needs no other process.
     """
-    config = now.config
+    config = settings.config
     has_per_worker_lists = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
     has_fixed_workers = has_per_worker_lists or config.optimizer.sharded or config._has_other_runs
     # The hosts of a TPU slice have fast links. Asking JAX for the platform would fix the number of CPU devices.
@@ -45,7 +45,7 @@ def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolut
     if nodes == 1:
         return lambda run: run
     # If only some processes were given a layout, the others must not derive a different one.
-    is_given_here = bool(_LAYOUT & now.given)
+    is_given_here = bool(_LAYOUT & settings.given)
     answers = of_all("layout", "" if is_given_here else "open")
     is_given_only_elsewhere = "" in answers and not is_given_here
     devices = _count_devices(config, processes)
@@ -58,16 +58,16 @@ def node_rule(now: Resolution, processes: int) -> Callable[[Resolution], Resolut
     return rule
 
 
-def _lay_out(now: Resolution, nodes: int, processes: int, available: int) -> dict[str, int]:
+def _lay_out(settings: Resolution, nodes: int, processes: int, available: int) -> dict[str, int]:
     """Returns the settings for one worker per node: on all available devices, or else on the configured number.
 
     Returns {} if the batch divides over neither.
     """
-    config, data, picks_batch = now.config, now.config.data, now.picks_batch
+    config, data, picks_batch = settings.config, settings.config.data, settings.picks_batch
     for devices in (available, config.mesh.devices):
         batch = devices * data.accumulate if picks_batch else data.global_batch
         accumulate = data.accumulate
-        if "data.accumulate" not in now.given and not picks_batch:
+        if "data.accumulate" not in settings.given and not picks_batch:
             # Take the fewest micro-batches that are no larger than the configured ones, which are known to fit in memory.
             rows, most = max(batch // devices, 1), batch // (config.mesh.devices * accumulate)
             accumulate = rows // largest_divisor(rows, most)

@@ -12,7 +12,7 @@ from scape_gasloc.config import Config
 from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._gpu_memory import share_variable
-from scape_gasloc.train._memory import _BUDGET, _memory_limit, _needed_bytes, estimate_memory, what_fits
+from scape_gasloc.train._memory import _SAFE_SHARE, _memory_limit, _needed_bytes, estimate_memory, what_fits
 from scape_gasloc.train._sharing import devices_in_use
 from scape_gasloc.train.summary import resume_hint
 
@@ -68,8 +68,8 @@ def _advice(config: Config, message: str, folder: Place | None) -> list[str]:
         target = needed * min(1, (available or needed) / (held + _requested_bytes(message)))
         # Settings with room to spare are preferred, but any that need less are worth naming.
         fitting = (
-            what_fits(config, _BUDGET * target)
-            or what_fits(config, _BUDGET * needed)
+            what_fits(config, _SAFE_SHARE * target)
+            or what_fits(config, _SAFE_SHARE * needed)
             or what_fits(config, needed - 1)
         )
         if fitting:

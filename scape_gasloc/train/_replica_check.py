@@ -17,7 +17,7 @@ from jax.sharding import Mesh, PartitionSpec
 from _scape_common.arrays.digest import digest
 from _scape_common.mesh.replica import axes_in
 from _scape_common.typing import PyTree
-from scape_gasloc.checkpoint._leaves import by_path, like
+from scape_gasloc.checkpoint._leaves import by_path, unflatten_like
 
 # Relative distances in the Euclidean norm, and in the maximum norm, in which one corrupted entry of a large array shows.
 # With `compress` and Muon, hosts with and without fused multiply-add drift by 1e-4 in the latter over 1,000 steps.
@@ -44,7 +44,7 @@ class ReplicaChecker:
         for path, problem in self._differences(leaves).items():
             x, sharding = leaves[path], leaves[path].sharding
             if not jnp.issubdtype(x.dtype, jnp.floating):  # Only floats can differ by rounding.
-                return like(tree, leaves), np.inf, problem
+                return unflatten_like(tree, leaves), np.inf, problem
             on_device = jax.device_put(x, sharding.with_memory_kind("device"))  # it may be offloaded
             first, measured = _make_broadcast(self._mesh, sharding.spec)(on_device)
             distances = np.asarray(measured)
@@ -52,8 +52,8 @@ class ReplicaChecker:
             worst = max(worst, float(distances.max()))
             tolerances = np.maximum(_TOLERANCES, float(jnp.finfo(x.dtype).eps))  # bfloat16's steps are wider
             if np.any(distances > tolerances):
-                return like(tree, leaves), worst, f"{problem}, by a relative {distances.max():.1e}"
-        return like(tree, leaves), worst, None
+                return unflatten_like(tree, leaves), worst, f"{problem}, by a relative {distances.max():.1e}"
+        return unflatten_like(tree, leaves), worst, None
 
     def _differences(self, leaves: dict[str, jax.Array]) -> dict[str, str]:
         """Returns, by path, a description of each leaf whose replicas differ. It all-gathers a digest of every leaf."""

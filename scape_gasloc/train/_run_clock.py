@@ -47,7 +47,7 @@ def clocked_optimizer(config: Config, schedule: Schedule, settling_steps: int) -
     return plain.with_fields(update=method("update"), apply=method("apply"))
 
 
-def by_the_clock(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gasloc_jax.LocalStep:
+def clocked_step(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gasloc_jax.LocalStep:
     """Builds a local step that passes the batch's CLOCK entry to a `clocked_optimizer`."""
     plain = step_of(tx)
 

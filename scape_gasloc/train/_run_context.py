@@ -25,7 +25,7 @@ class Run:
 
     setup: Setup
     folder: Place
-    held: LockedFolder
+    locked: LockedFolder
     progress: Progress
     stop: StopCoordinator
     watchdog: Watchdog
@@ -43,7 +43,7 @@ class Run:
 
 
 def begin_run(
-    setup: Setup, folder: Place, held: LockedFolder, out: TextIO | None, stack: contextlib.ExitStack
+    setup: Setup, folder: Place, locked: LockedFolder, out: TextIO | None, stack: contextlib.ExitStack
 ) -> Run:
     """Starts the progress display, the watchdog and the handling of signals until `stack` closes."""
     config, unit, others = setup.config, setup.unit, peers()
@@ -74,7 +74,7 @@ def begin_run(
     hang = HangReporter(others, lambda: stop.passed)
     watchdog = stack.enter_context(Watchdog(hang.report, least_secs=config.run.hang_secs))
     stack.enter_context(signals)
-    return Run(setup, folder, held, progress, stop, watchdog)
+    return Run(setup, folder, locked, progress, stop, watchdog)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -13,7 +13,7 @@ from scape_gasloc.checkpoint import Checkpoints, Restored, runs
 from scape_gasloc.checkpoint._common_step import identity_of
 from scape_gasloc.checkpoint._leaves import describe_changes
 from scape_gasloc.config import dotted, update
-from scape_gasloc.config._unused_settings import OF_A_RESUME
+from scape_gasloc.config._unused_settings import SET_BY_RESUME
 from scape_gasloc.data._loader import BatchLoader, make_loader
 from scape_gasloc.evaluate import trained
 from scape_gasloc.train import _last_good
@@ -22,7 +22,7 @@ from scape_gasloc.train._link_clock import SIMULATED
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train.method import DataParallel, Method
 
-_OF_THE_RESULT = ("run.steps", "model.", "data.", "optimizer.", "schedule.", "mesh.", "outer.")
+_AFFECT_THE_RESULT = ("run.steps", "model.", "data.", "optimizer.", "schedule.", "mesh.", "outer.")
 
 
 @dataclasses.dataclass
@@ -35,7 +35,7 @@ class State:
       totals: tokens, bytes, seconds and rollbacks, summed over all attempts at the run, the loss that it started from, and
         what `_last_good` remembers.
       source: the run or model that the first parameters come from; empty if they are new.
-      told: a note for the user on what a resumed run does differently, such as another number of workers.
+      resume_note: tells the user what a resumed run does differently, such as another number of workers.
       changes: the settings that differ from those of the checkpoint.
       method: how the workers train, with what it has counted and decided so far.
     """
@@ -46,7 +46,7 @@ class State:
     loader: Any
     totals: dict[str, float]
     source: str = ""
-    told: str = ""
+    resume_note: str = ""
     method: Any = None
     changes: list[str] = dataclasses.field(default_factory=list)
 
@@ -116,7 +116,7 @@ def _load_pretrained(folder: Place, setup: Setup, loader: BatchLoader) -> tuple[
         trained._require_same_weights(folder, identity_of(meta))
         loader._go_on_after(meta["data"], setup.config.data.skip_batches)
         params = checkpoints.restore_params(like, setup.config, step)
-        return params, checkpoints.told_params(setup.config, step)
+        return params, checkpoints.describe_params(setup.config, step)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -160,17 +160,19 @@ def restore(
     if streak is None:
         changes = _changed_settings(setup, saved)
         notes = [f"changed after step {saved.step}: {'; '.join(changes)}"] if changes else []
-        notes.append(saved.told)
+        notes.append(saved.resume_note)
     else:
         totals["rollbacks"] = streak.rollbacks + 1
         left_out = streak.data_state["step"] - saved.data_state["step"]
         rollback = f"rolling back to step {saved.step}, and on without the {left_out} batches since"
-        notes = [f"{streak.text}: {rollback}", saved.told]
+        notes = [f"{streak.text}: {rollback}", saved.resume_note]
         if setup.config.optimizer.overlap:
             # The pending gradients may have begun the streak, and must not count towards another.
             params, opt_state = setup.step.flush(params, opt_state)
-    told = "\n".join(filter(None, notes))
-    return State(saved.step, params, opt_state, loader, totals, told=told, method=method, changes=changes)
+    resume_note = "\n".join(filter(None, notes))
+    return State(
+        saved.step, params, opt_state, loader, totals, resume_note=resume_note, method=method, changes=changes
+    )
 
 
 def _changed_settings(setup: Setup, saved: Restored) -> list[str]:
@@ -178,7 +180,7 @@ def _changed_settings(setup: Setup, saved: Restored) -> list[str]:
     is_same_text = saved.data_state["data"]["checksum"] == setup.data.train.checksum
     may_have_moved = ("data.cache", "data.source") if is_same_text else ("data.cache",)
     before, now = dotted(saved.config), dotted(setup.config)
-    changes = describe_changes(before, now, _OF_THE_RESULT, may_have_moved + OF_A_RESUME)
+    changes = describe_changes(before, now, _AFFECT_THE_RESULT, may_have_moved + SET_BY_RESUME)
     if not is_same_text and before["data.source"] == now["data.source"]:  # Only stdlib may change like that.
         changes.append("the built-in text is now that of this Python")
     return changes

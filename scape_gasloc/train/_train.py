@@ -17,7 +17,7 @@ from typing import Any, TextIO
 
 from _scape_common.hosts.texts import of_all
 from scape_gasloc import _json, report
-from scape_gasloc._files import Place, place, write_whole
+from scape_gasloc._files import Place, place, write_atomically
 from scape_gasloc.checkpoint import Checkpoints, _run_tokenizer, finished_steps, runs
 from scape_gasloc.checkpoint._branch import require_step
 from scape_gasloc.checkpoint._common_step import require_first_is_newest
@@ -62,13 +62,13 @@ def train(
         if not is_first():
             out = stack.enter_context(open(os.devnull, "w"))
         try:
-            held = stack.enter_context(runs.lock_run(folder))
-            held.disks = set_up_folders(setup, folder, resume, stack)
+            locked = stack.enter_context(runs.lock_run(folder))
+            locked.disks = set_up_folders(setup, folder, resume, stack)
         except OSError as error:
             intact_steps = finished_steps(folder) if isinstance(folder, Path) else ()
             return _write_failure_outcome(folder, intact_steps, error)
         with contextlib.ExitStack() as training:
-            run = begin_run(setup, folder, held, out, training)
+            run = begin_run(setup, folder, locked, out, training)
             try:
                 result = _attempt(run, resume, rewind_to=rewind_to)
                 # After run.most_skipped skipped steps in a row, the next attempt starts from a checkpoint before them.
@@ -83,7 +83,7 @@ def train(
 
 def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outcome:
     """Writes the report, and the summary if all steps were taken."""
-    files = run.held.files
+    files = run.locked.files
     if isinstance(result, Outcome):
         outcome = result
     else:
@@ -97,14 +97,14 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
                 )
             )
             outcome = dataclasses.replace(outcome, summary=_json.loads(summary) if is_first() else None)
-            LogMirror(files, run.held.disks).update()
-            if run.held.disks.is_primary:
-                write_whole(files / report.SUMMARY_FILE, f"{summary}\n".encode())
+            LogMirror(files, run.locked.disks).update()
+            if run.locked.disks.is_primary:
+                write_atomically(files / report.SUMMARY_FILE, f"{summary}\n".encode())
                 report.write_report(files)
-        elif run.held.disks.is_primary:
+        elif run.locked.disks.is_primary:
             try_write_report(files)
         if is_first():
-            run.held.publish(final=True)
+            run.locked.publish(final=True)
     except OSError as error:
         return _write_failure_outcome(run.folder, [outcome.step], error)
     return outcome
@@ -134,7 +134,7 @@ def _discard_if_refused(run: Run, is_new: bool) -> Iterator[None]:
     try:
         yield
     except (ValueError, OSError) as error:
-        if is_new and run.held.disks.is_primary:
+        if is_new and run.locked.disks.is_primary:
             runs.discard(run.folder)
         if isinstance(error, NotSame):
             of_all("discarded", "")  # a barrier, since the first process that exits ends the others
@@ -163,7 +163,7 @@ def _attempt(
         keep, keep_every = _checkpoints_to_keep(run, rewind_to), config.checkpoint.keep_every
     with contextlib.ExitStack() as stack:
         checkpoints = stack.enter_context(
-            Checkpoints(run.folder, keep=keep, keep_every=keep_every, own=True, held=run.held)
+            Checkpoints(run.folder, keep=keep, keep_every=keep_every, own=True, locked=run.locked)
         )
         _check_starting_point(run, checkpoints, resume, rewind_to)
         with _discard_if_refused(run, is_new), announce_if_slow("setting up the parameters", note):
@@ -174,7 +174,7 @@ def _attempt(
         stack.callback(state.loader.close)
         _require_steps(total, state.step)
         # A run that was stopped after its last step lacks the summary, and goes on to write it.
-        summary = _read_summary(run.held.files) if state.step == total else {}
+        summary = _read_summary(run.locked.files) if state.step == total else {}
         if summary.get("steps") == total:
             note(f"{run.folder} is finished at step {total}; a larger --run.steps continues it.")
             return _final_outcome(
@@ -201,7 +201,7 @@ def _attempt(
 
 def _checkpoints_to_keep(run: Run, rewind_to: int | None) -> int:
     """Returns how many checkpoints all disks can keep, and raises ValueError in all processes if one has no room."""
-    config, disks = run.setup.config, run.held.disks
+    config, disks = run.setup.config, run.locked.disks
 
     def on_this_disk() -> str:
         saved = [step for step in finished_steps(run.folder) if rewind_to is None or step <= rewind_to]
@@ -218,9 +218,9 @@ def _check_starting_point(run: Run, checkpoints: Checkpoints, resume: bool, rewi
     if rewind_to is not None:
         from_first(lambda: str(require_step(run.folder, rewind_to)))
         _require_steps(run.setup.config.run.steps, rewind_to)
-    elif resume and run.held.disks.are_separate and not supervised_members():
+    elif resume and run.locked.disks.are_separate and not supervised_members():
         # Supervisors give rank 0 to the host with the newest checkpoint, but a user may not have.
-        require_first_is_newest(checkpoints.folder, checkpoints.steps, run.held.disks)
+        require_first_is_newest(checkpoints.folder, checkpoints.steps, run.locked.disks)
     if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
         run.progress.note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
         # This sets all steps aside, since another disk may have committed its part of the first.
@@ -229,21 +229,21 @@ def _check_starting_point(run: Run, checkpoints: Checkpoints, resume: bool, rewi
 
 def _update_folder(run: Run, state: State, resume: bool) -> None:
     """Stores the tokenizer. In a resumed run, it also replaces the settings and removes the outdated results."""
-    config, files = run.setup.config, run.held.files
+    config, files = run.setup.config, run.locked.files
     if is_first():
         origin = trained.origin_in(config.checkpoint.parameters_from) if state.source else None
         _run_tokenizer.keep(config, files, run.progress.note, origin)
-    copy_tokenizer(files, run.held.disks)
+    copy_tokenizer(files, run.locked.disks)
     # Not before the state is restored: some settings may be new, and the checkpoint had to fit them.
-    if resume and run.held.disks.is_primary:
+    if resume and run.locked.disks.is_primary:
         for outdated in (report.SUMMARY_FILE, report.REPORT_FILE):
-            run.held.remove(outdated)
+            run.locked.remove(outdated)
         runs.save_config(run.setup.for_all_hosts or config, files)
 
 
 def _open_metrics(run: Run, state: State, began: float, stack: contextlib.ExitStack) -> metrics.MetricsWriter:
     """Returns the writer of the metrics after `state.step`, which `stack` closes. The attempt started at `began`."""
-    config, files = run.setup.config, run.held.files
+    config, files = run.setup.config, run.locked.files
     if state.step == 0 and BEFORE not in state.totals:  # An earlier attempt may have logged step 0.
         metrics.truncate_after(files / metrics.METRICS_FILE, -1)  # which removes all records
     started = trackers.start(config.log.trackers, files, dotted(config))

@@ -18,10 +18,10 @@ from scape_gasloc.train.method import Collected
 from scape_jax import step_stats
 
 # The keys of a round's measurements that have a value for each worker. Only the last round of a line has the last two.
-FIGURES, TELEMETRY, TIMES = _PER_WORKER = "figures", "telemetry", "times"
+METRICS, TELEMETRY, TIMES = _PER_WORKER = "figures", "telemetry", "times"
 
 
-class WorkerFigures:
+class WorkerMetrics:
     """Tracks the per-worker metrics of each round, as arrays (W,)."""
 
     def __init__(self, mesh: Mesh):
@@ -98,7 +98,7 @@ def skipped_steps(state: Any) -> jax.Array:
     return step_stats(state.inner).skipped
 
 
-def own_bits(x: jax.Array) -> np.ndarray:
+def local_int32(x: jax.Array) -> np.ndarray:
     """Returns this process's shards of a (W,) array, bitcast to int32 and without replicas."""
     shards = {shard.index[0].start or 0: shard.data for shard in x.addressable_shards}
     return np.concatenate([np.asarray(shards[start]) for start in sorted(shards)]).view(np.int32)

@@ -18,16 +18,16 @@ from scape_jax.methods import COMPRESS, WHITEN, Stage, chain_with_metadata
 def stages_of(config: Config) -> dict[Stage, dict[str, Any]]:
     """Returns what the gradients pass before the optimizer, in that order and with each stage's settings."""
     stages: dict[Stage, dict[str, Any]] = {WHITEN: {}} if config.optimizer.whiten else {}
-    if config._bits:
+    if config._bits_in_use:
         backend = "xla" if config.optimizer.implementation == "xla" else None
-        stages[COMPRESS] = {"bits": config._bits, "implementation": backend}
+        stages[COMPRESS] = {"bits": config._bits_in_use, "implementation": backend}
     return stages
 
 
 def make_optimizer(config: Config, schedule: Schedule, axis_name: str) -> scape_jax.Optimizer:
     """Builds the optimizer that `config.optimizer` describes, communicating over `axis_name`."""
     # With bits, the stage that quantizes does the exchange, and the optimizer itself is local.
-    tx = _build_base_optimizer(config, schedule, None if config._bits else axis_name)
+    tx = _build_base_optimizer(config, schedule, None if config._bits_in_use else axis_name)
     if config.optimizer.embedding_factor != 1:
         tx = _with_embedding_factor(tx, config.optimizer.embedding_factor)
     for stage, settings in reversed(stages_of(config).items()):  # Each goes before the ones so far.

@@ -13,7 +13,7 @@ from gasloc_jax.stability import stability_of
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS, Config, division_of
 from scape_gasloc.config._outer_optimizer import make_outer
-from scape_gasloc.train._run_clock import by_the_clock, clocked_optimizer
+from scape_gasloc.train._run_clock import clocked_optimizer, clocked_step
 from scape_gasloc.train.schedules import Schedule
 from scape_jax import step_stats
 
@@ -33,7 +33,7 @@ def make_round(
         # The library can skip its check: `check_stable` does it, which knows the rounds and can name flags.
         stability.checked.add(config.mesh.worker)
     run_round = gasloc_jax.make_round(
-        by_the_clock(tx, step_of),
+        clocked_step(tx, step_of),
         outer,
         mesh if workers is None else workers,
         WORKER_AXIS,

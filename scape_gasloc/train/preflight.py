@@ -16,7 +16,7 @@ from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here, quote_path
 from scape_gasloc.config import Config
 from scape_gasloc.config._optimizer_section import names_taking
-from scape_gasloc.data._downloads import tokens_here
+from scape_gasloc.data._downloads import local_tokens_folder
 from scape_gasloc.data._mixture import Mixture, mixture
 from scape_gasloc.data._packing import PROMPTS
 from scape_gasloc.data._tokenizer_comparison import are_alike
@@ -161,7 +161,7 @@ class Data:
 def open_data(config: Config) -> Data:
     """Opens the token files of the run, and checks them against each other and the model's vocabulary."""
     trains, validations = [], []
-    sources = [tokens_here(source, config.data.cache) for source in config.data.sources]
+    sources = [local_tokens_folder(source, config.data.cache) for source in config.data.sources]
     for source in sources:
         if source == "stdlib":
             corpus = prepare_stdlib(config.data.cache or None)

@@ -33,11 +33,11 @@ from scape_gasloc.train._adaptive_steps import Pace
 from scape_gasloc.train._run_clock import CLOCK, spread_steps
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._worker_metrics import (
-    FIGURES,
+    METRICS,
     TELEMETRY,
     TIMES,
-    WorkerFigures,
-    own_bits,
+    WorkerMetrics,
+    local_int32,
     skipped_steps,
 )
 from scape_gasloc.train.method import NEW_TOKENS, Collected, Method, Sent, resize_workers
@@ -63,7 +63,7 @@ class Rounds(Method):
         self._local_slice = slice(first, first + self._local_workers)
         pool = self._round.worker.outer.pool(self._workers)
         self._pace = Pace(self._outer, pool, self._local_slice)
-        self._metrics = WorkerFigures(setup.mesh)
+        self._metrics = WorkerMetrics(setup.mesh)
         self._note: Callable[[str], Any] = lambda text: None
         self._compiles = False  # from `start_at` to the first round
         self._counts: list[int] = []  # local steps of each worker in the round that was read last
@@ -168,7 +168,7 @@ class Rounds(Method):
         if self._waits:
             jax.block_until_ready(metrics)
         tokens = sum(counts) * self._config.tokens_per_step // self._workers
-        known = {FIGURES: metrics, "local_steps": counts, NEW_TOKENS: tokens}
+        known = {METRICS: metrics, "local_steps": counts, NEW_TOKENS: tokens}
         if self._is_clocked:  # for the logged learning rate
             known["updates"] = self._step + steps
         return *split(state), known
@@ -210,7 +210,7 @@ class Rounds(Method):
     def failure(self, step: int, opt_state: OptState) -> str | None:
         """Returns an error message if no worker has made any progress. All processes must call it."""
         counts = (opt_state.round, opt_state.skipped, opt_state.steps, skipped_steps(opt_state))
-        rounds, dropped, steps, skipped = all_gather(np.stack([own_bits(x) for x in counts], axis=1)).T
+        rounds, dropped, steps, skipped = all_gather(np.stack([local_int32(x) for x in counts], axis=1)).T
         if np.any((dropped < rounds) & (skipped < steps)):  # some worker has made progress
             return None
         return (
@@ -294,7 +294,7 @@ class Rounds(Method):
         if before != now:  # The adapted steps of the checkpoint were for other settings.
             self._pace = Pace(self._outer, pool, self._local_slice)
         # Workers whose step counts differ from the run's need the run's clock for their schedules (_run_clock.py).
-        self._is_clocked |= bool(np.any(all_gather(own_bits(state.steps)) != saved.step))
+        self._is_clocked |= bool(np.any(all_gather(local_int32(state.steps)) != saved.step))
         if pool.all_reduce and outer.mixer.averages and not make_outer(saved.config).mixer.averages:
             # Averaging pseudo-gradients would never remove the disagreement that SPICE has left.
             params, anchor, chain = _average_workers((state.params, state.anchor, state.outer.outer))

@@ -11,7 +11,7 @@ import pytest
 
 from scape_gasloc import _buckets
 from scape_gasloc._buckets import BucketError, BucketPath
-from scape_gasloc._files import names_below, place, write_whole
+from scape_gasloc._files import names_below, place, write_atomically
 from scape_gasloc.checkpoint import Checkpoints, NotWritten, _run_lock, _stores, _writer, finished_steps, runs
 from scape_gasloc.commands import compare, export_hf, generate, pretrain
 from scape_gasloc.config import Config, update
@@ -125,7 +125,7 @@ def test_a_damaged_checkpoint_is_set_aside(bucket, byte_corpus):
     run_in(bucket, byte_corpus)
     file = bucket / next(name for name in bucket.names() if name.startswith("checkpoints/6/opt_state/ocdbt"))
     file.write_bytes(file.read_bytes()[:-1])
-    assert trained.load(bucket).told == f"step 6 of {bucket}"  # which needs the parameters alone
+    assert trained.load(bucket).description == f"step 6 of {bucket}"  # which needs the parameters alone
     _, told = run_in(bucket, byte_corpus, resume=True, **{"run.steps": 8})
     assert f"step 6 is damaged: {file} has" in told and "resuming from step 4" in told
     assert finished_steps(bucket) == [6, 8] and (bucket / "damaged/6-1/meta/metadata").is_file()
@@ -229,13 +229,13 @@ def test_a_run_that_was_taken_over_writes_nothing_more(has_ended, bucket, monkey
     monkeypatch.setattr(_run_lock, "_HEARTBEAT_SECS", 1000.0)
     monkeypatch.setattr(_run_lock, "_STALE_SECS", 0.0)
     with runs.lock_run(bucket) as old, contextlib.ExitStack() as stack:
-        earlier = Checkpoints(bucket, own=True, held=old)
-        with Checkpoints(bucket, own=True, held=stack.enter_context(runs.lock_run(bucket))) as later:
+        earlier = Checkpoints(bucket, own=True, locked=old)
+        with Checkpoints(bucket, own=True, locked=stack.enter_context(runs.lock_run(bucket))) as later:
             save(later, 2)
         if has_ended:
             stack.close()
         before = {name: (bucket / name).read_bytes() for name in bucket.names()}
-        write_whole(old.files / "metrics.jsonl", b"of the old run")
+        write_atomically(old.files / "metrics.jsonl", b"of the old run")
         save(earlier, 2)
         with pytest.raises(NotWritten, match=r"no longer trains in .* has taken the run over"):
             earlier.wait()
@@ -248,8 +248,8 @@ def test_a_run_that_was_taken_over_writes_nothing_more(has_ended, bucket, monkey
 @long
 def test_what_else_lies_in_the_folder_is_left_alone(bucket):
     (bucket / "big.tar").write_bytes(b"mine")
-    with runs.lock_run(bucket) as held:
-        assert not list(held.files.iterdir())
+    with runs.lock_run(bucket) as locked:
+        assert not list(locked.files.iterdir())
     (bucket / "checkpoints/5000/model.pt").write_bytes(b"of another trainer")
     with pytest.raises(ValueError, match="already has a folder checkpoints/"):
         runs.new_folder(update(Config(), {"run.folder": str(bucket)}))
@@ -262,14 +262,14 @@ def test_token_files_are_downloaded_in_pieces_and_again_when_they_change(
 ):
     monkeypatch.setattr(_downloads, "_PIECE_BYTES", 3001)
     copy(byte_corpus, bucket)
-    file = tmp_path / _downloads.tokens_here(str(bucket)) / "train.tokens"
+    file = tmp_path / _downloads.local_tokens_folder(str(bucket)) / "train.tokens"
     assert file.read_bytes() == (byte_corpus / "train.tokens").read_bytes()
     before = file.stat().st_ino
-    _downloads.tokens_here(str(bucket))
+    _downloads.local_tokens_folder(str(bucket))
     assert file.stat().st_ino == before
     write_tokens(tmp_path / "other", [[1, 2, 3]], 257, "byte")
     (bucket / "train.tokens").write_bytes((tmp_path / "other").read_bytes())
-    _downloads.tokens_here(str(bucket))
+    _downloads.local_tokens_folder(str(bucket))
     assert open_tokens(file).tokens.tolist() == [1, 2, 3]
 
 
@@ -283,27 +283,27 @@ def test_a_log_is_uploaded_in_segments_and_survives_a_rollback_a_crash_and_a_cop
     )
     monkeypatch.setattr(_segments, "_SEGMENT_BYTES", 100)
 
-    def log(held, start, stop, loss):
-        with metrics.MetricsWriter(held.files, start_step=start, tensorboard=False) as writer:
+    def log(locked, start, stop, loss):
+        with metrics.MetricsWriter(locked.files, start_step=start, tensorboard=False) as writer:
             for step in range(start + 1, stop + 1):
                 writer.write({"step": step, "loss": loss})
-                held.publish()
-                assert losses(bucket) == losses(held.files)
+                locked.publish()
+                assert losses(bucket) == losses(locked.files)
 
-    with runs.lock_run(bucket) as held:
-        log(held, 0, 20, 1.0)
+    with runs.lock_run(bucket) as locked:
+        log(locked, 0, 20, 1.0)
         assert max(sizes) < 200
         copy(bucket, tmp_path / "copied")  # these segments stay there, though they are rolled back
-        log(held, 7, 15, 2.0)
+        log(locked, 7, 15, 2.0)
     copy(bucket, tmp_path / "copied")
     assert losses(tmp_path / "copied") == losses(bucket)
     metrics.truncate_after(tmp_path / "copied/metrics.jsonl", 12)
     assert list(losses(tmp_path / "copied").values()) == [1.0] * 7 + [2.0] * 5
     (bucket / "summary.json").write_bytes(b"{}")
-    with runs.lock_run(bucket) as held:
-        held.remove("summary.json")
-        log(held, 14, 18, 3.0)
-        held.publish(final=True)
+    with runs.lock_run(bucket) as locked:
+        locked.remove("summary.json")
+        log(locked, 14, 18, 3.0)
+        locked.publish(final=True)
     assert bucket.names() == ["metrics.jsonl"]
     assert list(losses(bucket).values()) == [1.0] * 7 + [2.0] * 7 + [3.0] * 4
 

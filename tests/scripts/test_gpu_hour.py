@@ -21,7 +21,7 @@ from tests.scape_gasloc.runs_for_tests import ROOT, python
 def test_a_gpu_trains_17_million_parameters_and_scape_keeps_its_warm_up(method):
     config = update(preset("llama134m"), Trial(SIZES["gpu"], method).settings())
     assert config.mesh.workers == 8 and round(models.num_params(config.model.build()) / 1e6) == 17
-    assert not config.optimizer._compensates or config._density_warmup_steps == 800
+    assert not config.optimizer._is_compensated or config._density_warmup_steps == 800
 
 
 @pytest.mark.parametrize("name", SPEED_RUNS)

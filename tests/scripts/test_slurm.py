@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from scape_gasloc import config as settings
-from scape_gasloc._files import place, write_whole
+from scape_gasloc._files import place, write_atomically
 from scape_gasloc.commands import pretrain
 from scape_gasloc.config._tuned_defaults import scaled_schedule
 from tests import s3_server
@@ -76,7 +76,7 @@ def test_a_job_that_ran_out_of_time_is_queued_again_and_continues(tmp_path):
 def goes_on_once_it_has_begun(folder, tmp_path):
     again = {"SLURM_RESTART_COUNT": "1"}
     assert told(JOBS[0], tmp_path, "--run.folder", str(folder), **again)[1][0] == "--config"
-    write_whole(folder / "config.json", b"{}")
+    write_atomically(folder / "config.json", b"{}")
     assert told(JOBS[0], tmp_path, "--run.folder", str(folder))[1][0] == "--config"
     for flag in (["--run.folder", str(folder)], [f"--run.folder={folder}"]):
         assert told(JOBS[0], tmp_path, *flag, **again)[1][:2] == ["--resume", str(folder)]

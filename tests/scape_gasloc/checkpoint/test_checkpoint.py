@@ -15,7 +15,7 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 from scape_gasloc import config as settings
-from scape_gasloc._files import names_below, write_whole
+from scape_gasloc._files import names_below, write_atomically
 from scape_gasloc.checkpoint import Checkpoints, _checkpoints, _snapshot
 from scape_gasloc.checkpoint._integrity import checksum_files
 from scape_gasloc.checkpoint._stores import FolderStore
@@ -223,7 +223,7 @@ def test_a_part_that_is_seen_late_is_waited_for(tmp_path):
     def show(process, pause_secs):
         for name in parts[process]:
             time.sleep(pause_secs)
-            write_whole(store.staging_dir(1, process) / name, (written / name).read_bytes())
+            write_atomically(store.staging_dir(1, process) / name, (written / name).read_bytes())
 
     show(0, 0)
     late = threading.Thread(target=show, args=(1, 0.2))

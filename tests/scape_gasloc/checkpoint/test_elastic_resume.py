@@ -77,7 +77,7 @@ def test_run_in_rounds_resumes_with_other_workers(inner, islands, corpus, tmp_pa
     mean = lambda tree: jax.tree.map(lambda x: np.asarray(x, np.float64).mean(0), tree)  # noqa: E731
     helpers.assert_close(mean(restored(build(after), folder).params), mean(old), "params")
     dropped = restored(build(settings.update(after, {"outer.leaving_drift": "drop"})), folder)
-    assert "workers that stay keep their own" in dropped.told
+    assert "workers that stay keep their own" in dropped.resume_note
     helpers.assert_bit_equal(dropped.params, jax.tree.map(lambda x: np.asarray(x)[:2], old))
     _, records, told = run(after, folder, resume=True)
     assert "of 4 x {} workers, for 2 x {}".format(*islands) in told and read_rows(folder) == {4: 4, 8: 8}

@@ -365,7 +365,7 @@ def test_a_log_of_a_million_lines_takes_little_memory(run, corpus):
     state = _state.start(setup)
     state.loader.close()
     state.step = 1_000_000
-    ending = Stub(folder=run, setup=setup, held=Stub(files=run, disks=Disks(), publish=lambda final: None))
+    ending = Stub(folder=run, setup=setup, locked=Stub(files=run, disks=Disks(), publish=lambda final: None))
     tracemalloc.start()
     metrics.truncate_after(run / "metrics.jsonl", 1_000_000)
     outcome = _train._write_results(ending, (state, Evaluation(1.0, 1)))  # and the report

@@ -41,7 +41,7 @@ def test_the_first_onebit_opens_whole_and_says_that_its_rule_changes(tmp_path, m
     with Checkpoints(folder := Path("runs", "onebit")) as checkpoints:
         state = restore(build(runs.load_config(folder)), checkpoints)
     state.loader.close()
-    assert state.step == 6 and "onebit goes on with today's rule" in state.told
+    assert state.step == 6 and "onebit goes on with today's rule" in state.resume_note
     assert_bit_equal(
         by_path({"params": state.params, "opt_state": state.opt_state}), stored_arrays(folder, 6)
     )
@@ -113,7 +113,11 @@ def test_a_run_of_each_format_opens_whole(commit, name, tmp_path, monkeypatch):
     assert {key: loaded[key] for key in settings} == settings | same_meaning
     with Checkpoints(folder) as checkpoints:
         state = restore(build(config), checkpoints)
-    assert (state.step, state.loader.get_state()["step"], bool(state.told)) == (6, 6, name == "compensated")
+    assert (state.step, state.loader.get_state()["step"], bool(state.resume_note)) == (
+        6,
+        6,
+        name == "compensated",
+    )
     state.loader.close()
     arrays = by_path({"params": state.params, "opt_state": state.opt_state})
     assert_bit_equal(arrays, stored_arrays(folder, 6))
@@ -126,7 +130,7 @@ def test_a_run_of_a_removed_layout_keeps_its_moments_residuals_and_ages(commit, 
     with Checkpoints(folder := Path("runs", name)) as checkpoints:
         state = restore(build(runs.load_config(folder)), checkpoints)
     state.loader.close()
-    assert state.step == 6 and "SCAPE goes on with today's compensated rule" in state.told
+    assert state.step == 6 and "SCAPE goes on with today's compensated rule" in state.resume_note
     stored = stored_arrays(folder, 6)
     for path, x in by_path({"params": state.params, "opt_state": state.opt_state}).items():
         wanted = stored.get(path, 0)  # Only the rotation may be new.

@@ -11,7 +11,7 @@ import pytest
 
 from scape_gasloc import models
 from scape_gasloc.checkpoint import Checkpoints
-from scape_gasloc.checkpoint._leaves import by_path, like
+from scape_gasloc.checkpoint._leaves import by_path, unflatten_like
 from scape_gasloc.train import build, restore, save, start
 from tests import helpers
 from tests.helpers import long
@@ -112,7 +112,7 @@ def without(opt_state, buffer):
         lost = {path: 0 for path in leaves if buffer in path.split("/")}
     assert lost, f"no {buffer} in {list(leaves)}"
     changed = {path: (leaves[path] * kept).astype(leaves[path].dtype) for path, kept in lost.items()}
-    return like(opt_state, leaves | changed)
+    return unflatten_like(opt_state, leaves | changed)
 
 
 QUICK = ("bitmap", "sharded", "onebit", "fragments in flight")

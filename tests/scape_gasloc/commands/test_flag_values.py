@@ -8,7 +8,7 @@ import pytest
 
 from scape_gasloc import config as settings
 from scape_gasloc.commands import _cli, generate, plan, pretrain
-from scape_gasloc.config._unmatched_patterns import idle_words
+from scape_gasloc.config._unmatched_patterns import unmatched_word_warnings
 from scape_gasloc.data import _fast_tokenizer, _hub
 from scape_gasloc.data.tokenizer import get_tokenizer
 from scape_gasloc.evaluate import trained
@@ -62,7 +62,7 @@ def test_other_commands_accept_the_same_flag_values(monkeypatch):
     ],
 )
 def test_patterns_that_match_no_parameter_warn(key, words, said):
-    found = idle_words(settings.update(settings.preset("tiny"), {f"optimizer.{key}": words}))
+    found = unmatched_word_warnings(settings.update(settings.preset("tiny"), {f"optimizer.{key}": words}))
     assert [said in warning for warning in found] == ([True] if said else [])
 
 

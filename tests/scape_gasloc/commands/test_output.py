@@ -58,7 +58,9 @@ def test_a_run_that_diverged_fails_and_ranks_last(tmp_path, monkeypatch):
     monkeypatch.setattr(_train, "summarise", lambda *unused: SUMMARY | {"validation_loss": math.nan})
     monkeypatch.setattr(report, "write_report", lambda folder: None)
     stub = types.SimpleNamespace
-    run = stub(folder=folder, setup=None, held=stub(files=folder, disks=Disks(), publish=lambda final: None))
+    run = stub(
+        folder=folder, setup=None, locked=stub(files=folder, disks=Disks(), publish=lambda final: None)
+    )
     outcome = _train._write_results(run, (stub(step=40), stub(loss=math.nan)))
     assert outcome.exit_code == 1 and "diverged" in outcome.failure
     assert strict(folder / "summary.json")["validation_loss"] == "nan"

@@ -100,7 +100,7 @@ def test_family_trains_resumes_and_exports(name, options, tmp_path):
     for key in ("model_type", "architectures", "sliding_window", "tie_word_embeddings"):
         assert after[key] == before[key]
     ours, again = trained.load(tmp_path / "run"), theirs(tmp_path / "out", dtype=torch.float32)
-    assert "step 4" in ours.told
+    assert "step 4" in ours.description
     tokens = random_tokens(ours.config, 2, 48)
     np.testing.assert_allclose(
         APPLY(ours.config, ours.params, tokens), logits_of(again, tokens), rtol=0, atol=1e-4

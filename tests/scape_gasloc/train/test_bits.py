@@ -99,7 +99,7 @@ def test_switching_bits_keeps_moments_step_and_data_position(tmp_path, before, a
         assert new.step == 4 and new.loader.get_state() == old.loader.get_state()
     assert values(new, "mu", "nu") == values(old, "mu", "nu") != []
     assert set(values(new, "residual", "memory")) == (set() if config.optimizer.bits else {0})
-    assert f"bits is now {'off' if config.optimizer.bits else 'on'}" in new.told
+    assert f"bits is now {'off' if config.optimizer.bits else 'on'}" in new.resume_note
 
 
 @long
@@ -112,7 +112,7 @@ def test_a_run_learns_and_resumes_exactly_or_with_other_bits_and_workers(tmp_pat
     def resumed(**changes):
         return restored(build(settings.update(config, changes)), folder)
 
-    assert "bits is now off" in resumed(optimizer={"bits": 0}).told
+    assert "bits is now off" in resumed(optimizer={"bits": 0}).resume_note
     if "mesh.fsdp" in more:
         assert resumed(mesh={"data": 4}).step == config.run.steps
         with pytest.raises(ValueError, match="is tied to its sharding"):
@@ -120,7 +120,7 @@ def test_a_run_learns_and_resumes_exactly_or_with_other_bits_and_workers(tmp_pat
         return
     assert resumed(optimizer={"bits": 1}, mesh={"data": 4}).step == config.run.steps
     if more:
-        assert "bits is now off" in resumed(mesh={"data": 1}).told
+        assert "bits is now off" in resumed(mesh={"data": 1}).resume_note
         return
     assert resumed(mesh={"data": 1}).step == config.run.steps
     wire = scape_jax.wire_bytes(
