@@ -153,9 +153,8 @@ class Settings:
 
     section: ClassVar[str] = ""  # before the names of the fields in messages
     paths: ClassVar[tuple[str, ...]] = ()  # fields with paths, in which ~ is the home folder
-    well_typed: ClassVar[bool] = (
-        True  # set at construction: whether all values have their types, for other checks
-    )
+    # Construction sets this to whether all values have their types, which checks across sections rely on.
+    well_typed: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Gives each field its annotated type, and checks the ranges if all fields could be converted."""

@@ -89,9 +89,8 @@ class _Tracer:
         turn, role = dict(message), message["role"]
         if turn.get("tool_calls"):
             turn["tool_calls"] = [*map(self._tag_call, turn["tool_calls"])]
-        kind: Kind = (
-            "text" if turn.get("tool_calls") else "turn"
-        )  # A turn with calls survives without its content.
+        # A turn with calls survives without its content.
+        kind: Kind = "text" if turn.get("tool_calls") else "turn"
         inline_thought = thought if role == "assistant" else None
         turn["content"] = self.tag(turn.get("content"), kind, f"{role} turns", inline_thought)
         if reasoning := with_reasoning(message).get("reasoning_content"):

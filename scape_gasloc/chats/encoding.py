@@ -97,8 +97,7 @@ def end_of_answer(tokenizer: Tokenizer) -> int:
             ids, counted = tokenizer.encode_spans(*tokenizer.template.render_with_spans(chat))
         except ChatRejected:
             return tokenizer.end_of_text
-        special = [
-            id for id in ids[counted].tolist() if not tokenizer.decode([id])
-        ]  # They decode to nothing.
+        # Special tokens decode to nothing.
+        special = [id for id in ids[counted].tolist() if not tokenizer.decode([id])]
         return special[-1] if special else tokenizer.end_of_text
     return tokenizer.end_of_text

@@ -32,9 +32,8 @@ class _LimitExceeded(Exception):
 
 def merge_templates(default: str, tool_use: str) -> str:
     """Returns one template that takes the one named tool_use for a chat with tools, as transformers does."""
-    default, tool_use = (
-        x.removesuffix("\n") for x in (default, tool_use)
-    )  # as Jinja would at a template's end
+    # Jinja drops the last line end of a template, but would keep it in the middle of the merged one.
+    default, tool_use = (x.removesuffix("\n") for x in (default, tool_use))
     return f"{{% if tools is not none %}}\n{tool_use}{{%+ else %}}\n{default}{{%+ endif %}}"
 
 

@@ -15,9 +15,8 @@ _TRUTH = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0
 def with_reasoning(message: Message) -> Message:
     """Returns a turn with its reasoning under the names that templates read, as transformers does."""
     given = [message[key] for key in REASONING if message.get(key) is not None]
-    found = next(
-        filter(None, given), given[0] if given else None
-    )  # the first that is not empty, or else an empty one
+    # The first that is not empty counts, or else an empty one.
+    found = next(filter(None, given), given[0] if given else None)
     return message if found is None else {"thinking": found, **message, "reasoning_content": found}
 
 

@@ -156,9 +156,8 @@ class ChatTemplate:
         match = self._end_of_turn.match(after_answer)
         end_token = match[0].strip() if match else ""
         last = text.rfind(end_token, start, end) if end_token else -1
-        if (
-            last >= 0
-        ):  # What the span has after its end token is the next turn's, so it moves back by as much.
+        # What the span has after its end token is the next turn's, so it moves back by as much.
+        if last >= 0:
             overshoot = end - (last + len(end_token))
             start, end = max(0, start - overshoot), last
         header = text.find(self._assistant_header, start, end)

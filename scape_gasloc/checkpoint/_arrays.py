@@ -89,9 +89,8 @@ def open_item(item: Place) -> Iterator[Callable[[str, tuple[int, ...], np.dtype]
         options: dict[str, Any] = {"kvstore": database() + f"{path}/", "dtype": dtype}
         return _retry(item, lambda: ts.open(spec, open=True, read=True, shape=shape, **options).result())
 
-    with (
-        contextlib.ExitStack() as stack
-    ):  # It keeps the path of `database` valid, which is opened on first use.
+    # The stack keeps the path of `database` valid, which is opened on first use.
+    with contextlib.ExitStack() as stack:
         yield lambda *array: StoredArray(item, functools.partial(open_array, *array))
 
 

@@ -99,9 +99,8 @@ class Checkpoints:
             self.folder, lambda: self.steps, keep=keep, keep_every=keep_every, own=own, locked=locked
         )
         self.look()
-        self._ancestry: dict[
-            str, Any
-        ] = {}  # metadata that orders this start's checkpoints after the earlier ones
+        # This metadata orders the checkpoints of this start after the earlier ones.
+        self._ancestry: dict[str, Any] = {}
         if own:
             text = from_first(lambda: json.dumps(newest_save(self.folder).successor(first_of_hosts())))
             self._ancestry = json.loads(text)

@@ -152,9 +152,8 @@ class Saved:
                 dense = prefix + path.removeprefix(f"{prefix}1/") if path.startswith(prefix) else path
                 new, old = (path, dense) if config._bits_in_use else (dense, path)
                 stored[new] = old
-            elif (
-                config._bits_in_use
-            ):  # as if the saved islands had had it, so that their number may change too
+            # A new leaf is added as if the saved islands had had it, so that their number may change too.
+            elif config._bits_in_use:
                 shape = (self.workers, *wanted[path].shape[1:]) if self.workers else wanted[path].shape
                 added[path] = jax.ShapeDtypeStruct(shape, wanted[path].dtype)
         self.stored_paths["opt_state"] = stored

@@ -69,9 +69,8 @@ def replace_lost_workers(
     """
     left = workers_left(shape, readers)
     size = left[0][1] - left[0][0]  # workers in a shard
-    origins = [
-        left[place % len(left)] for place in range(shape[0] // size)
-    ]  # the shard that fills each place
+    # The shards that are left fill the places in turn.
+    origins = [left[place % len(left)] for place in range(shape[0] // size)]
     new_readers = {
         ((place * size, (place + 1) * size), *block[1:]): ranks
         for place, origin in enumerate(origins)

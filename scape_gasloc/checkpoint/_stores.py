@@ -70,9 +70,8 @@ class FolderStore:
         target.rename(self.folder / str(step))
 
     def remove(self, step: int) -> None:
-        trash = (
-            self.folder / f"{_UNFINISHED}{step}"
-        )  # It is renamed first, so that no half of it has its name.
+        # The checkpoint is renamed first, so that no half of it is left under its name.
+        trash = self.folder / f"{_UNFINISHED}{step}"
         with contextlib.suppress(FileNotFoundError):
             (self.folder / str(step)).rename(trash)
         shutil.rmtree(trash, ignore_errors=True)
@@ -160,9 +159,8 @@ class BucketStore:
 
     def _copy(self, source: Place, target: BucketPath) -> None:
         names = names_below(source)
-        marks = [
-            name for name in (ORBAX_DONE, _integrity.FILE) if name in names
-        ]  # They commit it, so come last.
+        # The marks commit the checkpoint, so they come last.
+        marks = [name for name in (ORBAX_DONE, _integrity.FILE) if name in names]
         for name in [name for name in names if name not in marks] + marks:
             (target / name).write_bytes((source / name).read_bytes())
 

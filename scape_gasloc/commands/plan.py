@@ -315,9 +315,8 @@ def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, 
 
 def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan, str]:
     """Returns the plan, and a description of what it assumes about compute and links."""
-    default_steps = (
-        30 if config.outer.name == "none" else config.outer.steps_per_round
-    )  # 30 as in GASLoC's paper
+    # A run without rounds is compared with the 30 local steps of GASLoC's paper.
+    default_steps = 30 if config.outer.name == "none" else config.outer.steps_per_round
     local_steps = default_steps if options.local_steps is None else options.local_steps
     workers = options.workers or config.linked_workers
     device = None  # stays so if the speed was measured
@@ -335,9 +334,8 @@ def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan
             f"{options.device} at {options.utilisation:.0%} of {device.flops / 1e12:.0f} TFLOP/s (assumed, not measured), "
             f"{quantity(1 / token_secs)} tokens/s of one worker; updates at 80 % of its memory bandwidth"
         )
-    bits = parse_bandwidth(
-        options.bandwidth or "1gbit"
-    )  # Only a single worker may lack one, and sends nothing.
+    # Only a single worker may lack one, and sends nothing.
+    bits = parse_bandwidth(options.bandwidth or "1gbit")
     network = Network(upload_bits=bits, upload_latency_secs=parse_latency(options.latency))
     plan = planning.Plan(config=config, workers=workers, network=network, token_secs=token_secs,
                          device=device, local_steps=local_steps, nodes=options.nodes, card=_gpu_spec(options))  # fmt: skip

@@ -321,9 +321,8 @@ def _facts_to_compare(
 ) -> dict[str, object]:
     """Returns what this process compares with the others when it joins them. A host without the run has no `config`."""
     resume = {"--resume": resumed is not None, "the step of --resume": arguments.checkpoint_step}
-    if (
-        config
-    ):  # Process 0 derives the settings of a resume anew, whatever an earlier start has left on each disk.
+    # Process 0 derives the settings of a resume anew, whatever an earlier start has left on each disk.
+    if config:
         return {key: x for key, x in settings.dotted(config).items() if key not in SET_BY_RESUME} | resume
     facts: dict[str, object] = {NO_SETTINGS: True}
     is_branch = any(flag.startswith("--run.folder") for flag in arguments.flags)

@@ -38,9 +38,8 @@ AXIS_NAME = "data"  # inside an island
 WORKER_AXIS = "worker"  # between islands
 REPLICA_AXIS, FSDP_AXIS, TENSOR_AXIS = "replicas", "fsdp", "tensor"  # inside a worker of AXIS_NAME
 EXCHANGE_SECTIONS = ("outer.", "link.", "swarm.")  # the sections that say how islands exchange
-FLAGS_TO_STAY_LOCAL = (
-    "--log.trackers --swarm.join '' --swarm.listen ''"  # turn off the sections' `outward_keys`
-)
+# These turn off the sections' `outward_keys`.
+FLAGS_TO_STAY_LOCAL = "--log.trackers --swarm.join '' --swarm.listen ''"
 
 
 @dataclasses.dataclass(frozen=True)

@@ -142,9 +142,8 @@ class FastTokenizer:
         with_special = self._special.tokenizer_for(text, special_tokens)
         if with_special is not None:
             return with_special.encode(text).astype(self._dtype)
-        ids = (
-            self._byte_level.encode(text) if self._byte_level else None
-        )  # tiktoken is faster, where it can be used.
+        # tiktoken is faster, where it can be used.
+        ids = self._byte_level.encode(text) if self._byte_level else None
         return self._backend.encode(text).astype(self._dtype) if ids is None else ids
 
     def spells_end(self, text: str) -> bool:

@@ -26,9 +26,8 @@ def has_prompts(tokens: TokenFile) -> bool:
     path = tokens.path.with_suffix(PROMPTS)
     if path.is_file():
         return True
-    if _was_prepared_with_prompts(
-        tokens
-    ):  # Without the mask, the run would silently train on the prompts too.
+    # Without the mask, the run would silently train on the prompts too.
+    if _was_prepared_with_prompts(tokens):
         raise ValueError(
             f"{tokens.path} holds chats, but {path.name}, which says where their answers are, is not next to it. "
             + here("Copy that file too, or run scape-gasloc prepare again with --restart.")
@@ -108,9 +107,8 @@ class RowLayout:
             return extras
         for i, start in enumerate(self.starts(files, rows).tolist()):
             file = int(files[i])
-            targets = np.arange(
-                start + 1, start + tokens.shape[1], dtype=np.uint64
-            )  # their positions in the file
+            # These are the positions of the row's targets in the file.
+            targets = np.arange(start + 1, start + tokens.shape[1], dtype=np.uint64)
             if file in self._chats:
                 bounds, prompts = self._chats[file]
                 first, last = bounds[rows[i]].tolist()

@@ -74,9 +74,8 @@ class Order:
             rows = np.random.default_rng((*(x.seed for x in self.cursors), batch)).permutation(rows)
         period, place = np.divmod(rows, _PERIOD)
         files = self._turns[place]
-        numbers = (
-            period * self._turns_per_period[files] + self._before[place]
-        )  # windows of that file before each
+        # For each row, count the windows that were read from its file before it.
+        numbers = period * self._turns_per_period[files] + self._before[place]
         windows = map(self._window, files.tolist(), numbers.tolist(), strict=True)
         return files, np.fromiter(windows, np.int64, len(files))
 

@@ -45,9 +45,8 @@ class TextBytes:
         once, twice = (self._tokenizer.decode([id] * count, **options) for count in (1, 2))
         token = self._spelled.get(id, "\ufffd")
         if "\ufffd" in once and "\ufffd" not in token:  # It has a part of a character.
-            size = (
-                1 if _ONE_BYTE.fullmatch(token) else len(token)
-            )  # Byte-level BPE spells a byte as one character.
+            # Byte-level BPE spells a byte as one character.
+            size = 1 if _ONE_BYTE.fullmatch(token) else len(token)
             return size, size
         # Decoding may strip a blank at the start of a text, so only the second copy has its size inside a document.
         return len(twice.encode()) - len(once.encode()), len(once.encode())

@@ -113,9 +113,8 @@ def get_tokenizer(spec: str | os.PathLike[str]) -> Tokenizer:
         kept = path / KEPT_FOLDER
         if not (kept / FILE).is_file() and not path.is_dir():
             raise ValueError(f"there is no tokenizer in {path}, which is empty. Name a folder with a {FILE}.")
-        path = cached_copy(
-            kept if (kept / FILE).is_file() else path, is_of_tokenizer
-        )  # The rest works on this copy.
+        # The rest works on this copy.
+        path = cached_copy(kept if (kept / FILE).is_file() else path, is_of_tokenizer)
     if (path / "manifest.json").is_file():
         return _load_from_manifest(path)
     if (path / KEPT_FOLDER / "tokenizer.json").is_file() and not (path / "tokenizer.json").exists():

@@ -111,9 +111,8 @@ class Links:
             raise OSError(f"there is no {_HOSTS} that could be replaced")
         self._home_network = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         self._networks = []
-        for _ in range(
-            workers
-        ):  # An open descriptor keeps each new network alive after this process has left it.
+        # An open descriptor keeps each new network alive after this process has left it.
+        for _ in range(workers):
             os.unshare(os.CLONE_NEWNET)
             self._networks.append(os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC))
         os.setns(self._home_network, os.CLONE_NEWNET)

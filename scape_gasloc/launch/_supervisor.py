@@ -283,9 +283,8 @@ def _bytes_in_pipe(fd: int) -> int:
 
 def main() -> NoReturn:
     setting = json.loads(sys.argv[1])
-    signal.pthread_sigmask(
-        signal.SIG_SETMASK, ()
-    )  # The thread that started this process may have blocked some.
+    # The thread that started this process may have blocked some.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
     control = socket.socket(fileno=setting["control"])
     control.set_inheritable(False)
     ready: dict[str, Any] = {"answer": "done"}

@@ -237,9 +237,8 @@ class CellWorkers(Closing):
                     print(f"[{worker}] {text}")
                 else:
                     hidden.append(f"[{worker}] {text}")
-            if (
-                answer is not None and answer["number"] == self._number
-            ):  # not a late one to an interrupted cell
+            # An answer with another number is a late one to an interrupted cell.
+            if answer is not None and answer["number"] == self._number:
                 answers[worker] = answer
         return any(answer["error"] is not None for answer in answers.values())
 

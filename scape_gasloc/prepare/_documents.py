@@ -79,9 +79,8 @@ def documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[D
     """Yields a block's documents, and notes those that are empty, broken, over `limit` bytes or without `column`."""
     for document in _raw_documents(block, column, limit, notes):
         place, text, is_broken, _ = document
-        if (
-            isinstance(text, str) and "\0" in text
-        ):  # Zeros that pad a line are dropped, and others are damage.
+        # Zeros that pad a line are dropped, and others are damage.
+        if isinstance(text, str) and "\0" in text:
             text = _PADDING.sub("", text)
             is_broken = is_broken or "\0" in text
             text = text.replace("\0", "\ufffd")

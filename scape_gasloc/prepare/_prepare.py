@@ -216,9 +216,8 @@ def _train_tokenizer(
         raise ValueError(
             f"--tokenizer {settings.tokenizer!r} does not give the size of the vocabulary to train. Use train:32000."
         )
-    encoder = Encoder(
-        ByteTokenizer(), *settings.for_encoder
-    )  # It only selects texts, so any tokenizer will do.
+    # The encoder only selects texts, so any tokenizer will do.
+    encoder = Encoder(ByteTokenizer(), *settings.for_encoder)
 
     def texts() -> Iterator[str]:
         state = State()

@@ -39,10 +39,11 @@ _FEW_FILES = 5  # scripts and readmes, which are no corpus
 def require_readable(path: pathlib.Path) -> None:
     """Raises Unreadable if a file begins with the mark of a format that is not read."""
     magic = b""
+    # Damage is reported when it is read.
     with (
         contextlib.suppress(Damaged),
         open_text(path, "") as (file, _),
-    ):  # Damage is reported when it is read.
+    ):
         magic = file.buffer.read(512)
     if is_lfs_pointer(magic):
         raise Unreadable(f"{path} is only a pointer of Git LFS. Run `git lfs pull` there.")

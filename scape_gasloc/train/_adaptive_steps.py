@@ -66,9 +66,8 @@ class Pace:
         if not self._link_secs:
             return list(self.local_steps)
         link = np.array(self._link_secs)
-        slowest_link = np.where(self._adjacency(self._next_round), link, 0).max(
-            axis=1
-        )  # its own or a partner's
+        # An exchange lasts as long as the slowest link among a worker's own and its partners'.
+        slowest_link = np.where(self._adjacency(self._next_round), link, 0).max(axis=1)
         early_secs = slowest_link - link
         fewer = np.rint(early_secs / np.array(self._step_secs)).astype(int)
         return np.maximum(np.array(self.local_steps) - fewer, self._outer.fewest_steps).tolist()

@@ -141,9 +141,8 @@ def _pick_length(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks a sequence length that fits most chats and, if possible, lets a small text fill a few batches."""
     default = 256 if _on_cpu(inputs.gpu) else 1024
     chats, shortest = _chat_lengths(inputs.data), _SHORTEST
-    if (
-        chats.size
-    ):  # Half of the chats must fit, and 95 % should, unless that takes over four times the default.
+    # Half of the chats must fit, and 95 % should, unless that takes over four times the default.
+    if chats.size:
         p50, p95 = (2 ** math.ceil(math.log2(x)) for x in np.quantile(chats, (0.5, 0.95), method="higher"))
         shortest = max(p50, min(p95, 4 * default))
     length = min(max(default, shortest), config.model.build().max_length)

@@ -109,9 +109,8 @@ class CommunicationShare:
     def _overlap_or_fewer_bits(self, record: Mapping[str, Any]) -> str | None:
         """Advises whichever of the two saves a dense optimizer more, or returns None if neither is worthwhile."""
         config, optimizer = self._config, self._config.optimizer
-        bits = (
-            1 if optimizer.bits == 2 else 2
-        )  # Two bits are the usual choice, and one is the step after that.
+        # Two bits are the usual choice, and one is the step after that.
+        bits = 1 if optimizer.bits == 2 else 2
         params = models.abstract_params(config.model.build())
         wire = wire_bytes(params, num_workers=config.mesh.data, method="compress", bits=bits)
         bits_gain = self._gain_of_sending(wire.total_bytes, record)

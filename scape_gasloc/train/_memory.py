@@ -26,9 +26,8 @@ from scape_gasloc.train._sharing import devices_for, devices_in_use, vmaps_worke
 from scape_gasloc.train.optimizers import stages_of
 from scape_jax.methods import Cost
 
-_SAFE_SHARE = (
-    0.8  # share of the memory that picked settings should take, since a run holds more than its step
-)
+# Picked settings should take only this share of the memory, since a run holds more than its step.
+_SAFE_SHARE = 0.8
 _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
 _OVERLAP_BYTES = 8  # per parameter, with a prediction in float32; one in bfloat16 needs less
 _WORKSPACE_BYTES = 2**25  # of cuBLAS

@@ -75,9 +75,8 @@ def train(
                 while isinstance(result, SkipStreak):
                     result = _attempt(run, resume=True, streak=result)
             except NotWritten as error:
-                return _write_failure_outcome(
-                    folder, (), error
-                )  # The error names the intact checkpoint itself.
+                # The error names the intact checkpoint itself.
+                return _write_failure_outcome(folder, (), error)
         return _write_results(run, result)
 
 

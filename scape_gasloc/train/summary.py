@@ -34,9 +34,8 @@ def startup_text(setup: Setup, folder: Place, state: State, disk_share: float = 
     """Describes the run that is about to start, in a few aligned lines. This disk holds `disk_share` of the workers."""
     config, step, mesh = setup.config, state.step, setup.config.mesh
     density = f", density {config.optimizer.density:g}" if config.optimizer.has_density else ""
-    optimizer = (
-        dataclasses.replace(config.optimizer, bits=config._bits_in_use)._title + density
-    )  # the bits in use
+    # Islands of one worker do not use the configured bits, so the title leaves them out.
+    optimizer = dataclasses.replace(config.optimizer, bits=config._bits_in_use)._title + density
     devices = _describe_devices(setup)
     start = config.checkpoint.parameters_from
     name = start or config.model.preset
