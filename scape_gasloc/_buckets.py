@@ -221,7 +221,7 @@ class BucketPath:
                 keys = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             text = f"access to {self} was denied: {reason}. Set {keys} to keys that may read and write there"
             return BucketError(errno.EACCES, text)
-        if self.scheme == "s3" and status in ("301", "307", "400"):
+        if self.scheme == "s3" and status in ("301", "307", "400"):  # a redirect, or a bad request
             reason += ". AWS_REGION may be wrong, or the keys may have expired"
         return BucketError(errno.EIO, f"{self} cannot be used: {reason}")
 

@@ -30,7 +30,8 @@ def mock_cudnn_checks(version: int, capability: float) -> None:
         "check_compute_capability": lambda least: float(least) <= capability,
         "is_cuda_compute_capability_equal": lambda one: float(one) == capability,
     }
-    if not (attention := try_import("jax._src.cudnn.fused_attention_stablehlo", *answers)):
+    attention = try_import("jax._src.cudnn.fused_attention_stablehlo", *answers)
+    if not attention:
         raise RuntimeError(api_error("JAX", "without a GPU only --model.attention xla can be compiled"))
     vars(attention).update(answers)
 

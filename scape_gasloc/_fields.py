@@ -98,7 +98,8 @@ def _coerce_union(value: Any, options: Sequence[Any], name: str) -> Any:
         return None
     kinds = [option for option in options if option is not type(None)]
     if len(kinds) > 1:
-        kinds = [option for option in kinds if (typing.get_origin(option) is tuple) == _is_list(value)]
+        tuples = [kind for kind in kinds if typing.get_origin(kind) is tuple]
+        kinds = tuples if _is_list(value) else [kind for kind in kinds if kind not in tuples]
     return coerce(value, kinds[0], name)
 
 

@@ -66,9 +66,9 @@ class StopSignals:
             self._previous_fd = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
             for number in _CAUGHT:  # without a handler the signal's default action ends the process
                 self._previous[number] = signal.signal(number, lambda number, frame: None)
-            threading.Thread(
-                target=self._watch_for_signals, args=(reader,), daemon=True, name="stop-signals"
-            ).start()
+            thread = threading.Thread(target=self._watch_for_signals, args=(reader,), name="stop-signals")
+            thread.daemon = True
+            thread.start()
         return self
 
     def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -35,4 +35,5 @@ def communication_share(record: Mapping[str, Any]) -> str:
     """Formats the share of the time that communication takes, from a record of the metrics or a summary."""
     if EXPOSED in record:
         return f"{record[EXPOSED]:.0%} (estimated, link busy {record[SHARE]:.0%})"
-    return f"{record[SHARE]:.0%}" + " (estimated)" * bool(record[ESTIMATED])
+    share = f"{record[SHARE]:.0%}"
+    return f"{share} (estimated)" if record[ESTIMATED] else share

@@ -58,6 +58,7 @@ def find_dropped(
 ) -> list[DroppedContent]:
     """Returns the first dropped content of each kind. `values` are the other variables of the template `source`."""
     tracer = _Tracer()
+    # Reasoning after the last question belongs to the last answer.
     last_question = max((i for i, x in enumerate(messages) if x["role"] == "user"), default=0)
     turns = [
         tracer.tag_message(x, "reasoning" if i > last_question else "earlier reasoning")
@@ -66,7 +67,9 @@ def find_dropped(
     probe = {key: tracer.tag(values[key], kind) for key, kind in _BESIDE if values.get(key)}
     try:
         seen = {int(number) for number in _TRACER.findall(render({**values, **probe}, turns))}
-    except ChatRejected:  # It checks a text that has a tracer, so the texts themselves are looked for.
+    except (
+        ChatRejected
+    ):  # The template checks a text that now has a sentinel, so the texts themselves are looked for.
         text = render(values, messages)
         escaped = ((x, json.dumps(x, ensure_ascii=False)[1:-1]) for _, x in tracer.expected)
         seen = {i for i, (plain, in_json) in enumerate(escaped) if plain in text or in_json in text}
@@ -107,10 +110,11 @@ class _Tracer:
             return [self.tag(x, kind, name) for x in value]
         pieces = _outer_pieces(value) if isinstance(value, str) else []
         for start, end in reversed(pieces):  # so that a sentinel shifts no piece that is still to come
+            # If the last piece is missing, all of the value is. An earlier one is only a part of its text.
             piece_kind: Kind = kind if (start, end) == pieces[-1] else "text"
             if thought and _END_OF_THOUGHT.search(value, end):
                 piece_kind = thought
-            piece = value[start : min(end, start + 60)]
+            piece = value[start : min(end, start + 60)]  # enough to recognize it
             value = f"{value[:end]}{SENTINEL}{len(self.expected):09}{value[end:]}"
             self.expected.append((DroppedContent(piece_kind, name if piece_kind == "turn" else piece), piece))
         return value

@@ -110,16 +110,19 @@ def _qa_to_turns(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
         answers = _parse_literal(answer, "the answer")
     else:
         answers = [{"role": "assistant", "content": _to_text(answer)}]
-    # Data of preferences repeat the question there.
+    # In data of preferences, the answer may be a whole chat that repeats the question.
     if any(_normalize_turn(x)["role"] == "user" for x in answers[:2]):
         return answers
     if is_chat(question):  # Only the completion is learned.
         prompt = map(_normalize_turn, _parse_literal(question, "the prompt"))
         return turns + [x | {"weight": 0} if x["role"] == "assistant" else x for x in prompt] + answers
     asked = "" if question is None else _to_text(question)
-    for more in (_to_text(left.pop(key)) for key in CONTEXTS if left.get(key) not in (None, "", [])):
-        if len(more) < 20 or more not in asked:  # Some data sets repeat the context in the question.
-            asked = f"{asked}\n\n{more}" if asked else more
+    contexts = [key for key in CONTEXTS if left.get(key) not in (None, "", [])]
+    for key in contexts:
+        context = _to_text(left.pop(key))
+        # Some data sets repeat the context in the question. A short one may be there by chance.
+        if len(context) < 20 or context not in asked:
+            asked = f"{asked}\n\n{context}" if asked else context
     if not asked:
         raise InvalidChat("it has no question")
     return [*turns, {"role": "user", "content": asked}, *answers]

@@ -355,7 +355,7 @@ class Checkpoints:
             saved.restart_shards(wanted["opt_state"])
         to_resize = saved.trees_to_resize(wanted, config) if resize else None
         resized = None
-        if resize and to_resize:
+        if resize and to_resize:  # The leaves are then checked as they will be after the resize.
             resized = dict(zip(to_resize, jax.eval_shape(resize, *to_resize.values()), strict=True))
         saved.check_leaves(wanted, config, resized)
         saved.check_settings(config)

@@ -195,7 +195,8 @@ def _finalize(folder: Place, sums_by_rank: Sequence[Sums], last: Mapping[str, by
     """Adds the index of each item, then the files `last`, then the checksums of everything."""
     sums = {name: pair for rank_sums in sums_by_rank for name, pair in rank_sums.items()}
     files: dict[str, bytes] = {}
-    for item in sorted({name.partition("/")[0] for name in sums if f"/{_arrays.PART}" in name}):
+    items_with_arrays = {name.partition("/")[0] for name in sums if f"/{_arrays.PART}" in name}
+    for item in sorted(items_with_arrays):
         inside = [name.removeprefix(f"{item}/") for name in sums if name.startswith(f"{item}/")]
         files |= {f"{item}/{name}": data for name, data in _arrays.index_files(folder / item, inside).items()}
     for name, data in (files | dict(last or {})).items():

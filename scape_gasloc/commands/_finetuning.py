@@ -77,9 +77,10 @@ def set_up_data(settings: Resolution, processes: int, gpu: Device | None = None)
     if has_text or not gpu:
         config = tokenize_sources(config, source, must_exist=is_finetune)
     if preflight.lacking_source(config) is None:
-        for folder in (
-            local_tokens_folder(x, config.data.cache) for x in config.data.sources if x != "stdlib"
-        ):
+        for name in config.data.sources:
+            if name == "stdlib":
+                continue
+            folder = local_tokens_folder(name, config.data.cache)
             trained.check_tokens(
                 place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False)
             )

@@ -41,7 +41,8 @@ def respell_values(settings: type, arguments: Sequence[str]) -> list[str]:
 def _field_type_hints(settings: type, prefix: str = "") -> Iterator[tuple[str, Any]]:
     hints = typing.get_type_hints(settings)
     for field in dataclasses.fields(settings):
-        if dataclasses.is_dataclass(hint := hints[field.name]) and isinstance(hint, type):
+        hint = hints[field.name]
+        if dataclasses.is_dataclass(hint) and isinstance(hint, type):
             yield from _field_type_hints(hint, f"{prefix}{field.name}.")
         else:
             yield prefix + field.name, hint

@@ -397,7 +397,8 @@ def _parse_or_show_help(words: list[str], base: _resolver.Request) -> dict[str, 
     """Returns the dotted settings that the words give. --help shows those of `base` as the defaults, and exits."""
     optimizers = ", ".join(f"{key} ({kind.summary})" for key, kind in METHODS.items())
     description = f"{here(__doc__ or '')}\nConfigurations: {', '.join(PRESETS)}.\n\nOptimizers: {optimizers}."
-    defaults = _resolver.resolve(base).config if {"-h", "--help"} & {*words} else settings.Config()
+    asks_for_help = "-h" in words or "--help" in words
+    defaults = _resolver.resolve(base).config if asks_for_help else settings.Config()
     return parse_flags(words, default=defaults, prog=program(), description=description)
 
 

@@ -81,6 +81,7 @@ def make_loader(
                 "Use a longer length."
             )
     order = Order(sizes, text.shares, global_batch, seed, shuffle_near)
+    # A saved position is valid only for the same identity.
     identity: dict[str, Any] = {"checksum": text.checksum, "count": len(text), "length": int(length)}
     identity |= {"global_batch": int(global_batch), "seed": int(seed)}
     if len(sizes) > 1:

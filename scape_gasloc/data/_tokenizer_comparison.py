@@ -92,7 +92,7 @@ def round_trip(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> 
         for document in np.split(ids, np.flatnonzero(np.isin(ids, borders))):
             document = document[~np.isin(document, borders)]
             text = tokenizer.decode(document, **options)
-            # Any small ids come back as bytes, but they are no text.
+            # The byte tokenizer would give back any small ids, so control bytes, which no text has, count as lost.
             if isinstance(tokenizer, ByteTokenizer):
                 text = _NO_TEXT.sub("", text)
             before = collections.Counter(itertools.pairwise(document.tolist()))

@@ -123,7 +123,7 @@ def prepare_stdlib(cache_folder: str | os.PathLike[str] | None = None) -> Corpus
     try:
         return _open_corpus(cache)
     except FileNotFoundError:
-        pass
+        pass  # It is made below.
     except ValueError as error:
         _log.warning("preparing the corpus again, because a cached file is damaged: %s", error)
     for split in SPLITS:  # The text is small, so reading it once for each split is fast enough.

@@ -111,7 +111,7 @@ def write_tokens(
         )
     count, digest = 0, hashlib.blake2b(digest_size=_DIGEST_BYTES)
     with replace_atomically(path) as file:
-        file.write(bytes(TOKENS_OFFSET))
+        file.write(bytes(TOKENS_OFFSET))  # The header follows when the count and the checksum are known.
         for chunk in chunks:
             ids = np.asarray(chunk)
             if ids.ndim != 1 or (ids.size and not np.issubdtype(ids.dtype, np.integer)):

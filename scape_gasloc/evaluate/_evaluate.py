@@ -59,7 +59,7 @@ def _jit_loss_sums(
 ) -> Callable[[Any, Any], Any]:
     """Returns the compiled function for the sums of losses and weights in a batch."""
     sums = models.loss_sums_fn(config, division)
-    if division is None and not isinstance(mesh, SharedMesh):
+    if division is None and not isinstance(mesh, SharedMesh):  # With a device for each worker, jit is enough.
         return jax.jit(sums)
     # As in a training step, each worker has its local rows, and XLA shards the model over the devices of a worker.
     model_axes = {name for name, _ in division.sizes} if division else set()

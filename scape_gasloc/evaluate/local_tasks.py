@@ -66,7 +66,7 @@ def write_tasks(folder: Path, most: int = 200) -> Path:
         "stdlib_line": [question for text in documents for question in _line_questions(text)],
     }
     for name, task_questions in questions.items():
-        random.Random(1).shuffle(task_questions)
+        random.Random(1).shuffle(task_questions)  # so that the first `most` are a sample, and always the same
         data = (folder / f"{name}.jsonl").absolute()
         with replace_atomically(data) as file:
             file.writelines(json.dumps(question).encode() + b"\n" for question in task_questions[:most])

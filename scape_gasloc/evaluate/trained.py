@@ -133,7 +133,8 @@ def load(
       sharding: the sharding of every parameter. By default, all are on one device.
       note: is called with a message about each damaged checkpoint.
     """
-    is_hf_model, folder = is_hf(folder), place(folder)
+    is_hf_model = is_hf(folder)  # before `place`, which drops a leading ./
+    folder = place(folder)
     sharding = sharding or jax.sharding.make_single_device_sharding(jax.devices()[0])
     if is_hf_model:
         model = _load_hf(folder, worker, tokenizer, sharding)

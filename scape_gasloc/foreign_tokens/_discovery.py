@@ -172,7 +172,9 @@ def _open_token_files(folder: pathlib.Path, names: Sequence[str], settings: Sett
     # A file without a header may be too short to show the type of its ids, so the largest decides.
     paths = sorted((folder / name for name in names), key=lambda x: -x.stat().st_size if x.is_file() else 0)
     largest = open_bin(paths[0])
-    files = {x: largest if folder / x == paths[0] else open_bin(folder / x, largest.ids.dtype) for x in names}
+    files = {}
+    for name in names:
+        files[name] = largest if folder / name == paths[0] else open_bin(folder / name, largest.ids.dtype)
     if other := next((file for file in files.values() if file.kind != largest.kind), None):
         raise ValueError(
             f"the token files must have one format, got {largest.kind}'s in {largest.path} and {other.kind}'s in "

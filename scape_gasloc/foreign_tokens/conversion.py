@@ -113,7 +113,8 @@ class TokenFiles(Converter):
             cuts = [(span, self._split_point(span.file, tokenizer)) for span in spans["train"]]
             spans["train"] = [span._replace(stop=cut) for span, cut in cuts]
             spans["validation"] = [span._replace(split="validation", start=cut) for span, cut in cuts]
-        if (share := self._fraction_to_read(tokenizer)) < 1:
+        share = self._fraction_to_read(tokenizer)
+        if share < 1:
             spans = {split: list(_take_leading_fraction(spans[split], share)) for split in SPLITS}
         return spans["train"] + spans["validation"]
 

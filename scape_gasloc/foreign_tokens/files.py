@@ -82,13 +82,14 @@ def _uint32(head: bytes) -> int:
 
 def has_tokens(path: pathlib.Path) -> bool:
     """Returns whether a .bin, even a missing one, has a token header, an index, or a Megatron-style name."""
-    if (index := path.with_suffix(IDX)).is_file():
+    index = path.with_suffix(IDX)
+    if index.is_file():
         head = _read_head(index)
         if head.startswith((_megatron.MAGIC, _megatron.OLD_MAGIC)) or is_lfs_pointer(head):
             return True
-    return path.is_file() and bool(
-        _uint32(_read_head(path)) in _LLMC_TYPES or _MEGATRON_NAME.search(path.stem)
-    )
+    if not path.is_file():
+        return False
+    return _uint32(_read_head(path)) in _LLMC_TYPES or bool(_MEGATRON_NAME.search(path.stem))
 
 
 def other_format(path: pathlib.Path) -> str | None:

@@ -147,7 +147,7 @@ class Supervisor:
                     self._selector.register(fd, selectors.EVENT_READ, worker)
                 if process.stdin is not None:
                     os.set_blocking(process.stdin.fileno(), False)
-        except Exception:
+        except Exception:  # Those that have started must not stay without the others.
             for worker in self._workers.values():
                 worker.signal(signal.SIGKILL)
                 worker.process.wait()
@@ -220,13 +220,13 @@ class Supervisor:
         return bool(data)
 
     def _reap_children(self, wake: socket.socket) -> None:
-        wake.recv(_CHUNK_BYTES)
+        wake.recv(_CHUNK_BYTES)  # only to empty it
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)  # process 1 also gets the orphans of the workers
             except ChildProcessError:
                 break
-            if pid == 0:
+            if pid == 0:  # The other children still run.
                 break
             if pid in self._workers:
                 self._on_worker_exit(self._workers[pid], os.waitstatus_to_exitcode(status))
@@ -271,6 +271,7 @@ class Supervisor:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(-1, signal.SIGKILL)  # everything in this pid namespace except process 1
         codes = [worker.code for worker in sorted(self._workers.values(), key=lambda worker: worker.number)]
+        # Without a failure, a code other than 0 comes from a signal that was passed on.
         code = self._failed.code if self._failed else next((code for code in codes if code), 0)
         self._workers.clear()
         self._kill_at = None

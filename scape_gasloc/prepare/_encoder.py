@@ -186,10 +186,11 @@ class Encoder:
         return text
 
     def _encode_text(self, text: str) -> _Document:
-        # `tokenizers` takes a few hundred bytes of memory for each byte of text.
+        # `tokenizers` takes a few hundred bytes of memory for each byte of text, and `long_bytes` admits whole books.
         pieces = _chunk_at_lines(text) if self._long_bytes else [text]
-        ids, bos = np.concatenate([*map(self.tokenizer.encode, pieces)]), self._first
-        has_bos = not bos.size or np.array_equal(ids[: bos.size], bos)
+        ids = np.concatenate([*map(self.tokenizer.encode, pieces)])
+        bos = self._first
+        has_bos = not bos.size or np.array_equal(ids[: bos.size], bos)  # The text may spell it out.
         return _Document(text, ids if has_bos else np.concatenate([bos, ids]))
 
     def _encode_chat(self, chat: Chat, place: str, notes: Notes) -> _Document | None:

@@ -171,8 +171,8 @@ def _encoded_blocks(
     spec = "byte" if isinstance(tokenizer, ByteTokenizer) else str(settings.out / WORK / TOKENIZER)
     # A forked process could inherit locks from the threads of pyarrow and datasets.
     context = multiprocessing.get_context("spawn")
-    start: tuple[Any, Any] = _encoder.start_worker, (spec, *settings.for_encoder)
-    pool = concurrent.futures.ProcessPoolExecutor(workers, context, *start)
+    arguments = (spec, *settings.for_encoder)
+    pool = concurrent.futures.ProcessPoolExecutor(workers, context, _encoder.start_worker, arguments)
     try:
         yield from pool.map(_encoder.encode, blocks, buffersize=2 * workers)
     except concurrent.futures.process.BrokenProcessPool as error:

@@ -43,7 +43,8 @@ class MetricsWriter:
         truncate_after(self.path, start_step)
         self._file = self.path.open("a")
         self._began = time.perf_counter() - secs
-        self._trackers = [*([TensorBoard(Path(folder), start_step)] if tensorboard else []), *trackers]
+        self._trackers: list[Tracker] = [TensorBoard(Path(folder), start_step)] if tensorboard else []
+        self._trackers += trackers
 
     def write(self, record: Mapping[str, Any]) -> None:
         """Writes one record, which must have an integer "step"."""

@@ -97,7 +97,8 @@ def run_steps(links: Links, machine: Machine, exchange: Exchange, steps: int, *,
     workers = links.workers
     forward, backward = machine.secs("forward", workers), machine.secs("backward", workers)
     update = machine.secs("update", workers)
-    now, ends, timeline = np.zeros(workers), [], _Timeline(links, exchange, record)
+    timeline = _Timeline(links, exchange, record)
+    now, ends = np.zeros(workers), []
     for _ in range(steps):
         gathered_at = collectives.ring_all_gather(links, now, exchange.gathered_bytes)
         if machine.overlap:
@@ -138,24 +139,27 @@ def run_rounds(
     With a delay of D, a round begins with the exchange of the last round's result, during its first D steps. The first round
     has no such result, and exchanges all the same.
     """
-    workers, pool, sent_bytes, halves = links.workers, exchange.pool, exchange.sent_bytes, exchange.halves
+    workers, pool = links.workers, exchange.pool
     assert pool is not None
 
-    def sampled(ready: np.ndarray, number: int) -> np.ndarray:
-        """Adds the latency of int4's first message. Its bytes are counted with the second."""
-        return collectives.along_graph(links, ready, pool.graph(number), 0) if exchange._has_sample else ready
+    def exchange_from(ready: np.ndarray, number: int) -> np.ndarray:
+        """Returns when each worker has finished the exchange of round `number`."""
+        if exchange._has_sample:  # int4 sends a short message first. Its bytes are counted with the second.
+            ready = collectives.along_graph(links, ready, pool.graph(number), 0)
+        return collectives.gossip_round(links, ready, pool, number, exchange.sent_bytes, exchange.halves)
 
     step_secs = machine.compute_secs(workers) + machine.secs("update", workers)
     outer, steps = machine.secs("outer", workers), np.asarray(local_steps, np.float64)
-    now, ends, timeline = np.zeros(workers), [], _Timeline(links, exchange, record)
+    timeline = _Timeline(links, exchange, record)
+    now, ends = np.zeros(workers), []
     for number in range(rounds):
         if delay == 0:
             stepped = now + steps * step_secs
             timeline.add_segments("local", now, stepped)
-            done = collectives.gossip_round(links, sampled(stepped, number), pool, number, sent_bytes, halves)
+            done = exchange_from(stepped, number)
             timeline.add_exposed(stepped, done)
         else:
-            arrived = collectives.gossip_round(links, sampled(now, number), pool, number, sent_bytes, halves)
+            arrived = exchange_from(now, number)
             timeline.add_segments("beside", now, arrived)
             delay_ends = now + delay * step_secs
             timeline.add_segments("local", now, delay_ends)

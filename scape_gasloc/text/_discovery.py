@@ -148,7 +148,8 @@ def _walk_files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
                 folders.clear()
                 continue
             # Links come last. A file that is also in a real folder then gets its name there.
-            waiting += [path for name in folders if (path := pathlib.Path(parent, name)).is_symlink()]
+            subfolders = (pathlib.Path(parent, name) for name in folders)
+            waiting += [path for path in subfolders if path.is_symlink()]
             if "train.tokens" in files and parent != str(folder):  # An earlier call wrote this folder.
                 continue
             paths = (pathlib.Path(parent, name) for name in files if name[0] != ".")

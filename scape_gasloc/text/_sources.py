@@ -162,10 +162,11 @@ class Files:
             yield (str(error), Kind.UNREADABLE, ""), size
 
     def _read_text(self, file: Any, name: str, kind: _discovery.Format) -> Iterable[Item]:
+        """Cuts an open file into documents by its format. Where that needs a look ahead, the file is opened again."""
         open_again = functools.partial(open_text, self.folder / name, self.encoding)
         if kind == "json":
             with open_again() as (start, _):
-                by_lines = _json.has_record_per_line(start, suffixes(name)[0] != ".json")
+                by_lines = _json.has_record_per_line(start, is_named_so=suffixes(name)[0] != ".json")
             if by_lines:
                 return split_text(file, name, "\n", self.limit_bytes, Kind.JSON)
             return _json.read_json(file, name, self.column)

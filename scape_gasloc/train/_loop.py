@@ -213,7 +213,8 @@ class Loop:
         self._update_elapsed_secs()
         self._run.watchdog.begin_phase("checkpoint")
         state, saved = self._state, self._checkpoints.steps
-        if warning := _last_good.record_loss(state.totals, state.step, self._log.health.recent_loss, saved):
+        warning = _last_good.record_loss(state.totals, state.step, self._log.health.recent_loss, saved)
+        if warning:
             self._run.progress.note(warning)
         self._log_mirror.update()
         save(self._run.setup, self._state, self._checkpoints)
@@ -260,6 +261,7 @@ class Loop:
                 self._save_checkpoint()
             self._checkpoints.wait()  # the messages below promise that the checkpoint is on disk
         self._run.watchdog.begin_phase("evaluation")
+        # After a signal, the run leaves without looking for a failure and without the evaluation.
         failure = self._method.failure(state.step, state.opt_state) if stop.received is None else None
         if failure is None and streak is not None:
             failure = (
@@ -272,7 +274,7 @@ class Loop:
         if failure:
             return Outcome(folder, state.step, None, 1, failure)
         final = self._validate(self._config.eval.final_batches) if stop.received is None else None
-        if final is None:
+        if final is None:  # A signal came before or during it.
             self._run.progress.note(f"saved step {state.step}; {resume_hint(folder)}")
             return Outcome(folder, state.step, None, stop.exit_code)
         self._update_elapsed_secs()

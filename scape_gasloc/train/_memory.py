@@ -242,7 +242,9 @@ def _has_fused_update(config: Config) -> bool:
         return False
     if not optimizer._method.takes("implementation"):
         return False
-    return capability() is None or not (old_gpu_reason() or unavailable_reason("triton"))
+    if capability() is None:
+        return True
+    return not old_gpu_reason() and not unavailable_reason("triton")
 
 
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:

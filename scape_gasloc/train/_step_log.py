@@ -149,8 +149,8 @@ class RunLog:
         for i, (step, measured, _) in enumerate(self._in_flight):
             if step in self._seen_done:
                 continue
-            # A round has none, and counts as complete only when it is the oldest.
-            loss = measured.get("loss")
+            # A round has no loss here, and counts as complete only when it is the oldest.
+            loss: Any = measured.get("loss")
             is_complete = (oldest and i == 0) or (hasattr(loss, "is_ready") and loss.is_ready())
             if not is_complete:
                 break

@@ -108,8 +108,11 @@ def _by_worker(x: Any) -> Any:
     """Returns this process's entries of a (W,) array by their index. What is on the host is in that form already."""
     if not isinstance(x, jax.Array):
         return x
-    shards = ((shard.index[0].start or 0, np.asarray(shard.data).tolist()) for shard in x.addressable_shards)
-    return {worker: value for start, values in shards for worker, value in enumerate(values, start)}
+    values = {}
+    for shard in x.addressable_shards:
+        first_worker = shard.index[0].start or 0
+        values |= dict(enumerate(np.asarray(shard.data).tolist(), first_worker))
+    return values
 
 
 def _join_workers(parts: list[dict[str, dict[str, float]]]) -> dict[str, np.ndarray]:

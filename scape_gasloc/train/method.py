@@ -217,8 +217,8 @@ class DataParallel(Method):
             self._note("starting to overlap ...")
 
     def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
-        has_two = self._precompile_final_step(params, opt_state, batch, left)
-        what = "two programs, for the first steps and for the final density" if has_two else "the step"
+        needs_two = self._precompile_final_step(params, opt_state, batch, left)
+        what = "two programs, for the first steps and for the final density" if needs_two else "the step"
         if self._setup.config.optimizer.overlap and self._steps_until_overlap > 0:
             self._note(f"overlap starts after the warm-up, at step {overlap_start(self._setup.config)}")
         self._note(f"compiling {what} ...")

@@ -75,8 +75,8 @@ class Rounds(Method):
         dense = scape_jax.wire_bytes(self._params, num_workers=self._workers, method="all_reduce")
         self._dense_bytes = dense.dense_total_bytes
         # On virtual CPU devices programs with collectives must not be in flight together: see gasloc_jax.Round.
-        self._waits = setup.mesh.devices.flat[0].platform == "cpu"
-        self.in_flight = 0 if self._waits or self._outer.measures else 2
+        self._blocks_on_results = setup.mesh.devices.flat[0].platform == "cpu"
+        self.in_flight = 0 if self._blocks_on_results or self._outer.measures else 2
         self.max_lead = _MAX_LEAD if jax.process_count() > 1 else 0
         self._telemetry: Any = None  # compiled when the first line needs it
 
@@ -110,7 +110,7 @@ class Rounds(Method):
                 f"mesh.worker must be divisible by the processes, {processes}, or divide them, got {self._workers}."
             )
         problem = self._outer.last_round_problem(step, self._config.run.steps)
-        if problem and step < self._config.run.steps:
+        if problem and step < self._config.run.steps:  # A finished run has no last round ahead.
             raise ValueError(problem)
 
     def begin(self, params: Params) -> tuple[Any, Any]:
@@ -165,7 +165,7 @@ class Rounds(Method):
             self._compiles = False
         state, measured, counts = self._run_round(opt_state._replace(params=params), batch, self._counts)
         metrics = self._metrics.measure(measured, state)
-        if self._waits:
+        if self._blocks_on_results:
             jax.block_until_ready(metrics)
         tokens = sum(counts) * self._config.tokens_per_step // self._workers
         known = {METRICS: metrics, "local_steps": counts, NEW_TOKENS: tokens}
@@ -228,7 +228,8 @@ class Rounds(Method):
             )
             line["island_bytes_total"] = self._island_bytes
         self._last_steps = steps
-        if len(set(self.local_steps)) > 1 or self._left_out:
+        has_uneven_steps = len(set(self.local_steps)) > 1
+        if has_uneven_steps or self._left_out:
             line["sequences_left_out"] = self._left_out
         return Sent(self._round_bytes, steps * self._dense_bytes, line)
 
@@ -248,7 +249,7 @@ class Rounds(Method):
             )
             self._telemetry = jax.jit(measure)
         metrics = self._telemetry(opt_state.inner)
-        return {TELEMETRY: jax.block_until_ready(metrics) if self._waits else metrics}
+        return {TELEMETRY: jax.block_until_ready(metrics) if self._blocks_on_results else metrics}
 
     def times(self) -> dict[str, Any]:
         return {TIMES: self._pace.line()}

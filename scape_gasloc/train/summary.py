@@ -158,8 +158,9 @@ def summarise(
     """Returns the results of a finished run. The training loss is the mean over the last 5 % of the steps."""
     config = setup.config
     last, logged = _training_columns(records)
+    # If the log ends early, another host has been rank 0 since, and has the last steps. A jump also leaves such a gap.
     if last and last["step"] < state.step - config.log.every and not state.method.may_jump:
-        last = {}  # another host was rank 0 since, and has the log of the last steps
+        last = {}
     tail = [
         x for step, x in zip(logged["step"], logged["loss_mean"], strict=True) if step > 0.95 * state.step
     ]
