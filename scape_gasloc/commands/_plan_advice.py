@@ -55,8 +55,7 @@ def _describe_method(config: Config) -> str:
         rounds = f"{outer.name} every {outer.steps_per_round} steps in {outer.payload_dtype}"
         return f"{optimizer.name} in {config.mesh.worker} islands, and {rounds}"
     density = f" at density {optimizer.density:g}" if optimizer.has_density else ""
-    overlap = ", with overlap" if optimizer.overlap else ""
-    return optimizer._title + density + overlap
+    return optimizer._title + density
 
 
 def _describe_length(config: Config, asked: Config) -> str:

@@ -8,6 +8,7 @@ import pytest
 
 from scape_gasloc import models
 from scape_gasloc.commands import plan, pretrain
+from scape_gasloc.commands._plan_advice import _describe_method
 from scape_gasloc.config import preset, update
 from scape_gasloc.simulate import _report as report
 from scape_gasloc.simulate._time_to_loss import Candidate, basis_of_steps, fastest, steps_to_loss
@@ -171,3 +172,8 @@ def test_no_run_is_advised_that_hosts_would_refuse(capsys):
     assert plan.main(flags.split()) == 0
     out = capsys.readouterr().out
     assert "Take alone" in out and "goes on from its checkpoints" in " ".join(out.split())
+
+
+def test_the_advised_method_names_overlap_once():
+    config = update(preset("llama500m-compressed"), {"optimizer.overlap": True})
+    assert _describe_method(config) == "adamw in 2 bits with overlap"
