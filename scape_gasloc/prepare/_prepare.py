@@ -7,6 +7,7 @@ OUT/.unfinished, with the position in the source. However a call ends, the next 
 import concurrent.futures
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import multiprocessing
 import os
@@ -171,8 +172,8 @@ def _encoded_blocks(
     spec = "byte" if isinstance(tokenizer, ByteTokenizer) else str(settings.out / WORK / TOKENIZER)
     # A forked process could inherit locks from the threads of pyarrow and datasets.
     context = multiprocessing.get_context("spawn")
-    arguments = (spec, *settings.for_encoder)
-    pool = concurrent.futures.ProcessPoolExecutor(workers, context, _encoder.start_worker, arguments)
+    start_worker = functools.partial(_encoder.start_worker, spec, *settings.for_encoder)
+    pool = concurrent.futures.ProcessPoolExecutor(workers, context, start_worker)
     try:
         yield from pool.map(_encoder.encode, blocks, buffersize=2 * workers)
     except concurrent.futures.process.BrokenProcessPool as error:

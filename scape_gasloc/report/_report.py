@@ -315,7 +315,7 @@ def _draw_curves(axes: Axes, panel: Panel, curves: list[tuple[str, list[Any], li
 def _add_token_axis(axes: Axes, run: RunResults) -> None:
     """Labels the steps with their tokens along the top."""
     first, last = axes.get_xlim()[0], run.records[-1]["step"]
-    ticks = [step for step in axes.get_xticks() if first <= step <= last][::2]  # These labels are wider.
+    ticks = [step for step in axes.get_xticks() if first <= step <= last][::2]  # every second one
     axes.secondary_xaxis("top", xlabel="tokens").set_xticks(ticks, map(quantity, run._tokens_at(ticks)))
 
 

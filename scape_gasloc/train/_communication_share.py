@@ -18,7 +18,8 @@ from scape_jax import wire_bytes
 _NOTABLE_SHARE = 0.2
 _SATURATED_SHARE = 0.85  # with overlap, the link slows a run only if it is nearly always busy
 _WORTHWHILE_GAIN = 0.1  # share of a step that fewer bits must save, since compression takes time too
-_LOWEST_DENSITY_TO_LOWER, _DENSITY_DIVISOR = 0.1, 4  # A power of two keeps onebit's density valid.
+# The advice is a quarter of the density, unless it is below 0.1 already.
+_LOWEST_DENSITY_TO_LOWER, _DENSITY_DIVISOR = 0.1, 4
 _LINES_BEFORE_ADVICE = 2  # in a row, since a compilation or a late peer may distort one
 
 

@@ -108,7 +108,7 @@ def _by_worker(x: Any) -> Any:
     """Returns this process's entries of a (W,) array by their index. What is on the host is in that form already."""
     if not isinstance(x, jax.Array):
         return x
-    values = {}
+    values: dict[int, Any] = {}
     for shard in x.addressable_shards:
         first_worker = shard.index[0].start or 0
         values |= dict(enumerate(np.asarray(shard.data).tolist(), first_worker))

@@ -184,7 +184,7 @@ def test_finished_run_ignores_a_stop_request(group):
     stops = [StopCoordinator(Signals(), peers) for peers in found.peers]
     assert [stop.should_stop() for stop in stops] == [False, False]
     stops[1].request_stop(2)
-    wait_for(lambda: stops[0]._last is not None and stops[1]._last is not None)
+    wait_for(lambda: stops[0]._stop_point is not None and stops[1]._stop_point is not None)
     assert stops[0].received is None and stops[0].exit_code == 0
     assert stops[0].should_stop() and stops[0].exit_code == 130
 
