@@ -69,16 +69,22 @@ class LinkClock:
 
     def _advance_clocks(self, steps: np.ndarray, sent_bytes: float, step_secs: float) -> None:
         """Simulates one step or round, in which worker n takes steps[n] steps, and moves the clocks to its end."""
-        delay, pool = self._outer.delay, self._pool
+        delay_steps, pool = self._outer.delay, self._pool
         # With graphs in turn, all fragments use one before the next is taken.
         graph = self._round // self._outer.fragments if pool.in_turn else self._round
+        steps_end = self._now + steps * step_secs
         # A delayed exchange is that of the round before, and starts together with the steps.
-        ready = self._now if delay else self._now + steps * step_secs
-        done = collectives.gossip_round(self._links, ready, pool, graph, sent_bytes)
-        if delay:
-            exposed = np.maximum(done - ready - delay * step_secs, (done - ready) * self._never_hidden)
-            done = ready + steps * step_secs + exposed
+        exchange_start = self._now if delay_steps else steps_end
+        exchange_end = collectives.gossip_round(self._links, exchange_start, pool, graph, sent_bytes)
+        exchange_secs = exchange_end - exchange_start
+        if delay_steps:
+            # The delay hides the exchange for that many steps, except for a share that is never hidden.
+            beyond_delay = exchange_secs - delay_steps * step_secs
+            round_end = steps_end + np.maximum(beyond_delay, exchange_secs * self._never_hidden)
         elif self._config.optimizer.overlap and self._round >= overlap_start(self._config):
-            link_secs = float(np.min(done - ready))  # of the last worker to arrive, which does not wait
-            done = done - hidden_secs(self._config, link_secs, step_secs, on_gpu=True)
-        self._now, self._round = done, self._round + 1
+            link_secs = float(np.min(exchange_secs))  # of the last worker to arrive, which does not wait
+            # The simulated cluster has GPUs, whatever this run itself computes on.
+            round_end = exchange_end - hidden_secs(self._config, link_secs, step_secs, on_gpu=True)
+        else:
+            round_end = exchange_end
+        self._now, self._round = round_end, self._round + 1

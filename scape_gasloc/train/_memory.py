@@ -273,22 +273,26 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
 
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
     """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
-    optimizer, workers, kind = config.optimizer, config.mesh.data, config.optimizer._method
-    # SCAPE counts in one byte for how many steps an entry was not sent, if its rule needs that.
-    age_bytes = 1 if optimizer._is_compensated else 0
-    # What differs between workers can be offloaded: the residual, and moments and masters of the rows that they own.
-    if optimizer.sharded:
-        owned_arrays = 1 if optimizer._is_compensated else 2
-        offloadable = _F32 + _F32 * owned_arrays / workers
-        size = offloadable + _MASK_BYTES + age_bytes
+    optimizer, workers, method = config.optimizer, config.mesh.data, config.optimizer._method
+    if optimizer.sharded:  # which only SCAPE takes
+        residual, masters = _F32, _F32 / workers
+        moments = (
+            0 if optimizer._is_compensated else _F32 / workers
+        )  # that rule keeps them among the residuals
+        per_worker, replicated = residual + masters + moments, _MASK_BYTES
     else:
-        size = kind.state_bytes + kind.sharded_bytes / workers + age_bytes
-        offloadable = size - age_bytes - kind.replicated_bytes
-        if config._bits_in_use:  # the quantizer's residual, which its stage adds to `size` below
-            offloadable += _F32
-    size += sum(cost.state_bytes for cost in _stage_costs(config)) / _local_size(config)
-    offloaded = offloadable if optimizer.offload != "off" and on_gpu and config.outer.name == "none" else 0
-    return size - offloaded, offloaded
+        per_worker = method.state_bytes - method.replicated_bytes + method.sharded_bytes / workers
+        replicated = method.replicated_bytes
+    ages = 1 if optimizer._is_compensated else 0  # for how many steps each entry was not sent
+    of_stages = sum(cost.state_bytes for cost in _stage_costs(config)) / _local_size(config)
+    total = per_worker + replicated + ages + of_stages
+
+    if optimizer.offload == "off" or not on_gpu or config.outer.name != "none":
+        return total, 0
+    # What differs between workers is offloaded, which includes the residual of `compress`.
+    has_compress = config._bits_in_use and not optimizer.sharded
+    offloaded = per_worker + (_F32 if has_compress else 0)
+    return total - offloaded, offloaded
 
 
 def _stage_costs(config: Config) -> list[Cost]:
@@ -386,12 +390,12 @@ def what_fits(config: Config, available: float, gpu: Device | None = None) -> di
 
     Prefers to keep the number of workers, then to avoid recomputation, then few micro-batches.
     """
-    axis = "mesh.worker" if config.mesh.data == 1 else "mesh.data"
+    axis = "mesh.worker" if config.mesh.data == 1 else "mesh.data"  # that of the workers which may be halved
     batch, has_remat = config.data.global_batch, config.model.build().remat
     now = dotted(config) | {"model.remat": has_remat}
     remat_choices = [True] if has_remat else [False, True]
     for workers, remat in itertools.product(_worker_counts(config, now[axis], gpu), remat_choices):
-        shards = workers * config.mesh.batch_parts // now[axis]
+        shards = workers * config.mesh.batch_parts // now[axis]  # of the batch, with that many workers
         for accumulate in range(config.data.accumulate, batch // shards + 1):
             wanted = {axis: workers, "data.accumulate": accumulate, "model.remat": remat}
             if batch % (shards * accumulate) == 0 and _needed_bytes(update(config, wanted), gpu) <= available:
