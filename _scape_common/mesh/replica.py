@@ -239,7 +239,7 @@ def _per_parameter_spec(x: Any, spec: PartitionSpec, lead: tuple[Any, ...]) -> A
     rank = len(x.shape) - len(lead)
     entries = list(lead)
     if rank == len(spec):
-        entries += spec
+        entries.extend(spec)
     elif rank:  # A packed mask is flat, so its one axis is sharded over all of the parameter's mesh axes.
         entries.append(axes_in(spec) or None)
     while entries and entries[-1] is None:

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax import lax
 
 from _scape_common.arrays.finite import any_nonfinite
@@ -25,7 +24,7 @@ from scape_jax._core.chain import Optimizer, chain_with_metadata, select_state, 
 from scape_jax._core.density import WARM_UP, Level
 from scape_jax._core.exchange import StepStats, communicating_states, extra_args_after_exchange
 from scape_jax._core.step_args import StepArgs
-from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes
+from scape_jax._core.wire import WireBytes, float32_all_reduce_bytes, num_entries
 from scape_jax._train_step.per_shard import on_parts
 
 
@@ -283,7 +282,7 @@ def _total_wire_bytes(
     totals: dict[str, Any] = {
         f.name: sum(getattr(x, f.name) for x in wires) for f in dataclasses.fields(WireBytes)
     }
-    shares = [optax.tree.size(subtree) / max(1, optax.tree.size(params)) for subtree in subtrees]
+    shares = [num_entries(subtree) / max(1, num_entries(params)) for subtree in subtrees]
     density = sum(x.density * share for x, share in zip(wires, shares, strict=True))
     dense = float32_all_reduce_bytes(params, options["num_workers"])
     return WireBytes(**totals | {"density": density, "dense_total_bytes": dense})

@@ -150,7 +150,7 @@ def test_bad_arguments_of_wire_bytes_are_refused():
     for options, message in (
         ({"num_workers": 0}, "num_workers must be >= 1, got 0"),
         ({"num_workers": 2, "step": 0}, "step counts from 1, got 0"),
-        ({"num_workers": 2, "method": "gossip"}, "method must be one of 'all_reduce', 'compress', 'demo'"),
+        ({"num_workers": 2, "method": "gossip"}, "method must be one of 'adams', 'adamw', 'all_reduce'"),
         ({"num_workers": 2, "density": 2.0}, "density must be in (0, 1], got 2.0"),
         ({"num_workers": 2, "density": 2.0, "method": "topk"}, "density must be in (0, 1], got 2.0"),
     ):
