@@ -80,7 +80,7 @@ def warn_if_low_precision(params: Params) -> None:
 
 def check_floating(params: Params) -> None:
     """Raises TypeError for the first leaf that is not floating-point."""
-    for path, leaf in jax.tree_util.tree_flatten_with_path(params)[0]:
+    for path, leaf in jax.tree.leaves_with_path(params):
         dtype = jax.dtypes.canonicalize_dtype(jax.numpy.result_type(leaf))
         if not jax.numpy.issubdtype(dtype, jax.numpy.floating):
             raise TypeError(

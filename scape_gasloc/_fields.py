@@ -248,8 +248,8 @@ def dotted(settings: Settings, prefix: str = "") -> dict[str, Any]:
 
 def update[T](settings: T, values: Mapping[str, Any], *, prefix: str = "", known: Sequence[str] = ()) -> T:
     """Returns `settings` with the nested or dotted `values` in place of its own.
-    `prefix` and `known` are for the recursion into a section: its dotted name, and all dotted names of the whole.
 
+    `prefix` and `known` are for the recursion into a section: its dotted name, and all dotted names of the whole.
 
     Raises:
       ValueError: names all wrong values at once, and for each unknown key the nearest known one.

@@ -24,7 +24,7 @@ def path_name(path: tuple) -> str:
 
 
 def named_leaves(tree: PyTree) -> list[tuple[str, Any]]:
-    return [(path_name(path), x) for path, x in jax.tree_util.tree_flatten_with_path(tree)[0]]
+    return [(path_name(path), x) for path, x in jax.tree.leaves_with_path(tree)]
 
 
 def tree_signature(tree: PyTree) -> tuple[Any, ...]:

@@ -117,12 +117,14 @@ class SplitLoss(abc.ABC):
         return [*(self.program.consts() if self.program else ()), *jax.tree.leaves(model)]
 
     def trained(self, inputs: list[Any]) -> PyTree:
-        return self._unflatten_model(inputs)[0]
+        trained, _ = self._unflatten_model(inputs)
+        return trained
 
     def at_point(self, inputs: list[Any], point: PyTree) -> list[Any]:
         """Replaces the trained parameters by a worker's own, for the passes. `finish` needs the replicated ones."""
-        model = point, self._unflatten_model(inputs)[1]
-        return [*inputs[: len(inputs) - self._model.num_leaves], *jax.tree.leaves(model)]
+        _, untrained = self._unflatten_model(inputs)
+        constants = inputs[: len(inputs) - self._model.num_leaves]
+        return [*constants, *jax.tree.leaves((point, untrained))]
 
     @abc.abstractmethod
     def sum_counts(self, inputs: list[Any], batch: Batch, share: Any = None) -> Any:

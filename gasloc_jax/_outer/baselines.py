@@ -187,6 +187,12 @@ class NoLoCoState(NamedTuple):
 
 
 NoLoCoState.per_worker = ("residual",)  # type: ignore[attr-defined]
+_NOLOCO_PULL = 0.7  # the default
+
+
+def _noloco_recursion(mu: float, k: Any) -> Recursion:
+    """Returns the recursion of m <- mu m - k (theta - mix(theta)) and theta <- theta + m. The rate plays no part."""
+    return Recursion(carried=[[1.0, mu], [0.0, mu]], mixed=[[-k, 0.0], [-k, 0.0]])
 
 
 def noloco(
@@ -232,12 +238,8 @@ def noloco(
         check_momentum("momentum", momentum)
     mixer = make_mixer(topology, axis_name, payload_dtype, payload_block_size, island_axis, averages=False)
 
-    def recursion(mu: float, k: Any) -> Recursion:
-        # (theta, m) without local steps: m <- mu m - k (theta - mix(theta)), theta <- theta + m. The rate plays no part.
-        return [[1.0, mu], [0.0, mu]], [[-k, 0.0], [-k, 0.0]]
-
-    typical_pull = pull if isinstance(pull, Real) else 0.7  # A schedule has no one value.
-    mu_of = momentum_by_workers(mixer, momentum, lambda mu: recursion(mu, typical_pull), wanted=0.5)
+    typical_pull = pull if isinstance(pull, Real) else _NOLOCO_PULL  # A schedule has no one value.
+    mu_of = momentum_by_workers(mixer, momentum, lambda mu: _noloco_recursion(mu, typical_pull), wanted=0.5)
 
     def init_velocity(params):
         return jax.tree.map(lambda p: jnp.zeros(jnp.shape(p), jnp.float32), params)
@@ -251,11 +253,15 @@ def noloco(
         velocity = materialize_on_cpu(velocity)
         return step.cast(velocity), velocity, residual
 
-    # The stability of a scheduled pull is not analysed.
-    of_workers = None if callable(pull) else lambda workers: recursion(mu_of(workers), pull)
+    def recursion_for(workers: int) -> Recursion:
+        return _noloco_recursion(mu_of(workers), pull)
+
+    def alternative(mu: float) -> tuple[str, Recursion]:
+        return f"momentum={mu}, pull={_NOLOCO_PULL}", _noloco_recursion(mu, _NOLOCO_PULL)
+
+    is_analysed = not callable(pull)  # a schedule is not
     stability = StabilityCheck(
-        mixer,
-        lambda: of_workers(mixer.num_workers) if of_workers else None,
-        lambda x: (f"momentum={x}, pull=0.7", recursion(x, 0.7)),
+        mixer, lambda: recursion_for(mixer.num_workers) if is_analysed else None, alternative
     )
+    of_workers = recursion_for if is_analysed else None
     return make_outer(NoLoCoState, mixer, init_velocity, rule, stability, trees_sent=2, recursion=of_workers)

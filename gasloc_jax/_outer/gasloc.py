@@ -220,7 +220,7 @@ def nesterov_gossip(
     def recursion(gamma: float) -> Recursion:
         # (theta, z or y of the last round) without steps, where z = theta - L theta and y = theta. The rate plays no part.
         mixed = [[-(1.0 + gamma), 0.0], [-1.0, 0.0]] if momentum == "mixed" else [[-1.0, 0.0], [0.0, 0.0]]
-        return [[1.0 + gamma, -gamma], [1.0, 0.0]], mixed
+        return Recursion(carried=[[1.0 + gamma, -gamma], [1.0, 0.0]], mixed=mixed)
 
     gamma_of = momentum_by_workers(mixer, gamma, recursion)
 

@@ -10,7 +10,7 @@ import dataclasses
 import math
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -21,12 +21,21 @@ from gasloc_jax._gossip.graphs import Pool
 from gasloc_jax._gossip.mix import Mixer
 from gasloc_jax._gossip.spice import Sparse
 
-Recursion = tuple[Any, Any]  # the arguments (carried, mixed) of `Pool.growth`
 _MARGIN = 0.1  # of the spectral gap, which an advised step keeps: one that is barely stable amplifies noise
 _UNSTABLE = 1.0005  # a growth above the rounding of its computation
 _MAX_GROWTH = 1e4  # of the squared distance in a run, so that the workers end a hundred times as far apart
 _ASSUMED_ROUNDS = 1000  # of a run whose length a library cannot know
 _IMPULSE = 1e-4  # too small to be clipped
+
+
+class Recursion(NamedTuple):
+    """Describes a linear outer rule without local steps, x <- carried x + mixed (x - mix(x)), by two square matrices.
+
+    x holds a parameter and then its state, such as a velocity.
+    """
+
+    carried: Any
+    mixed: Any
 
 
 @dataclasses.dataclass
@@ -57,7 +66,9 @@ class StabilityCheck:
         if recursion is None or is_traced or (growth := pool.growth(*recursion)) < _UNSTABLE:
             self.checked.add(pool.num_workers)
             return False
-        momentum = np.trace(np.array(recursion[0], float)) - 1  # the eigenvalue besides the parameter's 1
+        momentum = (
+            np.trace(np.array(recursion.carried, float)) - 1
+        )  # the eigenvalue besides the parameter's 1
         advice, _ = self.alternative(self.stable_momentum(pool, momentum))
         problem = (
             f"the outer step is unstable for {pool.num_workers} workers on the {pool.name} graph: their squared "
@@ -124,7 +135,7 @@ def nesterov_recursion(rate: float, momentum: float) -> Recursion:
 
 def _momentum_recursion(first: float, second: float, momentum: float) -> Recursion:
     """Returns the recursion of (theta, t) <- (theta + first g + second t, g + momentum t), for g = theta - mix(theta)."""
-    return [[1.0, second], [0.0, momentum]], [[first, 0.0], [1.0, 0.0]]
+    return Recursion(carried=[[1.0, second], [0.0, momentum]], mixed=[[first, 0.0], [1.0, 0.0]])
 
 
 def _identify_recursion(chain: optax.GradientTransformation) -> Recursion | None:

@@ -64,7 +64,7 @@ def check_batches(batches: Batch, num_workers: int, island_size: int) -> int:
       ValueError: leaves are not (W, H_max, batch, ...), differ in H_max, or do not divide over an island.
     """
     lengths: dict[str, int] = {}
-    for path, leaf in jax.tree_util.tree_flatten_with_path(batches)[0]:
+    for path, leaf in jax.tree.leaves_with_path(batches):
         name, shape = path_name(path), jnp.shape(leaf)
         if len(shape) < (3 if island_size > 1 else 2) or shape[0] != num_workers:
             raise ValueError(

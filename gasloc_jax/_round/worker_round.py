@@ -278,7 +278,7 @@ def check_same_types(kind: str, before: PyTree, after: PyTree) -> None:
         raise TypeError(
             f"a local step must keep the structure of its {kind}, which it changed. Return the same tree."
         )
-    pairs = zip(jax.tree_util.tree_flatten_with_path(before)[0], jax.tree.leaves(after), strict=True)
+    pairs = zip(jax.tree.leaves_with_path(before), jax.tree.leaves(after), strict=True)
     for (path, x), y in pairs:
         if (x.shape, x.dtype) != (y.shape, y.dtype):
             raise TypeError(

@@ -136,11 +136,13 @@ def batch_axis(spec: PartitionSpec, axis: str) -> int:
 def _shard_rows(x: Any, name: str, spec: PartitionSpec, mesh: Mesh, axes: Sequence[str]) -> PartitionSpec:
     """Returns `spec` with the batch dimension of `x` sharded over the workers. Raises ValueError unless it divides."""
     entries = [axes_in(PartitionSpec(entry)) for entry in spec] or [()]
-    dim = batch_axis(spec, axes[0])
-    # A user's sharding inside a worker stays. Without one, the rows are spread over its devices.
-    inner_axes = [a for a in entries[dim] if a != axes[0]] if axes_in(spec) else axes[1:]
+    worker_axis, *island_axes = axes
+    dim = batch_axis(spec, worker_axis)
+    # An array that the user has sharded in any way keeps its other axes. Else its rows are spread over an island too.
+    user_has_sharded = bool(axes_in(spec))
+    inner_axes = [a for a in entries[dim] if a != worker_axis] if user_has_sharded else island_axes
     # The workers' axis comes first, so that a worker's rows are consecutive.
-    entries[dim] = (axes[0], *inner_axes)
+    entries[dim] = (worker_axis, *inner_axes)
     num_shards = math.prod(mesh.shape[a] for a in entries[dim])
     if x.shape[dim] % num_shards:
         raise ValueError(

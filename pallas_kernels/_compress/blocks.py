@@ -132,13 +132,17 @@ class Blocks(NamedTuple):
         return self.join_rows(rows), columns[: self.num_used].reshape(self.matrices, -1, 1, self.short).sum(1)
 
     def choose_scales(self, squares: Lines) -> Lines:
-        """Returns the scales of blocks from their `line_squares`, by Adafactor's rank-1 estimate of the squared entries."""
-        rows, columns = squares
-        column_scales = encode_scale(columns / self.rows)
+        """Returns the scales of blocks from their `line_squares`, by Adafactor's rank-1 estimate of the squared entries.
+
+        With the squared norms R of rows and C of columns, an entry's step is STEPS * sqrt(R_i C_j / sum(C)). It is the
+        product of its row's scale and its column's. `encode_scale` takes the square root.
+        """
+        row_squares, column_squares = squares
+        column_scales = encode_scale(column_squares / self.rows)
+        # The sum is that of the rounded scales, so that the rows' scales make up for their rounding.
         total = jnp.square(decode_scale(column_scales)).sum(-1, keepdims=True)
-        return encode_scale(
-            STEPS[self.bits] ** 2 * rows / jnp.where(total > 0, total, jnp.inf)
-        ), column_scales
+        row_scales = encode_scale(STEPS[self.bits] ** 2 * row_squares / jnp.where(total > 0, total, jnp.inf))
+        return row_scales, column_scales
 
     def quantize(self, x: jax.Array, squares: Lines) -> Quantized:
         """Quantizes float32 blocks to 2^bits uniform levels that are symmetric around 0, given their `line_squares`."""

@@ -62,6 +62,45 @@ def lowest_bits(words, room):
 
 
 @triton.jit
+def threshold(key, k, shift: tl.constexpr):
+    """Returns a key `low` and the count of keys >= it. Unless that count is k, `low` is the k-th largest key, which ties.
+
+    `shift` leads from a key to the bits of a float32 that is proportional to its value.
+    """
+    # The threshold is in [low, high), and each trial is the zero of the line through log(count / k) at both ends (regula
+    # falsi). A count is that of the keys >= its end. The first one at `low` is unknown, and -1 cannot be taken for k.
+    step, low, high, count_low, count_high = 0, 0, tl.max(key) + 1, -1, 0
+    log_k = log(k)
+    log_ratio_low = (log(tl.full((), key.numel, tl.int32)) - log_k).to(tl.float32)
+    log_ratio_high = (log(tl.full((), 0, tl.int32)) - log_k).to(tl.float32)
+    false = k < 0  # as a tensor, since a loop's variables cannot be constants
+    was_enough, stalled = false, false
+    while (count_low != k) & (high - low > 1):
+        at_low, at_high = value(low, shift), value(high, shift)
+        guess = at_low + (at_high - at_low) * (log_ratio_low / (log_ratio_low - log_ratio_high))
+        trial = guess.to(tl.int32, bitcast=True) >> shift
+        trial = tl.where(step < GUESSES, trial, low + ((high - low) >> 1))
+        if stalled:  # the last trial fell into a gap between keys, so try the largest key below it
+            trial = tl.max(tl.where(key < high, key, -1))
+        trial = tl.minimum(tl.maximum(trial, low + 1), high - 1)
+        # The sign of a difference takes fewer instructions than a comparison.
+        count = key.numel - tl.sum(((key - trial).to(tl.uint32) >> 31).to(tl.int32))
+        enough, log_ratio = count >= k, (log(count) - log_k).to(tl.float32)
+        # If one end moves twice in a row, the other's value is scaled down (Anderson-Bjorck), or it would never move.
+        weight = 1 - log_ratio / tl.where(enough, log_ratio_low, log_ratio_high)
+        weight = tl.where(weight > 0, weight, 0.5)
+        weight = tl.where(enough == was_enough, weight, 1.0)
+        stalled = (count < k) & (count == count_high)
+        # The trial becomes the low end if enough keys reach it, and else the high end.
+        low, high = tl.where(enough, trial, low), tl.where(enough, high, trial)
+        count_low, count_high = tl.where(enough, count, count_low), tl.where(enough, count_high, count)
+        log_ratio_low = tl.where(enough, log_ratio, log_ratio_low * weight)
+        log_ratio_high = tl.where(enough, log_ratio_high * weight, log_ratio)
+        was_enough, step = enough, step + 1
+    return low, count_low
+
+
+@triton.jit
 def largest(x, candidate, k, key_bits: tl.constexpr):
     """Returns the packed mask of the k largest candidate |x| of a row. Ties go to the lower index.
 
@@ -72,35 +111,8 @@ def largest(x, candidate, k, key_bits: tl.constexpr):
       key_bits: of a key, 31 for float32 and 15 for the 16-bit types.
     """
     key = tl.where(candidate, keys(x), -1)
-    # From a key to the bits of a float32 that is proportional to its value.
     shift: tl.constexpr = 13 if x.dtype == tl.float16 else 31 - key_bits
-    log_k = log(k)
-    # Search the threshold key in [low, high), where `reached` keys are >= low and `above` are >= high. log(count / k) is
-    # `excess` at low and `lack` at high, and each trial is the zero of the line between them (regula falsi).
-    step, low, high, reached, above = 0, 0, tl.max(key) + 1, -1, 0
-    excess = (log(tl.full((), x.numel, tl.int32)) - log_k).to(tl.float32)
-    lack = (log(tl.full((), 0, tl.int32)) - log_k).to(tl.float32)
-    was_enough, stalled = k < 0, k < 0
-    while (reached != k) & (high - low > 1):
-        at_low, at_high = value(low, shift), value(high, shift)
-        guess = at_low + (at_high - at_low) * (excess / (excess - lack))
-        trial = guess.to(tl.int32, bitcast=True) >> shift
-        trial = tl.where(step < GUESSES, trial, low + ((high - low) >> 1))
-        if stalled:  # the last trial fell into a gap between keys, so try the largest key below it
-            trial = tl.max(tl.where(key < high, key, -1))
-        trial = tl.minimum(tl.maximum(trial, low + 1), high - 1)
-        # The sign of a difference takes fewer instructions than a comparison.
-        count = x.numel - tl.sum(((key - trial).to(tl.uint32) >> 31).to(tl.int32))
-        enough, ratio = count >= k, (log(count) - log_k).to(tl.float32)
-        # If one end moves twice in a row, the other's value is scaled down (Anderson-Bjorck), or it would never move.
-        weight = 1 - ratio / tl.where(enough, excess, lack)
-        weight = tl.where(weight > 0, weight, 0.5)
-        weight = tl.where(enough == was_enough, weight, 1.0)
-        stalled = (count < k) & (count == above)
-        low, high = tl.where(enough, trial, low), tl.where(enough, high, trial)
-        reached, above = tl.where(enough, count, reached), tl.where(enough, above, count)
-        excess, lack = tl.where(enough, ratio, excess * weight), tl.where(enough, lack * weight, ratio)
-        was_enough, step = enough, step + 1
+    low, reached = threshold(key, k, shift)
     if reached == k:
         words = pack_bits(key >= low)
     else:

@@ -168,8 +168,8 @@ def _count_values(tree: Any) -> None:
 
     for node in list(tree.find_all(nodes.Node)):
         if isinstance(node, nodes.Output | nodes.Concat):
-            # A tuple may also be the target of an assignment, which takes no filter.
             node.nodes = [counted(x) for x in node.nodes]
+        # A tuple may also be the target of an assignment, which takes no filter.
         elif isinstance(node, nodes.List) or (isinstance(node, nodes.Tuple) and node.ctx == "load"):
             node.items = [counted(x) for x in node.items]
         elif isinstance(node, nodes.Pair):

@@ -14,7 +14,7 @@ _SHOWN = 4  # leaves listed per kind of difference
 
 def by_path(tree: PyTree) -> dict[str, Any]:
     """Flattens a tree into a dict keyed by slash-separated paths."""
-    leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
+    leaves = jax.tree.leaves_with_path(tree)
     return {jax.tree_util.keystr(path, simple=True, separator="/"): leaf for path, leaf in leaves}
 
 

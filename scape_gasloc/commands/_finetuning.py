@@ -73,7 +73,7 @@ def set_up_data(settings: Resolution, processes: int, gpu: Device | None = None)
     if not source:
         return settings
     if not trained.is_hf(source):
-        runs.load_config(trained._run_and_step(source)[0])  # raises a clear error if this is no run
+        runs.load_config(trained._run_and_step(source).run)  # raises a clear error if this is no run
     if has_text or not gpu:
         config = tokenize_sources(config, source, must_exist=is_finetune)
     if preflight.lacking_source(config) is None:

@@ -60,7 +60,7 @@ def main(settings: Settings) -> None:
         raise ValueError(
             f"{place(settings.run)} is in Hugging Face format already. Name the folder of a run to export."
         )
-    source = _identify(trained._run_and_step(settings.run)[0])
+    source = _identify(trained._run_and_step(settings.run).run)
     check_out(settings.out, "--out", source)
     share_one_arena()  # so that the reading threads reuse each other's memory
     model = trained.load(settings.run, worker=settings.worker, tokenizer=settings.tokenizer)

@@ -106,7 +106,7 @@ class _Arguments(NamedTuple):
     @property
     def checkpoint_step(self) -> int | None:
         """Returns the STEP of --resume FOLDER/checkpoints/STEP."""
-        return trained._run_and_step(self.resume)[1] if self.resume else None
+        return trained._run_and_step(self.resume).step if self.resume else None
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -274,7 +274,7 @@ def _prepare_start(given: _Arguments, flags: Flags) -> tuple[_resolver.Request |
 
     The request is None on a host that lacks that folder.
     """
-    run = None if given.resume in (None, _NEWEST) else trained._run_and_step(str(given.resume))[0]
+    run = None if given.resume in (None, _NEWEST) else trained._run_and_step(str(given.resume)).run
     if run is not None and _new_host.lacks_run(run, flags):
         return None, run
     request, resumed = _request(given)
@@ -374,7 +374,7 @@ def _request(
     if resume is not None:
         if arguments.config:
             raise ValueError("--resume takes the settings from the run's folder; leave --config out.")
-        folder = runs.latest() if resume == _NEWEST else trained._run_and_step(resume)[0]
+        folder = runs.latest() if resume == _NEWEST else trained._run_and_step(resume).run
         stored = stored or _settings_to_resume(folder, arguments.checkpoint_step)
     preset = "" if stored else arguments.config or "demo"
     reached = runs.saved_config(folder, arguments.checkpoint_step) if folder else None

@@ -129,8 +129,10 @@ def _keep_batch(settings: Resolution, stored: Config) -> Resolution:
     mesh, data = settings.unchecked.mesh, settings.unchecked.data
     is_same_batch = data.global_batch == stored.data.global_batch
     is_indivisible = "data.global_batch" in _blamed_settings(settings)
-    every_shard_gets_a_row = mesh.well_typed and 0 < mesh.batch_parts <= data.global_batch
-    if is_same_batch and is_indivisible and every_shard_gets_a_row:
+    if not (mesh.well_typed and is_same_batch and is_indivisible):
+        return settings
+    every_shard_gets_a_row = 0 < mesh.batch_parts <= data.global_batch
+    if every_shard_gets_a_row:
         return settings.derive(spread_batch(stored, mesh.batch_parts), "workers that do not divide the batch")
     return settings
 

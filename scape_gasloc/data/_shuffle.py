@@ -107,7 +107,7 @@ def _group_permutation(seed: int, epoch: int, group: int, size: int) -> NDArray[
 def _interleave_files(shares: Sequence[float]) -> tuple[NDArray[np.int32], NDArray[np.int32]]:
     """Interleaves the files evenly, each at least once a period. Returns each slot's file and its index in that file."""
     counts = np.maximum(1, np.rint(np.asarray(shares) * _PERIOD).astype(int))
-    counts[np.argmax(counts)] += _PERIOD - counts.sum()  # The largest file makes up for the rounding.
+    counts[np.argmax(counts)] += _PERIOD - counts.sum()  # The largest share makes up for the rounding.
     index_in_file = np.concatenate([np.arange(count, dtype=np.int32) for count in counts])
     files = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
     # Each file's turns are spread evenly over [0, 1), and all are merged in that order.

@@ -9,7 +9,7 @@ import math
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import jax
 import numpy as np
@@ -241,13 +241,18 @@ def _origin_of_start(run: Config, tokenizer: Tokenizer) -> tuple[Path | None, To
     return None, tokenizer
 
 
-def _run_and_step(source: str | Place) -> tuple[Place, int | None]:
+class _RunAndStep(NamedTuple):
+    run: Place
+    step: int | None
+
+
+def _run_and_step(source: str | Place) -> _RunAndStep:
     """Splits RUN/checkpoints/STEP. Any other folder is returned as it is, without a step."""
     folder = place(source)
     is_step = folder.name.isdecimal() and folder.parent.name == CHECKPOINT_FOLDER
     if is_step and not (folder / "config.json").is_file():  # a run or model itself may have such a name
-        return folder.parent.parent, int(folder.name)
-    return folder, None
+        return _RunAndStep(folder.parent.parent, int(folder.name))
+    return _RunAndStep(folder, None)
 
 
 def _intact_step(checkpoints: Checkpoints, step: int | None, note: Callable[[str], Any]) -> int:

@@ -34,7 +34,7 @@ class SupervisorClient:
     def __init__(self, setting: Mapping[str, Any], loopback: bool):
         self.events: queue.Queue[dict[str, Any]] = queue.Queue(_MAX_EVENTS)
         self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
-        self._asking = threading.Lock()
+        self._asking, self._unanswered = threading.Lock(), 0
         self.problem = "loopback was asked for" if loopback else why_no_namespaces()
         if not self.problem:
             for prefix in namespace_commands():
@@ -53,8 +53,12 @@ class SupervisorClient:
         with self._asking:
             try:
                 self._socket.sendall(json.dumps(request).encode() + b"\n")
-                answer = self._answers.get(timeout=_ANSWER_SECS)
+                self._unanswered += 1
+                while self._unanswered:  # The replies to requests that Ctrl-C has interrupted come first.
+                    answer = self._answers.get(timeout=_ANSWER_SECS)
+                    self._unanswered = 0 if answer["answer"] == "gone" else self._unanswered - 1
             except OSError, queue.Empty:
+                self.shut()
                 answer = {"answer": "gone"}
         if answer["answer"] == "gone":
             raise RuntimeError(f"{_GONE}. Make a new Cluster.")

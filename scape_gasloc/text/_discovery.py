@@ -54,7 +54,7 @@ def require_readable(path: pathlib.Path) -> None:
 
 def detect_format(path: pathlib.Path, column: str, separator: str, encoding: str) -> Format:
     """Returns a file's format by its suffix, or by its content if the suffix is vague: a .txt may hold JSON or a table."""
-    suffix, head = suffixes(path.name)[0], read_head(path, encoding)
+    suffix, head = suffixes(path.name).content, read_head(path, encoding)
     by_name = "parquet" if head.startswith(_PARQUET) else _FORMATS.get(suffix, "text")
     if suffix not in _VAGUE or by_name == "parquet" or (separator and by_name == "text"):
         return by_name  # A separator of documents is only given for plain text.
@@ -92,7 +92,7 @@ def select_files(folder: pathlib.Path, names: list[str], column: str, encoding: 
     """
     groups, with_answers = collections.defaultdict(list), []
     for name in filter(is_text_name, names):
-        kind = _FORMATS[suffixes(name)[0]]
+        kind = _FORMATS[suffixes(name).content]
         if kind == "table" or suffixes(name) == (".json", ""):
             head = read_head(folder / name, encoding)
             header = _tables.find_header(head, column) if kind == "table" else None
@@ -107,7 +107,7 @@ def select_files(folder: pathlib.Path, names: list[str], column: str, encoding: 
     if not is_no_corpus:
         return chosen
     # The first of these that has any files is taken.
-    return with_answers or chosen or [name for name in names if suffixes(name)[0] == ".json"]
+    return with_answers or chosen or [name for name in names if suffixes(name).content == ".json"]
 
 
 def _total_bytes(folder: pathlib.Path, names: list[str]) -> tuple[int, int]:
@@ -118,7 +118,7 @@ def _total_bytes(folder: pathlib.Path, names: list[str]) -> tuple[int, int]:
 
 def count_suffixes(names: list[str]) -> str:
     """Describes files by their commonest suffixes, as in "3 of .md, 1 of .json"."""
-    counts = collections.Counter(sorted(suffixes(name)[0] or "no suffix" for name in names))
+    counts = collections.Counter(sorted(suffixes(name).content or "no suffix" for name in names))
     return ", ".join(f"{count} of {suffix}" for suffix, count in counts.most_common(5))
 
 
@@ -163,22 +163,22 @@ def _raise_walk_error(error: OSError) -> None:
 
 def is_text_name(name: str) -> bool:
     """Returns whether a name has one of the suffixes of text files, tables, JSON, parquet or Arrow files."""
-    return suffixes(name)[0] in _FORMATS
+    return suffixes(name).content in _FORMATS
 
 
 def is_records(name: str) -> bool:
     """Returns whether a name is that of JSON, a table, parquet or Arrow."""
-    return _FORMATS.get(suffixes(name)[0], "text") != "text"
+    return _FORMATS.get(suffixes(name).content, "text") != "text"
 
 
 def is_code_or_docs(name: str) -> bool:
     """Returns whether a name is that of source code or of a page of a manual, in which "test" is just a word."""
-    return suffixes(name)[0] in (*_CODE, *_PROSE)
+    return suffixes(name).content in (*_CODE, *_PROSE)
 
 
 def is_auxiliary(name: str) -> bool:
     """Returns whether a file merely accompanies data: a script, readme, config or tokenizer file."""
-    is_code_or_config = suffixes(name)[0] in _CODE or suffixes(name) == (".json", "")
+    is_code_or_config = suffixes(name).content in _CODE or suffixes(name) == (".json", "")
     return is_code_or_config or bool(_ACCESSORY.search(name.lower()))
 
 

@@ -13,7 +13,7 @@ import re
 import zlib
 from collections.abc import Iterator
 from compression import zstd
-from typing import Any, BinaryIO, TextIO
+from typing import Any, BinaryIO, NamedTuple, TextIO
 
 CHUNK_CHARACTERS = 2**16
 _BLANK_LINES = re.compile(r"\n[ \t\f\v\xa0]+(?=\n)")
@@ -58,10 +58,15 @@ def _open_zstd(stored: BinaryIO) -> Any:
 _OPENERS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open, ".zst": _open_zstd}
 
 
-def suffixes(name: str) -> tuple[str, str]:
-    """Returns the suffix for the content of a file, and that for its compression: a.jsonl.gz -> .jsonl, .gz."""
+class Suffixes(NamedTuple):
+    content: str
+    compression: str
+
+
+def suffixes(name: str) -> Suffixes:
+    """Returns a file's suffixes, such as .jsonl and .gz for a.jsonl.gz. A missing one is empty."""
     stem, suffix = os.path.splitext(name.lower())
-    return (os.path.splitext(stem)[1], suffix) if suffix in _OPENERS else (suffix, "")
+    return Suffixes(os.path.splitext(stem)[1], suffix) if suffix in _OPENERS else Suffixes(suffix, "")
 
 
 @contextlib.contextmanager
@@ -70,7 +75,7 @@ def open_text(path: pathlib.Path, encoding: str) -> Iterator[tuple[TextIO, Binar
 
     `encoding` is that of a file without a byte-order mark, and "" is UTF-8. Wrong bytes come out as lone surrogates.
     """
-    decompress = _OPENERS.get(suffixes(path.name)[1], contextlib.nullcontext)
+    decompress = _OPENERS.get(suffixes(path.name).compression, contextlib.nullcontext)
     try:
         with open(path, "rb") as stored, decompress(stored) as data:
             marked = json.detect_encoding(data.peek(4))  # which knows the byte-order marks of any text

@@ -166,7 +166,7 @@ class Files:
         open_again = functools.partial(open_text, self.folder / name, self.encoding)
         if kind == "json":
             with open_again() as (start, _):
-                by_lines = _json.has_record_per_line(start, is_named_so=suffixes(name)[0] != ".json")
+                by_lines = _json.has_record_per_line(start, is_named_so=suffixes(name).content != ".json")
             if by_lines:
                 return split_text(file, name, "\n", self.limit_bytes, Kind.JSON)
             return _json.read_json(file, name, self.column)

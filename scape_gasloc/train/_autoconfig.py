@@ -271,7 +271,7 @@ def _pick_intervals(config: Config, inputs: _Inputs) -> dict[str, Any]:
     fewest_tokens = 16 * config.data.length  # A row of a chat may have few targets.
     eval_tokens = min(max(_EVALUATED * steps * config.tokens_per_step, fewest_tokens), _MOST_EVALUATED)
     batches = math.ceil(eval_tokens / batch_tokens)
-    # A run has about four evaluations and checkpoints, and at least 30 lines in its log.
+    # A run has about four evaluations and checkpoints, and about 30 lines or more in its log.
     return {
         # Every evaluation takes as many batches as the final one, so that the losses can be compared.
         "eval.batches": config.eval.final_batches if "eval.final_batches" in inputs.chosen else batches,

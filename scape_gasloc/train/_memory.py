@@ -97,10 +97,7 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
     model, optimizer, parameters = config.model.build(), config.optimizer, _local_size(config)
     state, offloaded = _state_bytes_per_parameter(config, on_gpu)
     outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
-    # XLA keeps the zeros that a loop's sums begin with, one array of each shape, for the optimizer's skipped steps.
-    zeros = 0
-    if on_gpu and optimizer.name != "scape" and not _is_unrolled(config):
-        zeros = _F32 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
+    zeros = _kept_zeros_bytes(config) if on_gpu else 0
     # The point at which a worker looks ahead lives as long as its activations.
     point = _F32 * parameters if optimizer._is_compensated else 0
     gradient_copies = 2 if config.data.accumulate > 1 else 1  # a micro-batch's, and the sum
@@ -114,6 +111,17 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
         activations_bytes=_activations_bytes(config, on_gpu) + point,
         outer_bytes=parameters * outer,
     )
+
+
+def _kept_zeros_bytes(config: Config) -> int:
+    """Returns the bytes of zeros that XLA's buffer assignment for a GPU keeps beside the gradients, up to the update.
+
+    The backward loop over the layers begins its gradients with zeros, one array of each shape. Optimizers also return
+    zeros for a skipped step, so XLA keeps those arrays for them. SCAPE's programs and unrolled layers have none.
+    """
+    if config.optimizer.name == "scape" or _is_unrolled(config):
+        return 0
+    return _F32 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
 
 
 def _is_unrolled(config: Config) -> bool:
@@ -197,7 +205,8 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
 def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple[float, float]:
     """Returns what a layer saves for the backward pass, and what its backward pass holds at once.
 
-    Each integer factor is the number of arrays of that size, as counted in XLA's programs.
+    Each integer factor is the number of arrays of that size, as counted in XLA's programs. After a change to the model,
+    fit them again by tests/gpu_compile/compile_memory.py, which shows the estimate beside XLA's plan.
     """
     model, tensor = config.model.build(), config.mesh.tensor
     # Entries for each token. The tensor axis shards all but the width.
@@ -206,14 +215,14 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
     normed = queries + keys if model.has_qk_norm else 0
     is_grouped = keys < queries
     scores = 0 if _has_attention_kernel(config, on_gpu) else heads * config.data.length
-    # `fused` is the bytes of a layer that is recomputed, or that a CPU computes. Its `10 * width` assumes that the heads
-    # together are as wide as the model, and `beyond_width` adds what wider heads need.
+    # `whole_layer` is the bytes of a layer that is recomputed, or that a CPU computes. Its `10 * width` assumes that
+    # the heads together are as wide as the model, and `beyond_width` adds what wider heads need.
     beyond_width = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
-    fused = itemsize * (10 * width + (6 if model.family == "gpt" else 4) * ff + beyond_width + normed)
+    whole_layer = itemsize * (10 * width + (6 if model.family == "gpt" else 4) * ff + beyond_width + normed)
     if model.remat:  # its input, and on a CPU a share of the one layer that is being recomputed
-        saved = itemsize * width + (0 if on_gpu else (fused + 4 * _F32 * scores) / model.n_layers)
+        saved = itemsize * width + (0 if on_gpu else (whole_layer + 4 * _F32 * scores) / model.n_layers)
     elif not on_gpu:
-        saved = fused + 4 * _F32 * scores
+        saved = whole_layer + 4 * _F32 * scores
     elif _is_unrolled(config):  # Without a loop it keeps less, and the scores at most twice.
         saved = itemsize * (3 * ff + 5 * width + 3 * queries + 2 * keys + normed)
         saved += 2 * _F32 * scores
@@ -222,7 +231,7 @@ def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple
         # and the scores before and after the softmax, which for grouped heads are also transposed.
         saved = itemsize * (6 * ff + 2 * width + 3 * queries + 2 * keys) + 3 * _F32 * (2 * width + normed)
         saved += scores * (itemsize + _F32 * (2 if is_grouped else 1))
-    return saved, fused + 3 * _F32 * scores
+    return saved, whole_layer + 3 * _F32 * scores
 
 
 def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
@@ -231,7 +240,7 @@ def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
     if model.attention is not None:
         return model.attention == "cudnn"
     is_masked = config.data.mask_documents and needs_mask(model, config.data.length)
-    is_vmapped_mask = is_masked and config.mesh.together  # which cuDNN refuses
+    is_vmapped_mask = is_masked and config.mesh.together  # for which the model avoids cuDNN
     return on_gpu and models.fits_cudnn(model) and not is_vmapped_mask and jax.default_backend() != "tpu"
 
 

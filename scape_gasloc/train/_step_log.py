@@ -168,11 +168,11 @@ class RunLog:
         step, measured, sent_bytes = self._in_flight.popleft()
         tokens = measured.get(NEW_TOKENS, self._tokens_per_step)
         now = self._seen_done.pop(step)
-        has_compiled = self._line_start is None  # The first step's time and bytes do not count for a rate.
+        is_first = self._line_start is None  # The first step's time and bytes do not count for a rate.
         if self._clock is not None:
-            secs = None if has_compiled else now - self._done.secs
+            secs = None if is_first else now - self._done.secs
             self._simulated = self._clock.add(measured.get("local_steps", 1), sent_bytes, secs)
-        if not has_compiled:
+        if not is_first:
             self._sent.append(sent_bytes)
         self._done = _Mark(step, now, self._done.tokens + tokens)
         self._window.append((step, measured))

@@ -60,7 +60,7 @@ def all_reduce_gradients(
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
 
     def init(params):
-        for path, leaf in jax.tree_util.tree_flatten_with_path(params)[0]:
+        for path, leaf in jax.tree.leaves_with_path(params):
             check_real(path_name(path), leaf)
         return AllReduceState(exchange.init_stats())
 

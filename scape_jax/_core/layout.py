@@ -11,7 +11,7 @@ import dataclasses
 import math
 import re
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -73,6 +73,14 @@ def num_kept_entries(length: int, density: float) -> int:
     return max(1, int(np.floor(density * length + 0.5)))
 
 
+class Kept(NamedTuple):
+    """Counts the entries that a leaf keeps."""
+
+    per_row: int
+    in_last_row: int
+    total: int
+
+
 @dataclasses.dataclass(frozen=True)
 class LeafLayout:
     """Describes statically how one leaf is partitioned into rows."""
@@ -111,12 +119,12 @@ class LeafLayout:
     def owned_entries(self) -> int:
         return self.owned_rows * self.row
 
-    def count_kept(self, density: float) -> tuple[int, int, int]:
-        """Returns (k of a full row, k of the last row, total kept entries) at this density."""
+    def count_kept(self, density: float) -> Kept:
+        """Returns how many entries are kept at this density."""
         k, last = num_kept_entries(self.row, density), num_kept_entries(self.last_row, density)
         if self.rows == 1:
             k = last
-        return k, last, (self.rows - 1) * k + last
+        return Kept(k, last, (self.rows - 1) * k + last)
 
 
 def check_real(name: str, leaf: Shaped) -> None:

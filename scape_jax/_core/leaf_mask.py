@@ -76,7 +76,7 @@ class LeafMask:
 def flat_positions(columns: jax.Array, layout: LeafLayout, density: float) -> jax.Array:
     """Converts the kept entries' column indices (>= R, k) to indices into the flattened leaf."""
     start = jnp.arange(layout.rows, dtype=jnp.int32)[:, None] * layout.row
-    return (columns[: layout.rows] + start).reshape(-1)[: layout.count_kept(density)[2]]
+    return (columns[: layout.rows] + start).reshape(-1)[: layout.count_kept(density).total]
 
 
 def materialize_indices(
@@ -93,7 +93,7 @@ def materialize_indices(
             compute_indices = functools.partial(_indices_and_offsets, group_layouts, density)
             indices, starts = in_turn(turn, compute_indices, group_masks)
             new = [LeafMask(mask.words, *x) for mask, *x in zip(group_masks, indices, starts, strict=True)]
-        elif all(is_scattered(lay.count_kept(density)[2], lay.size) for lay in group_layouts):
+        elif all(is_scattered(lay.count_kept(density).total, lay.size) for lay in group_layouts):
             continue  # few entries are written by their positions alone
         else:
             starts = in_turn(turn, functools.partial(_word_offsets, group_layouts, density), group_masks)
@@ -116,7 +116,7 @@ def _word_offsets(
     layouts: Sequence[LeafLayout], density: float, masks: Sequence[LeafMask]
 ) -> list[jax.Array]:
     """Returns, for each leaf, the number of kept entries before each word of its mask."""
-    k = layouts[0].count_kept(density)[0]
+    k = layouts[0].count_kept(density).per_row
     return _split_offsets_by_leaf(layouts, word_starts(_concatenate_mask_rows(masks, layouts), k))
 
 
@@ -131,7 +131,7 @@ def _indices_and_offsets(
     layouts: Sequence[LeafLayout], density: float, masks: Sequence[LeafMask]
 ) -> tuple[list[jax.Array], list[jax.Array]]:
     """Returns, for each leaf, the flat indices of its kept entries and the number of them before each mask word."""
-    k, words = layouts[0].count_kept(density)[0], _concatenate_mask_rows(masks, layouts)
+    k, words = layouts[0].count_kept(density).per_row, _concatenate_mask_rows(masks, layouts)
     starts = word_starts(words, k)
     columns = split(row_indices(words, k, starts), [lay.rows for lay in layouts])
     at = [flat_positions(x, lay, density) for x, lay in zip(columns, layouts, strict=True)]

@@ -28,7 +28,7 @@ def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:
     """Raises ValueError if the leading axes do not divide over workers and micro-batches, or differ."""
     divisor = num_workers * accumulate
     rows: dict[str, int] = {}
-    for path, leaf in jax.tree_util.tree_flatten_with_path(batch)[0]:
+    for path, leaf in jax.tree.leaves_with_path(batch):
         name = path_name(path)
         if not np.ndim(leaf):
             raise ValueError(

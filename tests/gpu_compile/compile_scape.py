@@ -56,7 +56,7 @@ def kernel_bytes(op: Operation, layouts: dict[int, LeafLayout], density: float, 
     if op.name not in ("moment_pass", "apply_pass"):
         return op.bytes
     layout = layouts[sizes[0] if op.name == "moment_pass" else sizes[1]]
-    size, kept = layout.size, layout.count_kept(density)[2]
+    size, kept = layout.size, layout.count_kept(density).total
     taken = round(size * (1 - (1 - kept / size) ** SECTOR)) if sectors else kept
     masks = 2 * layout.mask_words * 4
     if op.name == "moment_pass":
@@ -125,7 +125,7 @@ def update_report(name: str, mesh: Mesh) -> dict[str, Any]:
     )
     layouts = {lay.size: lay for lay in found if lay.sparse}
     size, density = sum(layouts), settings["density"]
-    kept = sum(lay.count_kept(density)[2] for lay in layouts.values())
+    kept = sum(lay.count_kept(density).total for lay in layouts.values())
     local = [op for op in operations if not op.name.startswith(("all-gather", "all-reduce"))]
     counts = [sum(kernel_bytes(op, layouts, density, sectors) for op in local) for sectors in (False, True)]
     wire = tx.wire(params, num_workers=mesh.size)

@@ -118,7 +118,7 @@ def make_passes(
 ) -> Passes:
     """Builds the exchange and write passes at density level `index`. With `fuse_select`, the write also selects masks."""
     opts = step.opts
-    num_kept = [leaf.layout.count_kept(step.densities.levels[index])[2] for leaf in step.sparse]
+    num_kept = [leaf.layout.count_kept(step.densities.levels[index]).total for leaf in step.sparse]
     starts = [0, *itertools.accumulate(num_kept)]
     if index > 0 and starts[-1] > MAX_KEPT:
         _log_fallback(

@@ -68,7 +68,7 @@ def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], se
     if index > 0:
         layouts, density = [leaf.layout for leaf in step.sparse], step.densities.levels[index]
         masks = materialize_indices(masks, layouts, density, is_computed(step.count))
-        columns = selected_columns(step, [layout.count_kept(density)[0] for layout in layouts])
+        columns = selected_columns(step, [layout.count_kept(density).per_row for layout in layouts])
     corrected, turn = [], is_computed(step.count)
     for leaf, kept in zip(step.sparse, masks, strict=True):
         corrected.append(in_turn(turn, functools.partial(_corrected_gradient, step, leaf), kept))

@@ -45,16 +45,18 @@ def _row_sizes(
     def per_row(values: Any) -> np.ndarray:
         return np.repeat(np.array(values, np.int32), counts, axis=-1)
 
-    row = shard * per_row(counts) + np.concatenate([np.arange(n, dtype=np.int32) for n in counts])
-    last_row = per_row([lay.rows - 1 for lay in layouts])
+    index_in_leaf = shard * per_row(counts) + np.concatenate([np.arange(n, dtype=np.int32) for n in counts])
+    last_index = per_row([lay.rows - 1 for lay in layouts])
 
-    def choose(full: Any, short: Any) -> jax.Array:
-        return jnp.where(row < last_row, full, jnp.where(row == last_row, short, 0))
+    def choose(full: Any, last: Any) -> jax.Array:
+        return jnp.where(index_in_leaf < last_index, full, jnp.where(index_in_leaf == last_index, last, 0))
 
-    # One row of the table for each level of the warm-up.
-    table = np.array([[lay.count_kept(d)[:2] for lay in layouts] for d in step.densities.levels], np.int32)
-    keeps = jnp.asarray(table)[step.densities.index_after(step.count)][per_row(range(len(layouts)))]
-    return choose(keeps[:, 0], keeps[:, 1]), choose(layouts[0].row, per_row([x.last_row for x in layouts]))
+    # The level of the warm-up is known only at run time, so it picks from a table (levels, leaves, fields of `Kept`).
+    table = np.array([[lay.count_kept(d) for lay in layouts] for d in step.densities.levels], np.int32)
+    of_leaves = jnp.asarray(table)[step.densities.index_after(step.count)]
+    k, k_last, _ = of_leaves[per_row(range(len(layouts)))].T
+    full_length, last_length = layouts[0].row, per_row([x.last_row for x in layouts])
+    return choose(k, k_last), choose(full_length, last_length)
 
 
 def _fit_rows(words: jax.Array, keep: jax.Array, length: jax.Array) -> jax.Array:

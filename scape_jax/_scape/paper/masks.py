@@ -36,7 +36,7 @@ def local_mask_bytes(layouts: Sequence[LeafLayout], codec: str, density: float) 
     if codec == "bitmap":
         return sum(lay.owned_rows * lay.row_words * 4 for lay in sparse)
     width = jnp.dtype(index_dtype(layouts)).itemsize
-    return sum(lay.owned_rows * lay.count_kept(density)[0] * width for lay in sparse)
+    return sum(lay.owned_rows * lay.count_kept(density).per_row * width for lay in sparse)
 
 
 def resolve_codec(opts: ScapeOptions, layouts: Sequence[LeafLayout]) -> str:
@@ -69,7 +69,7 @@ def _pick_mask_codec(step: Step) -> str:
 def gather_masks(step: Step, codec: str) -> list[LeafMask]:
     """Gathers the mask rows of all leaves from their owners in a single all-gather."""
     density = step.densities.levels[-1]
-    keep = [leaf.layout.count_kept(density)[0] for leaf in step.sparse]
+    keep = [leaf.layout.count_kept(density).per_row for leaf in step.sparse]
     if codec == "bitmap":
         local = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
     else:
@@ -107,7 +107,7 @@ def gather_packed(
     encode: Callable[..., Any], decode: Callable[..., Any], step: Step, codec: str
 ) -> list[LeafMask]:
     """All-gathers the current masks as packed bits. `encode` and `decode` act like `index_rows` and `mask_rows`."""
-    keep = [leaf.layout.count_kept(step.densities.levels[-1])[0] for leaf in step.sparse]
+    keep = [leaf.layout.count_kept(step.densities.levels[-1]).per_row for leaf in step.sparse]
     local = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
     encode, decode = share_trace(encode), share_trace(decode)
     if codec == "index":

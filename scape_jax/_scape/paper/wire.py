@@ -22,7 +22,7 @@ def sent_bytes(opts: ScapeOptions, params: Params, *, num_workers: int, step: in
     index = densities.last if step is None else densities.index_after(step - 1)
     density, sparse = densities.levels[index], [lay for lay in layouts if lay.sparse]
     dense = sum(lay.size for lay in layouts if not lay.sparse)
-    kept = sum(lay.size if index == 0 else lay.count_kept(density)[2] for lay in sparse)
+    kept = sum(lay.size if index == 0 else lay.count_kept(density).total for lay in sparse)
     mask_bytes = 0
     if sparse:
         codec = resolve_codec(opts, layouts)
@@ -46,7 +46,7 @@ def sent_bytes(opts: ScapeOptions, params: Params, *, num_workers: int, step: in
             dense_bytes=ring_all_reduce_bytes(reduced, num_workers) - values,
         )
     # The kept entries are reduce-scattered, and new values all-gathered. All shards are padded to one size.
-    shard_entries = sum(lay.owned_rows * lay.count_kept(density)[0] for lay in sparse)
+    shard_entries = sum(lay.owned_rows * lay.count_kept(density).per_row for lay in sparse)
     sums = num_workers * shard_entries * itemsize
     values = shard_entries * jnp.dtype(opts.copy_dtype).itemsize
     reduced = dense * itemsize + CONTROL_BYTES + 4  # and the squared norm of an owner's rows

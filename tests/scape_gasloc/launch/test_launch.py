@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+import types
 import uuid
 from pathlib import Path
 
@@ -99,6 +100,20 @@ def test_a_bar_that_is_drawn_over_shows_itself_now_and_then(monkeypatch):
         found += lines.feed(f"\r{i} of 100".encode())
     assert 5 <= len(found) <= 10 and all(text.endswith("of 100") for text in found)
     assert lines.feed(b"\r\n") == ["99 of 100"] and lines.end() == []
+
+
+def test_the_reply_to_an_interrupted_request_is_not_taken_for_the_next(monkeypatch):
+    def interrupt(timeout):
+        raise KeyboardInterrupt
+
+    with Cluster(1, loopback=True) as cluster:
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            # The reader has yet to put the reply, so it must go on seeing the real queue.
+            answers = cluster._channel._answers
+            patch.setattr(cluster._channel, "_answers", types.SimpleNamespace(get=interrupt, put=answers.put))
+            cluster.signal(0)
+        with pytest.raises(ValueError, match="could not be started"):
+            cluster.start(["/no/such/program"])
 
 
 def test_the_first_failure_ends_all(run, loopback):
