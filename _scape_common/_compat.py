@@ -73,9 +73,12 @@ def trace_readers(x: Any) -> list[Callable[[], list[JaxprEqn]]]:
 
 
 def discharge_references(closed: Any) -> tuple[Any, list[Any]]:
-    """Returns a closed jaxpr without references, and those that it closes over and writes, whose new values it returns last.
+    """Replaces a closed jaxpr's reads and writes of `jax.Ref`s by pure operations. JAX has no public way to do that.
 
-    Its constants are still the references, in place of their values. JAX has no public way to remove them.
+    Returns:
+      The pure jaxpr, and the references that the function closes over and writes. The jaxpr's outputs are the function's
+      own, followed by the new value of each of these references. Its `consts` still hold the references themselves, so
+      read their values before you evaluate it.
     """
     reference_effects = ("Read", "Write", "Accum", "InternalMutable")
     if not any(type(x).__name__.startswith(reference_effects) for x in closed.effects):

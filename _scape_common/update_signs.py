@@ -61,9 +61,8 @@ class _Flow:
 
     def _run(self, eqns: Sequence[JaxprEqn]) -> None:
         for eqn in eqns:
-            if "jvp(" in str(
-                eqn.source_info.name_stack
-            ):  # Gradients count as positive, however they are computed.
+            # Gradients count as positive, however they are computed.
+            if "jvp(" in str(eqn.source_info.name_stack):
                 continue
             operands, check = list(map(self.read, eqn.invars)), check_of(eqn)
             if isinstance(check, _Descent):

@@ -75,9 +75,8 @@ def extend(model: Decoder, cache: Cache, tokens_BxL: Array, start_B: Array) -> t
                 q_BxLxHxE, cache.keys[index], cache.values[index], mask=mask_Bx1xLxS, implementation="xla"
             )
 
-        x = nnx.merge(graphdef, weights)(
-            x, rotary, attend, fused=False
-        )  # which would copy weights for each token
+        # Fused projections would copy the weights for each token.
+        x = nnx.merge(graphdef, weights)(x, rotary, attend, fused=False)
         return (x, cache), None
 
     layers = (stacked, jnp.arange(config.n_layers))

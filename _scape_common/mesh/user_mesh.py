@@ -113,6 +113,9 @@ def shard_map_workers(
 ) -> Callable[..., Any]:
     """Wraps `fn` in a `shard_map` over the worker axes of the context's mesh, leaving the other axes to XLA.
 
+    If a `shard_map` has Explicit axes beside its manual ones, XLA all-gathers every argument inside the worker. So the
+    `shard_map` runs with those axes as Auto ones. They are Explicit again for `fn`, and for the caller's results.
+
     Args:
       in_specs: a PartitionSpec for each array, over the workers' axes and all Explicit ones.
       out_specs: over the workers' axes, as for `jax.shard_map`.
@@ -123,9 +126,8 @@ def shard_map_workers(
         return jax.shard_map(fn, in_specs=restrict_specs(in_specs, axes), **options)
     inner = [a for a in mesh.explicit_axes if a not in axes]
     as_auto = lambda tree: reshard_explicit(tree, PartitionSpec())  # noqa: E731
-    inner_specs: list[
-        PartitionSpec
-    ] = []  # of the results, which tracing fills in so that `call` can restore them
+    # Auto axes erase the results' shardings inside a worker, so tracing `fn` notes them here for `call`.
+    inner_specs: list[PartitionSpec] = []
 
     def with_explicit_axes(*args: Any) -> Any:
         outer_mesh = jax.sharding.get_abstract_mesh()
@@ -134,16 +136,15 @@ def shard_map_workers(
             inner_specs[:] = map(typed_spec, jax.tree.leaves(results))
         return as_auto(results)
 
-    # Go through Auto axes: with Explicit ones beside manual ones, XLA has gathered every argument inside the worker.
     def call(*args: Any) -> Any:
         with on_mesh(mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))):
             mapped = jax.shard_map(with_explicit_axes, in_specs=restrict_specs(in_specs, axes), **options)
             results = mapped(*as_auto(args))
         leaf_specs, treedef = jax.tree.flatten(jax.tree.broadcast(out_specs, results))
-        specs = [
-            prepend_worker_axes(spec, axes) if len(out_spec) else spec
-            for out_spec, spec in zip(leaf_specs, inner_specs, strict=True)
-        ]
+        specs = []
+        for out_spec, spec in zip(leaf_specs, inner_specs, strict=True):
+            is_per_worker = len(out_spec) > 0
+            specs.append(prepend_worker_axes(spec, axes) if is_per_worker else spec)
         return reshard_explicit(results, treedef.unflatten(specs))
 
     return call

@@ -32,9 +32,8 @@ from _scape_common.split.graph import (
 )
 from _scape_common.split.liveness import Key, Liveness, Pass
 
-ById = dict[
-    int, Any
-]  # an array for each reduction, with a leading axis for each scan and shard_map around it
+# An array for each reduction, with a leading axis for each scan and shard_map around it.
+ById = dict[int, Any]
 
 
 @dataclasses.dataclass(frozen=True)

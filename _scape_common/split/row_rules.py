@@ -111,9 +111,8 @@ def _follow_aligned(name: str, params: Params, inputs: Sequence[Value], out: Val
         if not row_indices.is_count(inputs[2], may_be_scalar=True):
             out.refusal = "gives ragged_dot sizes of groups that it has not counted from the rows"
     is_resized = out.axis is not None and any(x.length != out.length for x in rows)
-    if any(
-        isinstance(order, Sort) and order.makes_groups for order in orders
-    ):  # BY_GROUP is then that order.
+    if any(isinstance(order, Sort) and order.makes_groups for order in orders):
+        # BY_GROUP is then that order.
         orders.discard(BY_GROUP)
     # Rows that lie differently would meet other rows than their own.
     if len(orders) > 1 or (len(cycles) > 1 and not is_resized):

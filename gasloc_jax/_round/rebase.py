@@ -38,9 +38,8 @@ class EditTracker:
         if not self._returned:
             return state
         remembered_weight, old = self._returned
-        if remembered_weight() is not _first_remembered_weight(
-            state
-        ):  # It is not the state that was returned.
+        is_the_returned_state = remembered_weight() is _first_remembered_weight(state)
+        if not is_the_returned_state:
             return state
         new, treedef = jax.tree.flatten(state.params)
         if all(x is y for x, y in zip(old, new, strict=True)):

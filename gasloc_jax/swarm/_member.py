@@ -201,9 +201,8 @@ class Member:
         arrivals = [x for x in arrivals if x.peer.id not in refused]
         if self._is_guest:
             self._count_received_fragments(arrivals)
-        elif (
-            self.is_offering
-        ):  # a member that trains down-weights outliers, and drops those with a share of 0
+        elif self.is_offering:
+            # A member that trains down-weights outliers, and drops those with a share of 0.
             weighed = [self._weigh_arrival(x, distance(x.message)) for x in arrivals]
             missed += [x.peer.name for x in weighed if not x.share]
             arrivals = [x for x in weighed if x.share]

@@ -126,7 +126,7 @@ def apply_pass(
     if select:
         next_k = tl.load(packed_ptr + num_scalars + (row == count - 1).to(tl.int32)).to(tl.int32)
         last = words
-        words = largest(off_mask, inside, next_k, 31)
+        words = largest(off_mask, inside, next_k, key_bits=31)
     at = word + tl.arange(0, part // 32)
     tl.debug_barrier()  # every warp reads the last mask, and the first alone writes over it
     tl.store(last_ptr + at, tl.where(ok, words, last), mask=at < (size + 31) // 32)

@@ -128,7 +128,7 @@ def select_moment(
     g = tl.load(g_ptr + at, mask=at < size, other=0.0).to(tl.float32)
     had_m = unpack_bits(load_words(last_ptr, row * row_words, row_words, size))
     score = semi_updated(h, g, had_m, tl.load(rates_ptr), tl.load(rates_ptr + 1), finite)
-    words = largest(score, at < size, tl.load(k_ptr + program), 31)
+    words = largest(score, at < size, tl.load(k_ptr + program), key_bits=31)
     tl.store(words_ptr + program * row_words + tl.arange(0, row_words), words)
 
 

@@ -67,9 +67,8 @@ def find_dropped(
     probe = {key: tracer.tag(values[key], kind) for key, kind in _BESIDE if values.get(key)}
     try:
         seen = {int(number) for number in _TRACER.findall(render({**values, **probe}, turns))}
-    except (
-        ChatRejected
-    ):  # The template checks a text that now has a sentinel, so the texts themselves are looked for.
+    except ChatRejected:
+        # The template checks a text that now has a sentinel, so the texts themselves are looked for.
         text = render(values, messages)
         escaped = ((x, json.dumps(x, ensure_ascii=False)[1:-1]) for _, x in tracer.expected)
         seen = {i for i, (plain, in_json) in enumerate(escaped) if plain in text or in_json in text}

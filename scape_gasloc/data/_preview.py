@@ -2,6 +2,7 @@
 
 import itertools
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -9,10 +10,29 @@ from scape_gasloc._shell_commands import sanitize
 from scape_gasloc.data._fast_tokenizer import with_special_tokens
 from scape_gasloc.data._packing import PROMPTS, has_prompts
 from scape_gasloc.data.document_index import open_documents
-from scape_gasloc.data.token_file import open_tokens
+from scape_gasloc.data.token_file import TokenFile, open_tokens
 from scape_gasloc.data.tokenizer import tokenizer_of
 
 _PIECES, _TOKENS, _CHARACTERS = 8, 200, 160  # of the document, and at each end of a piece
+
+
+class _Piece(NamedTuple):
+    is_prompt: bool
+    start: int
+    stop: int
+
+
+def _first_pieces(file: TokenFile, end: int) -> list[_Piece]:
+    """Cuts the tokens before `end` into prompts and learned text, up to a few more pieces than are shown."""
+    # The file of prompts lists the positions, from 0 on, at which learned text and prompts take turns.
+    turns = (
+        open_documents(file, file.path.with_suffix(PROMPTS)) if has_prompts(file) else np.zeros(1, np.uint64)
+    )
+    before_end = turns[: np.searchsorted(turns, end)]
+    # A piece may be empty, as the first one is in a chat that begins with a prompt.
+    borders = [*before_end[: 2 * _PIECES].tolist(), end]
+    spans = enumerate(itertools.pairwise(borders))
+    return [_Piece(i % 2 == 1, start, stop) for i, (start, stop) in spans if start < stop]
 
 
 def example(source: str) -> str:
@@ -21,15 +41,10 @@ def example(source: str) -> str:
         return "The model learns every token of the built-in text."
     file = open_tokens(Path(source) / "train.tokens", verify=False)
     try:
-        tokenizer, end = tokenizer_of(source), int(open_documents(file)[1])
+        tokenizer, boundaries = tokenizer_of(source), open_documents(file)
     except (ValueError, ImportError, FileNotFoundError) as error:  # Training needs neither.
         return f"No example of the text can be shown: {error}"
-    prompts = file.path.with_suffix(PROMPTS)
-    # Plain text is a single piece, from 0 to the document's end.
-    changes = open_documents(file, prompts) if has_prompts(file) else np.zeros(1, np.uint64)
-    borders = [*changes[: np.searchsorted(changes, end)][: 2 * _PIECES].tolist(), end]
-    # The pieces alternate, and the first has a loss.
-    pieces = [(i % 2, *piece) for i, piece in enumerate(itertools.pairwise(borders)) if piece[0] < piece[1]]
+    pieces = _first_pieces(file, end=int(boundaries[1]))
 
     def text(start: int, stop: int) -> str:
         return tokenizer.decode(file.tokens[start:stop], **with_special_tokens(tokenizer))

@@ -33,21 +33,20 @@ def node_layout(nodes: int, per_node: int, in_rounds: bool) -> dict[str, int]:
 def node_rule(settings: Resolution, processes: int) -> Callable[[Resolution], Resolution]:
     """Returns the rule that gives a new run one worker per node, unless the user's settings fix its workers.
 
-    All processes call this before `prepare_for`. The rule itself needs no other process.
+    All processes call this together, and before `prepare_for` sets up the devices. The rule itself needs no other
+    process, so it can be applied again to settings that were resolved anew.
     """
     config = settings.config
     has_per_worker_lists = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
     has_fixed_workers = has_per_worker_lists or config.optimizer.sharded or config._has_other_runs
-    # The hosts of a TPU slice have fast links. Asking JAX for the platform would fix the number of CPU devices.
-    finds_tpu = jax.config.jax_platforms != "cpu" and not gpu_models() and package_version("libtpu")
-    on_tpu = config.mesh.platform == "tpu" or (config.mesh.platform == "auto" and bool(finds_tpu))
-    nodes = 1 if processes == 1 else _count_hosts(keeps_layout=has_fixed_workers or on_tpu)
+    keeps_layout = has_fixed_workers or _is_on_tpu(config)  # The hosts of a TPU slice have fast links.
+    nodes = 1 if processes == 1 else _count_hosts(keeps_layout=keeps_layout)
     if nodes == 1:
         return lambda run: run
     # If only some processes were given a layout, the others must not derive a different one.
     is_given_here = bool(_LAYOUT & settings.given)
-    answers = of_all("layout", "" if is_given_here else "open")
-    is_given_only_elsewhere = "" in answers and not is_given_here
+    is_given_anywhere = "given" in of_all("layout", "given" if is_given_here else "open")
+    is_given_only_elsewhere = is_given_anywhere and not is_given_here
     devices = _count_devices(config, processes)
 
     def rule(run: Resolution) -> Resolution:
@@ -56,6 +55,13 @@ def node_rule(settings: Resolution, processes: int) -> Callable[[Resolution], Re
         return run.derive(_lay_out(run, nodes, processes, devices), "these nodes")
 
     return rule
+
+
+def _is_on_tpu(config: Config) -> bool:
+    """Guesses the platform without asking JAX, which would fix the number of CPU devices."""
+    if config.mesh.platform != "auto":
+        return config.mesh.platform == "tpu"
+    return jax.config.jax_platforms != "cpu" and not gpu_models() and bool(package_version("libtpu"))
 
 
 def _lay_out(settings: Resolution, nodes: int, processes: int, available: int) -> dict[str, int]:

@@ -288,7 +288,7 @@ class Rounds(Method):
         self._last_steps = state["last_steps"]
 
     def resume(self, saved: Restored) -> tuple[Any, Any]:
-        """Adapts to a checkpoint that may have had other local steps or another payload."""
+        """Adapts to a checkpoint with other local steps or another payload, if need be by averaging the workers."""
         state, outer = saved.opt_state._replace(params=saved.params), self._round.worker.outer
         pool = outer.pool(self._workers)
         before, now = ((x.local_steps, x.adapt, x.fewest_steps) for x in (saved.config.outer, self._outer))
@@ -296,10 +296,15 @@ class Rounds(Method):
             self._pace = Pace(self._outer, pool, self._local_slice)
         # Workers whose step counts differ from the run's need the run's clock for their schedules (_run_clock.py).
         self._is_clocked |= bool(np.any(all_gather(local_int32(state.steps)) != saved.step))
-        if pool.all_reduce and outer.mixer.averages and not make_outer(saved.config).mixer.averages:
-            # Averaging pseudo-gradients would never remove the disagreement that SPICE has left.
-            params, anchor, chain = _average_workers((state.params, state.anchor, state.outer.outer))
-            state = state._replace(params=params, anchor=anchor, outer=state.outer._replace(outer=chain))
+        # Sparse gossip (outer.payload_density) leaves the workers' parameters unequal. An all-reduce of pseudo-gradients
+        # would keep that difference for ever.
+        averages_pseudo_gradients = pool.all_reduce and outer.mixer.averages
+        if averages_pseudo_gradients and not make_outer(saved.config).mixer.averages:
+            optax_state = state.outer.outer  # such as the outer momentum
+            params, anchor, optax_state = _average_workers((state.params, state.anchor, optax_state))
+            state = state._replace(
+                params=params, anchor=anchor, outer=state.outer._replace(outer=optax_state)
+            )
         return split(state)
 
 

@@ -66,7 +66,8 @@ def convert_scape_state(state: Any, like: Any) -> Any:
     """Converts the buffers of leaves that were dense and are sparse in `like`, or the reverse.
 
     A leaf that turns sparse keeps its moment, like any entry that leaves the mask. A leaf that turns dense takes the
-    workers' mean residual as its moment. Master weights begin as zeros, and so take the values of the working copy.
+    workers' mean residual as its moment. New master weights are zeros, which the next step replaces: wherever a master
+    differs from the working copy, `decay_factor.follow_copy` takes the copy's value.
     """
     leaves, treedef = jax.tree.flatten(state.h)
     old_masks, new_masks = leaves_or_none(state.mask), leaves_or_none(like.mask)
@@ -79,6 +80,7 @@ def convert_scape_state(state: Any, like: Any) -> Any:
             "below 1 and `dense` as it was, or pass the earlier step's weights(params, opt_state) to this step's init."
         )
     h = [_mean_on_all_workers(x) if turns else x for x, turns in zip(leaves, turns_dense, strict=True)]
+    # These exist only for sparse leaves. `match_leaves` drops them, or adds them as zeros.
     fields = [name for name in ("mask", "next_mask", "age", "moment", "master") if name in state._fields]
     return match_leaves(state._replace(h=treedef.unflatten(h)), like, fields)
 

@@ -30,9 +30,8 @@ from scripts.gpu._jobs import report, wait_for_card
 
 _RATE, _TURNS = 1e-3, 5
 _IN_A_ROW = 16  # `compress` refreshes its bases in each of the first 16 steps, and then in every fourth
-_hide = (
-    lax.optimization_barrier
-)  # or XLA would fuse across a collective, and drop what is not sent to this worker
+# Without it XLA would fuse across a collective, and drop what is not sent to this worker.
+_hide = lax.optimization_barrier
 _WITH_ITSELF: dict[str, Any] = {
     "axis_size": lambda _: WORKERS,
     "check_local": lambda *_: None,
