@@ -1,4 +1,8 @@
-"""Runs the exchange of a `Round` on those slots of a gossip state that are in use."""
+"""Runs the exchange of a `Round` on those slots of a gossip state that are in use.
+
+A gossip state is made before the step is traced, so it has a slot (an anchor and outer state) for every array that might
+be trained. Those that turn out to be frozen are not exchanged.
+"""
 
 import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -95,8 +99,11 @@ class Exchange:
 def _find_places(used: Mapping[Any, Any], stored: Mapping[Any, Any]) -> list[int]:
     """Returns the position among the stored arrays of each used one, given both by their paths.
 
-    A payload keeps a residual for each bucket of leaves, so with fewer leaves the residuals have other shapes. Each then
-    uses the start of a stored one.
+    Most have a stored array of the same path and shape. But a quantized payload keeps a residual for each bucket, which is
+    a large leaf or all small ones together. Without the frozen leaves there are fewer buckets, with other numbers and
+    sizes. Each such residual takes the start of any spare stored one with room, the largest first. Residuals begin as
+    zeros, and the same leaves get the same places again. Only if the exchanged leaves change during a run can a bucket
+    inherit another's quantization error, once.
 
     Raises:
       LookupError: no stored residual has room for one of them.

@@ -99,8 +99,8 @@ class Network:
         on_question: Callable[[Any], Any] | None = None,
     ):
         self._zenoh, self._access, self._note = _import_zenoh(), access, note
-        self._listen, self.join, self._connect = listen, list(join), list(join)
-        self._own_address = listen
+        self._own_address, self.join = listen, list(join)  # as configured
+        self._listen, self._connect = listen, list(join)  # of the present session
         self._obstacles: dict[Address, str] = {}  # as of a client's last try
         self._unseen_since: dict[str, float] = {}  # by name
         self._id, self._status, self._on_question = id, status, on_question
@@ -272,27 +272,33 @@ class Network:
         """Sends statuses periodically, and reconnects to discovered members, which zenoh itself forgets."""
         last_peer_at = time.monotonic()
         while True:
-            # Wait until a status is due or queued, and drain the queue. A false entry ends the thread after this status.
-            keep_running = []
-            with contextlib.suppress(queue.Empty):
-                keep_running.append(
-                    self._unsent.get(timeout=_HEARTBEAT_SECS if self._session else _RECONNECT_SECS)
-                )
-                while True:
-                    keep_running.append(self._unsent.get_nowait())
+            goes_on = self._await_next_status()
             self._send_status()
-            if not all(keep_running):
+            if not goes_on:
                 return
             self._remember_addresses()
             if self._alive:
                 last_peer_at = time.monotonic()
             addresses = list(dict.fromkeys([*self.join, *self._known]))
-            can_try_more = not set(addresses) <= set(self._connect) or self._listen != self._own_address
             if self._is_unreachable_listener():
-                self._reopen_session(None, addresses)
+                self._reopen_session(listen=None, connect=addresses)  # as a client
                 last_peer_at = time.monotonic()
-            elif self._session is None or (can_try_more and time.monotonic() - last_peer_at > _ALONE_SECS):
-                self._reopen_session(self._own_address, addresses)
+                continue
+            # A member that has been alone for a while listens again, and tries the addresses that it has learnt since.
+            has_become_client = self._listen != self._own_address
+            can_try_more = has_become_client or not set(addresses) <= set(self._connect)
+            is_alone = time.monotonic() - last_peer_at > _ALONE_SECS
+            if self._session is None or (is_alone and can_try_more):
+                self._reopen_session(listen=self._own_address, connect=addresses)
+
+    def _await_next_status(self) -> bool:
+        """Waits until a status is due or asked for, and empties the queue. Returns False if `close` was called."""
+        entries = []
+        with contextlib.suppress(queue.Empty):
+            entries.append(self._unsent.get(timeout=_HEARTBEAT_SECS if self._session else _RECONNECT_SECS))
+            while True:
+                entries.append(self._unsent.get_nowait())
+        return all(entries)
 
     def _reopen_session(self, listen: Address | None, connect: list[Address]) -> None:
         self._close_session()

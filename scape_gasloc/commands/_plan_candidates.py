@@ -88,16 +88,17 @@ class Search:
         return runs + [x for x in as_given if all(x.config != other.config for other in runs)]
 
     def _variants_of_resume(self, name: str) -> list[Candidate]:
-        """Returns the resumed run as it is, and with other bits or with overlap: nothing else may change."""
+        """Returns the resumed run as it is, and with other bits or with overlap, which keep its optimizer's state."""
         config, bits = self.plan.config, self.plan.config.optimizer.bits
-        variants: dict[str, Changes] = {}
+        with_other_bits: dict[str, Changes] = {}
         if config.outer.name == "none":
             for label, other_bits in ((name, 0), (f"{name}_2bit", 2)):
-                if other_bits != bits:
-                    variants[label] = {"optimizer.bits": other_bits}
-        variants = {_method_name(config, variants): Changes()} | variants
+                if other_bits != bits:  # `_try` leaves it out if the run's method takes no bits
+                    with_other_bits[label] = {"optimizer.bits": other_bits}
+        own_label = _method_name(config, with_other_bits.keys())
+        variants = {own_label: Changes()} | with_other_bits
         if bits and not config.optimizer.overlap:
-            steps = round(EXTRA_STEPS * config.run.steps)
+            steps = round(EXTRA_STEPS * config.run.steps)  # Overlap needs more steps for the same loss.
             variants[f"{name}_{bits}bit_overlap"] = {"optimizer.overlap": True, "run.steps": steps}
         return [x for label, changes in variants.items() for x in self._try(label, self.arguments, changes)]
 

@@ -41,12 +41,8 @@ def _was_prepared_with_prompts(tokens: TokenFile) -> bool:
         manifest = json.loads(tokens.path.with_name("manifest.json").read_bytes())
         split = manifest["parts"][tokens.path.stem]
         return "answer_tokens" in split and split["blake2b"]["tokens"] == tokens.header.checksum
-    except (
-        FileNotFoundError,
-        ValueError,
-        KeyError,
-        TypeError,
-    ):  # Tokens need no manifest, and it may be a foreign one.
+    except FileNotFoundError, ValueError, KeyError, TypeError:
+        # Tokens need no manifest, and it may be a foreign one.
         return False
 
 

@@ -85,8 +85,9 @@ class Harness(TemplateLM):
                 continuation_lengths.append(min(size, len(continuation) - start))
                 owners.append(number)
         results: list[tuple[float, bool]] = [(0.0, True)] * len(requests)
-        for chosen, length in self._batches([len(row) for row in rows], "log-likelihoods", disable_tqdm):
-            size = self._batch_size(length, len(rows))
+        for chosen, length, size in self._batches(
+            [len(row) for row in rows], "log-likelihoods", disable_tqdm
+        ):
             tokens = np.zeros((size, length + 1), np.int32)
             spans = np.zeros((2, size), np.int32)  # They stay empty for the rows that fill the batch.
             for slot, index in enumerate(chosen):
@@ -131,26 +132,25 @@ class Harness(TemplateLM):
         for index, request in enumerate(requests):
             groups.setdefault(json.dumps(request.args[1], sort_keys=True), []).append(index)
         results = [""] * len(requests)
-        for settings, members in groups.items():
+        for settings, request_indices in groups.items():
             options = normalize_gen_kwargs(json.loads(settings), default_max_gen_toks=256)
             max_tokens = options["max_gen_toks"]
             if max_tokens >= self.max_length:  # That would leave no room for a prompt.
                 max_tokens = self.max_length // 2
             max_prompt = self.max_length - max_tokens
             # An empty context is the beginning of a document.
-            contexts = (requests[i].args[0] for i in members)
+            contexts = (requests[i].args[0] for i in request_indices)
             prompts = [self.tok_encode(text)[-max_prompt:] or [self.eot_token_id] for text in contexts]
             temperature = float(options.get("temperature", 1.0 if options["do_sample"] else 0.0))
             sampling = models.Sampling(temperature, options.get("top_k") or 0, options.get("top_p") or 1.0)
             until = [word for word in options["until"] if word]
-            for chosen, length in self._batches([len(p) for p in prompts], "texts", disable_tqdm):
-                batch = [prompts[member] for member in chosen]
-                size = self._batch_size(length + max_tokens, len(prompts))
+            lengths = [len(prompt) for prompt in prompts]
+            for positions, _, size in self._batches(lengths, "texts", disable_tqdm, new_tokens=max_tokens):
+                batch, indices = [prompts[i] for i in positions], [request_indices[i] for i in positions]
                 batch += [batch[0]] * (size - len(batch))  # padding, whose texts are dropped
                 # With one seed for all batches, the repeats of a question would get the same answers.
-                texts = self._generate(batch, max_tokens, sampling, until, seed=members[chosen[0]])
-                for member, text in zip(chosen, texts, strict=False):
-                    index = members[member]
+                texts = self._generate(batch, max_tokens, sampling, until, seed=indices[0])
+                for index, text in zip(indices, texts, strict=False):
                     results[index] = postprocess_generated_text(text, until, None)
                     self.cache_hook.add_partial("generate_until", requests[index].args, results[index])
         return results
@@ -188,15 +188,21 @@ class Harness(TemplateLM):
         needed_power = 1 << (needed - 1).bit_length()  # rounded up
         return devices * min(allowed_power, needed_power)
 
-    def _batches(self, lengths: list[int], name: str, silent: bool) -> Iterator[tuple[list[int], int]]:
-        """Yields the indices of the requests in each batch, and their padded length. Long ones come first."""
+    def _batches(
+        self, lengths: list[int], name: str, silent: bool, new_tokens: int = 0
+    ) -> Iterator[tuple[list[int], int, int]]:
+        """Yields each batch's positions in `lengths`, its padded length, and its padded rows. Long ones come first.
+
+        A row also needs room for `new_tokens` that will be generated.
+        """
         order = sorted(range(len(lengths)), key=lambda index: -lengths[index])
         columns = TextColumn(name), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
         with Progress(*columns, console=console_on(sys.stderr), disable=silent) as progress:
             task = progress.add_task(name, total=len(order))
             while order:
                 length = padded_length(lengths[order[0]], self.max_length)
-                chosen = order[: self._batch_size(length, len(lengths))]
-                yield chosen, length
+                size = self._batch_size(length + new_tokens, len(lengths))
+                chosen = order[:size]
+                yield chosen, length, size
                 order = order[len(chosen) :]
                 progress.advance(task, len(chosen))

@@ -106,17 +106,21 @@ def describe(config: Config, chosen: Collection[str], gpu: Device | None) -> str
 
 
 def _pick_optimizer(config: Config, inputs: _Inputs) -> dict[str, Any]:
-    """Returns the optimizer settings for a run: AdamW, with 2-bit gradients if possible, or the chosen method."""
+    """Returns the optimizer settings for a run, by the first case that applies.
+
+    It is plain AdamW if nothing crosses a slow link and the user has chosen no exchange, and AdamW in 2 bits if the user's
+    choices allow that. Otherwise it is the configured method, with settings for a short run.
+    """
     name = config.optimizer.name
-    # A worker that is alone has nothing to compress, and neither has an island that was laid out on a node.
-    is_node = config.outer.name != "none" and "mesh.data" not in inputs.chosen
+    # In rounds, a data axis that the user has not chosen holds the devices of one node, which have fast links.
+    is_within_node = config.outer.name != "none" and "mesh.data" not in inputs.chosen
     has_chosen_exchange = any(key in inputs.chosen for key in _EXCHANGE_SETTINGS)
-    if (config.mesh.data == 1 or is_node) and not has_chosen_exchange:
+    if (config.mesh.data == 1 or is_within_node) and not has_chosen_exchange:
         name = "adamw"
     elif allows_bits(inputs.chosen):
         return {"optimizer.name": "adamw", "optimizer.bits": 2}
     if name == "onebit":
-        return {"optimizer.name": name, "optimizer.b1": 0.95}
+        return {"optimizer.name": name, "optimizer.b1": 0.95}  # as docs/choosing.md advises
     if not METHODS[name].takes("density"):
         return {"optimizer.name": name}
     warmup = 0.0 if config.optimizer._is_compensated else 0.1  # that rule has a default of its own

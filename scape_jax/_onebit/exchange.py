@@ -1,4 +1,7 @@
-"""Implements the exchange of `onebit`, a 1-bit reduce-scatter followed by a 1-bit all-gather."""
+"""Implements the exchange of `onebit`, a 1-bit reduce-scatter followed by a 1-bit all-gather.
+
+`scape_jax.plain.onebit_step` has the equations and their notation.
+"""
 
 import dataclasses
 import functools
@@ -32,41 +35,43 @@ class BitExchange:
         factor: jax.Array,
         residuals: list[jax.Array],
         m: jax.Array,
-        moves: jax.Array,
+        local_flags: jax.Array,
         count: jax.Array,
         ok: jax.Array,
     ) -> tuple[list[jax.Array], jax.Array, list[jax.Array], jax.Array]:
         """Exchanges the signs of one in every `turns` rotated entries, and updates the residuals and the momentum.
 
         Args:
-          turns: 1/d.
+          turns: 1 / density.
           passes: the backend's kernels.
           grads, factor: this worker's gradients, and the factor that clips them.
           residuals: r^n of each leaf, rotated; whole rows of B in any shape.
           m: the momentum of the rows that this worker owns, likewise.
-          moves: words of `touched`, (W, n): which rows and columns have a gradient on this worker.
+          local_flags: uint32 (W, n), packed bits for the rows and columns that have a gradient on this worker.
           count: int32 (), steps taken before.
           ok: bool (), whether the step is taken; if not, residuals and momentum stay.
 
         Returns:
-          (new residuals, new momentum, sign(H q) of each leaf, words of what has a gradient on any worker).
+          (new residuals, new momentum, the signs of each leaf's update, the flags or-ed over all workers).
         """
         num_workers = collectives.axis_size(self.axis_name)
-        stored = residuals, m
-        residuals, m = jax.tree.map(lambda x: x.reshape(-1, self.row), stored)
-        rows = [x.shape[0] for x in residuals]
+        residual_rows, m_rows = jax.tree.map(lambda x: x.reshape(-1, self.row), (residuals, m))
+        rows = [len(x) for x in residual_rows]
         encode = functools.partial(passes.encode, k=self.row // turns)
-        encoded = [encode(r, g, factor, self.b1, count, ok) for r, g in zip(residuals, grads, strict=True)]
+        encoded = [
+            encode(r, g, factor, self.b1, count, ok) for r, g in zip(residual_rows, grads, strict=True)
+        ]
 
-        padding = m.shape[0] * num_workers - sum(rows)
+        # Each worker receives all messages for the rows that it owns, and combines them with its momentum.
+        padding = len(m_rows) * num_workers - sum(rows)
         words = jnp.pad(jnp.concatenate([message for _, message in encoded]), ((0, padding), (0, 0)))
-        received, moves = scatter_to_owners(words.reshape(num_workers, -1), moves, self.axis_name)
-        received = received.reshape(num_workers, m.shape[0], -1)
+        received, owned_flags = scatter_to_owners(words.reshape(num_workers, -1), local_flags, self.axis_name)
+        received = received.reshape(num_workers, len(m_rows), -1)
         # Between two turns of an entry its momentum decays as often as that of an entry sent in every step.
-        m, signs = passes.combine(m, received, self.b1**turns, self.momentum, count, ok)
+        new_m, signs = passes.combine(m_rows, received, self.b1**turns, self.momentum, count, ok)
 
-        gathered, moves = gather_from_owners(signs.reshape(-1), moves, self.axis_name)
+        gathered, all_flags = gather_from_owners(signs.reshape(-1), owned_flags, self.axis_name)
         per_leaf = split(gathered.reshape(-1, signs.shape[1])[: sum(rows)], rows)
         steps = [passes.decode(x, count, row=self.row) for x in per_leaf]
-        residuals, m = jax.tree.map(lambda x, old: x.reshape(old.shape), ([r for r, _ in encoded], m), stored)
-        return residuals, m, steps, moves
+        new_residuals = [new.reshape(old.shape) for (new, _), old in zip(encoded, residuals, strict=True)]
+        return new_residuals, new_m.reshape(m.shape), steps, all_flags

@@ -138,7 +138,13 @@ def scale_by_onebit(
         num_workers, shapes = collectives.axis_size(axis_name), [lay.shape for lay in layouts]
         flag_words = touched.to_words(flags, num_workers)
         send = functools.partial(
-            bit_exchange.send, passes=passes, grads=grads, factor=factor, moves=flag_words, count=count, ok=ok
+            bit_exchange.send,
+            passes=passes,
+            grads=grads,
+            factor=factor,
+            local_flags=flag_words,
+            count=count,
+            ok=ok,
         )
         # One branch for each density level that `level` allows.
         periods = [levels.levels[i] for i in levels.reachable_levels(level)]

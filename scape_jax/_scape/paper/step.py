@@ -59,8 +59,8 @@ def take_step(
 
     Args:
       opts, emit: the settings, and the results wanted.
-      updates, state, extra_args: as given to update().
-      scale: s after the step, if parameters are sharded; see `sharded.py`.
+      updates, state, extra_args: as given to update(). `StepArgs` describes the extra ones.
+      scale: with sharded=True, the weight decay that has accumulated after this step, as a factor; see `sharded.py`.
     """
     nonfinite, value, parts = extra_args.get("nonfinite"), extra_args.get("value"), extra_args.get("parts")
     state = opts.check(updates, state, functools.partial(init, opts), parts)
@@ -72,9 +72,19 @@ def take_step(
     control = Control(nonfinite, jnp.zeros((), jnp.float32) if value is None else value)
 
     leaves = _split_by_leaf(opts, state, layouts, grads, treedef)
+    # A state that was made with other settings may have unequal moments on the workers, which the checksum reveals, and
+    # masks of another density.
     checksum = compute_checksum([(x.h, x.mask) for x in leaves], opts.density, opts.axis_name)
     step = Step(
-        opts, leaves, state.count, emit, control, state.stats, parts, extra_args.get("after"), checksum
+        opts=opts,
+        leaves=leaves,
+        count=state.count,
+        emit=emit,
+        control=control,
+        stats=state.stats,
+        parts=parts,
+        after=extra_args.get("after"),
+        checksum=checksum,
     )
     step = with_fitted_masks(step)
     if not has_kernels:  # which check the gradients while they read them

@@ -3,6 +3,7 @@
 import json
 import re
 
+import jax
 import pytest
 
 from scape_gasloc import models
@@ -100,6 +101,22 @@ def test_repeats_of_a_question_are_drawn_anew(model, tasks):
     for options, count in [({"do_sample": True}, 4), ({}, 1)]:
         request = Instance("generate_until", {}, ("a", {"max_gen_toks": 12} | options), 0)
         assert len(set(harness.generate_until([request] * 4))) == count
+
+
+@long
+def test_a_batch_of_prompts_has_room_for_what_is_generated(model, tasks):
+    """Five prompts fit into one batch, which two devices cannot share, but not together with their answers."""
+    from lm_eval.api.instance import Instance
+
+    from scape_gasloc.evaluate.lm_harness import Harness
+
+    requests = [Instance("generate_until", {}, (text, {"max_gen_toks": 12}), 0) for text in "abcde"]
+    texts = []
+    for devices in (1, 2):
+        mesh = make_mesh(devices)
+        loaded = evaluate.trained.load(model, sharding=jax.NamedSharding(mesh, jax.P()))
+        texts.append(Harness(loaded, mesh, batch_tokens=128).generate_until(requests))
+    assert texts[0] == texts[1]
 
 
 def test_the_table_takes_any_scores(capsys):
