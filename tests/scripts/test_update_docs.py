@@ -28,5 +28,5 @@ def test_an_unknown_table_is_an_error():
 
 
 def test_an_old_table_is_found_and_replaced():
-    old = TEXT.replace("| before training |  | 3", "| before training |  | 4")
+    old = TEXT.replace("| dense AdamW | 1 | 2", "| dense AdamW | 1 | 3")
     assert old != TEXT and update_docs.fill_tables(old) == TEXT
