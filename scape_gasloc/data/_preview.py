@@ -29,7 +29,7 @@ def _first_pieces(file: TokenFile, end: int) -> list[_Piece]:
         open_documents(file, file.path.with_suffix(PROMPTS)) if has_prompts(file) else np.zeros(1, np.uint64)
     )
     before_end = turns[: np.searchsorted(turns, end)]
-    # A piece may be empty, as the first one is in a chat that begins with a prompt.
+    # A piece may be empty, as the first one is in a document that begins with a prompt.
     borders = [*before_end[: 2 * _PIECES].tolist(), end]
     spans = enumerate(itertools.pairwise(borders))
     return [_Piece(i % 2 == 1, start, stop) for i, (start, stop) in spans if start < stop]
