@@ -114,7 +114,8 @@ def _run(function: Function, sample: Sample, device: Any) -> dict[str, np.ndarra
     with jax.debug_nans(False), jax.debug_infs(False), jax.disable_jit(False), jax.transfer_guard("allow"):
         for number, replaced in enumerate(({}, *sample.variants)):
             values = [replaced.get(i, x) for i, x in enumerate(sample.arrays)]
-            if sample.is_batched:  # two workers, whose data have their rows in another order
+            # Two workers, whose data have their rows in another order. Pairs of scalars keep theirs.
+            if sample.is_batched:
                 values = [np.stack([x, x[::-1] if x.size > 2 else x]) for x in values]
             inputs = jax.device_put(values, jax.NamedSharding(mesh, jax.P()))
             for kind, arrays in (("output", jax.tree.leaves(call(*inputs))), ("input", inputs)):

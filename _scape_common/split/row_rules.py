@@ -89,7 +89,11 @@ def follow_rows(
 
 
 def join_layouts(values: Sequence[Value]) -> Layout:
-    """Returns the layout of values whose rows meet. Where they disagree, it has the one that is not the batch's."""
+    """Returns the order and cycles of a result whose operands' rows meet. Its other fields are for indices, and are reset.
+
+    Operands that disagree are refused by `_follow_aligned`. Until then the result must not pass for the plain batch, so a
+    sort's order wins over BY_GROUP and that over ORIGINAL, and any number of cycles wins over 1.
+    """
     cycles = [x.layout.cycles for x in values if x.layout.cycles is not None]
     orders = [x.layout.order for x in values if x.layout.order is not None]
     repeating = [n for n in cycles if n != 1]

@@ -27,27 +27,34 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
     if config.optimizer.overlap and cores() == 1:  # a waiting collective occupies one of XLA's threads
         os.environ.setdefault("PJRT_NPROC", "2")
     if mesh.workers_per_device == 1 or _needs_own_devices(config, processes):
-        _check_may_share(config, processes)
-        try:
-            devices_of_worker = mesh.replicas * mesh.devices_of_worker
-            prepare_devices(
-                mesh.data,
-                mesh.platform,
-                islands=mesh.worker,
-                devices_of_worker=devices_of_worker,
-                processes=processes,
-            )
-        except TooFewDevices as error:
-            raise ValueError(f"{error} {_why_not_shared(config, processes)}") from None
-        if mesh.batch_parts % processes:  # The tensor axis would then span processes.
-            raise ValueError(
-                f"mesh.tensor must divide the {mesh.devices // processes} devices of a process, got {mesh.tensor}. Start "
-                "one process per node, or use --mesh.fsdp instead."
-            )
-        return
-    # The workers share whatever devices there are, so one is enough.
-    _make_cpu_devices(_cpu_device_count(config, cpu_devices or cores()))
-    prepare_devices(1, mesh.platform)
+        _check_may_share(config, processes)  # in case the user has asked for sharing that cannot be had
+        _prepare_own_devices(config, processes)
+    else:
+        # The workers share whatever devices there are, so one is enough.
+        _make_cpu_devices(_cpu_device_count(config, cpu_devices or cores()))
+        prepare_devices(1, mesh.platform)
+
+
+def _prepare_own_devices(config: Config, processes: int) -> None:
+    """Prepares devices of its own for each worker. Raises ValueError if there are too few, or they do not fit."""
+    mesh = config.mesh
+    with_replicas = mesh.replicas * mesh.devices_of_worker
+    try:
+        prepare_devices(
+            mesh.data,
+            mesh.platform,
+            islands=mesh.worker,
+            devices_of_worker=with_replicas,
+            processes=processes,
+        )
+    except TooFewDevices as error:
+        raise ValueError(f"{error} {_why_not_shared(config, processes)}") from None
+    # The devices of a tensor axis have the same part of the batch, so a process must have whole parts.
+    if mesh.batch_parts % processes:
+        raise ValueError(
+            f"mesh.tensor must divide the {mesh.devices // processes} devices of a process, got {mesh.tensor}. Start "
+            "one process per node, or use --mesh.fsdp instead."
+        )
 
 
 def prepare_heap() -> None:

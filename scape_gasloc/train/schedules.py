@@ -73,10 +73,15 @@ def _restarted(schedule: Schedule, step: int, warmup: int) -> Schedule:
 
 
 def _resumed(planned: Schedule, end: float, step: float, rate: float, warmup: float) -> Schedule:
-    """Returns a schedule that has `rate` after `step`. It warms up from there to `planned`, or has its decay to `end`."""
+    """Returns the schedule of a run that goes on from `rate` at `step`, as `continuation.py` has decided.
+
+    With a `warmup` above 0, it blends into `planned` over that many steps. With 0, it takes the shape of the planned decay
+    down to `end`.
+    """
 
     def schedule(count):
-        count = jnp.maximum(jnp.asarray(count, jnp.float32), step)  # which is behind after skipped steps
+        # The optimizer's count lags the run's `step` if it has skipped some.
+        count = jnp.maximum(jnp.asarray(count, jnp.float32), step)
         if warmup:
             return rate + (planned(count) - rate) * jnp.minimum((count - step) / warmup, 1)
         # The planned decay is scaled, so that it starts from `rate` and still reaches `end`.

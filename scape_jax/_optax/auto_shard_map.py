@@ -3,7 +3,6 @@
 import contextvars
 import dataclasses
 import functools
-from collections.abc import Callable
 from typing import Any, Unpack
 
 import jax
@@ -316,45 +315,47 @@ class ShardMapDispatcher:
     ) -> Any:
         """Runs `tx.update` or `tx.apply` under `shard_map`, and returns its result and the new state.
 
-        If `is_per_worker`, the gradients have a leading worker axis. `scalars` are the extra arguments that are arrays.
+        If `is_per_worker`, the gradients have a leading worker axis. `level` is described in `StepArgs`, and `scalars` are
+        the extra arguments that are arrays.
         """
-        like = params
+        params_like = params
         if params is None:
             worker_axes = 1 if is_per_worker else 0
-            like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[worker_axes:], g.dtype), grads)
-        layout = self._state_layout(placement, like)
-        replica, specs = placement.replica(like), placement.param_specs(like)
-        state = convert_state(state, layout.like)
-        skips_spikes = any(s.stats.usual_loss is not None for s in communicating_states(state))
-        if skips_spikes and "value" not in scalars:
-            raise ValueError("skip_spike needs the loss: call update(grads, state, params, value=loss).")
-        # Give the state the layout's treedef, whose Flax boxes match the parameters'. The caller's is restored at the end.
-        leaves, treedef = jax.tree.flatten(state)
-        if len(leaves) == len(jax.tree.leaves(layout.like)):
-            state = jax.tree.structure(layout.like).unflatten(leaves)
-        layout.check(state)
-        step: Callable[..., Any] = functools.partial(
-            getattr(self.tx, method), level=level, parts=replica and replica.parts
-        )
-
+            params_like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[worker_axes:], g.dtype), grads)
+        layout, replica = self._state_layout(placement, params_like), placement.replica(params_like)
+        state, callers_treedef = _conform_state(state, layout, has_loss="value" in scalars)
+        parts = None if replica is None else replica.parts  # of a worker that has several devices
         stays_per_worker = is_per_worker and self.optimizer.preprocesses
 
         def on_device(grads: Grads, state: OptState, params: Params, scalars: Any) -> Any:
-            results, state = step(
-                jax.tree.map(lambda g: g[0] if is_per_worker else g, grads), state, params, **scalars
+            grads = jax.tree.map(lambda g: g[0] if is_per_worker else g, grads)
+            results, state = getattr(self.tx, method)(
+                grads, state, params, level=level, parts=parts, **scalars
             )
             return jax.tree.map(lambda x: x[None] if stays_per_worker else x, results), state
 
+        specs = placement.param_specs(params_like)
         grad_specs = jax.tree.map(
             lambda spec: PartitionSpec(self.workers, *spec) if is_per_worker else spec, specs
         )
         param_specs = None if params is None else specs
         in_specs = grad_specs, layout.specs, param_specs, dict.fromkeys(scalars, PartitionSpec())
+        out_specs = grad_specs if stays_per_worker else specs, layout.specs
         grads, params = placement.isolate_shardings((grads, params))
-        mapped = placement.shard_map(
-            on_device, in_specs, (grad_specs if stays_per_worker else specs, layout.specs)
-        )
-        results, state = mapped(grads, state, params, scalars)
+        results, state = placement.shard_map(on_device, in_specs, out_specs)(grads, state, params, scalars)
         if any(placement.mesh.shape[a] > 1 for a in self.workers):
             state = diagnostics.refuse_if_state_replicated(state, self.workers, layout.specs)
-        return placement.isolate_shardings(results), treedef.unflatten(jax.tree.leaves(state))
+        return placement.isolate_shardings(results), callers_treedef.unflatten(jax.tree.leaves(state))
+
+
+def _conform_state(state: OptState, layout: StateLayout, has_loss: bool) -> tuple[OptState, Any]:
+    """Returns the checked state with the layout's buffers and Flax boxes, and the treedef that has the caller's boxes."""
+    state = convert_state(state, layout.like)
+    skips_spikes = any(s.stats.usual_loss is not None for s in communicating_states(state))
+    if skips_spikes and not has_loss:
+        raise ValueError("skip_spike needs the loss: call update(grads, state, params, value=loss).")
+    leaves, treedef = jax.tree.flatten(state)
+    if len(leaves) == len(jax.tree.leaves(layout.like)):  # else the check says what differs
+        state = jax.tree.structure(layout.like).unflatten(leaves)
+    layout.check(state)
+    return state, treedef

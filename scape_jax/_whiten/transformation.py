@@ -141,16 +141,21 @@ def whiten(
         )
         new: dict[str, list[jax.Array]] = {"factor": [], "root": [], "columns": []}
         for i, kind in enumerate(leaf_matrices(updates)):
-            if kind is None:
+            if kind is None:  # no matrix, and so no state
                 continue
             # [0] drops the worker axis. An embedding has no column statistics.
-            arrays = [next(factors)[0], next(roots)[0]] + ([] if kind.is_embedding else [next(columns)[0]])
-            if not kind.is_unclear:
+            factor, root = next(factors)[0], next(roots)[0]
+            column_squares = None if kind.is_embedding else next(columns)[0]
+            if not kind.is_unclear:  # Such a leaf has a state only because stored ones have it.
                 stack = grads[i].reshape(kind.count, kind.rows, kind.columns).astype(jnp.float32)
-                whitened, *arrays = _whiten_stack(stack, refresh, decay, eps, *arrays)
+                whitened, factor, root, column_squares = _whiten_stack(
+                    stack, refresh, decay, eps, factor, root, column_squares
+                )
                 grads[i] = whitened.reshape(grads[i].shape).astype(grads[i].dtype)
-            for leaves, x in zip(new.values(), arrays, strict=False):
-                leaves.append(x[None])
+            new["factor"].append(factor[None])
+            new["root"].append(root[None])
+            if column_squares is not None:
+                new["columns"].append(column_squares[None])
         fields = {name: jax.tree.structure(getattr(state, name)).unflatten(x) for name, x in new.items()}
         return treedef.unflatten(grads), WhitenState(count=count, **fields)
 
@@ -192,8 +197,8 @@ def _whiten_stack(
     eps: Scalar,
     factor: jax.Array,
     root: jax.Array,
-    columns: jax.Array | None = None,
-) -> tuple[jax.Array, ...]:
+    columns: jax.Array | None,
+) -> tuple[jax.Array, jax.Array, jax.Array, jax.Array | None]:
     """Whitens a stack of matrices, and returns them with the new factor, inverse root and column statistics.
 
     It scales the small factors, so that the gradient is never copied.
@@ -209,11 +214,10 @@ def _whiten_stack(
     has_gradient = jnp.diagonal(products, axis1=1, axis2=2)[:, :, None] > 0
     scaled = jnp.where(has_gradient, root.astype(jnp.float32) * lax.rsqrt(total), 0.0)
     x = scaled @ g if short_axis == 1 else g @ scaled.mT
-    new = [factor, root]
     if columns is not None:
         mean = columns.mean(1, keepdims=True)
         x *= jnp.expand_dims(lax.rsqrt(jnp.where(mean > 0, columns / mean, 1.0) + COLUMN_EPS), short_axis)
-        new.append(jnp.where(usable[:, 0], COLUMN_DECAY * columns + squares / total[:, 0], columns))
+        columns = jnp.where(usable[:, 0], COLUMN_DECAY * columns + squares / total[:, 0], columns)
     # The result gets the gradient's own norm back.
     norm = jnp.linalg.norm(x, axis=(1, 2), keepdims=True)
-    return jnp.where(usable & (norm > 0), x * (jnp.sqrt(total) / norm), g), *new
+    return jnp.where(usable & (norm > 0), x * (jnp.sqrt(total) / norm), g), factor, root, columns
