@@ -13,5 +13,5 @@ type Specs = Any  # a pytree of PartitionSpecs, or a prefix of one
 type Shaped = Any  # anything with a shape and a dtype: an array, a tracer or a ShapeDtypeStruct
 type Scalar = Any  # a Python number, or the 0-d array that optax.inject_hyperparams passes in its place
 type Device = Any  # a jax.Device
-type LeafMask = Any  # a pytree of bools like the parameters, a function that returns one, or None for all
+type ParamMask = Any  # a pytree of bools like the parameters, a function that returns one, or None for all
 type Filter = Any  # selects what is trained: an nnx filter, a key of a dict, or None for the default

@@ -221,21 +221,22 @@ def _sequential_vmap_rule(
     }
 
     def on_device(*args: Any) -> list[jax.Array]:
-        def run_worker(worker: jax.Array, stacks: list[jax.Array]) -> list[jax.Array]:
-            current = [stacks[written_by[i]] if i in written_by else x for i, x in enumerate(args)]
-            row = functools.partial(lax.dynamic_index_in_dim, index=worker, keepdims=False)
-            rows = fn(
-                *[row(x) if is_per_worker else x for x, is_per_worker in zip(current, batched, strict=True)]
-            )
-            return [
-                lax.dynamic_update_index_in_dim(*pair, worker, 0) for pair in zip(stacks, rows, strict=True)
-            ]
-
-        stacks = [
+        # The loop's carry holds each result of all workers. It begins as the argument that the result overwrites, if any.
+        initial = [
             args[alias] if alias in written_by else lax.empty((size // devices, *x.shape), x.dtype)
             for x, alias in zip(results, aliases, strict=True)
         ]
-        return lax.fori_loop(0, size // devices, run_worker, stacks)
+
+        def run_worker(worker: jax.Array, stacked_results: list[jax.Array]) -> list[jax.Array]:
+            own_args = []
+            for i, (x, is_per_worker) in enumerate(zip(args, batched, strict=True)):
+                # An overwritten argument is read from the carry, so that XLA can update it in place.
+                x = stacked_results[written_by[i]] if i in written_by else x
+                own_args.append(lax.dynamic_index_in_dim(x, worker, keepdims=False) if is_per_worker else x)
+            pairs = zip(stacked_results, fn(*own_args), strict=True)
+            return [lax.dynamic_update_index_in_dim(stack, own, worker, 0) for stack, own in pairs]
+
+        return lax.fori_loop(0, size // devices, run_worker, initial)
 
     run: Callable = on_device
     if devices > 1:

@@ -43,11 +43,15 @@ def cyclic_growth(matrices: Matrices, carried: np.ndarray, mixed: np.ndarray) ->
 
 
 def laplacian_moments(laplacians: Sequence[tuple[np.ndarray, np.ndarray]]) -> np.ndarray:
-    """Returns l1 and l2 as (2, W - 1), from the columns and values (K, W) of the nonzero entries in the rows of each L."""
+    """Returns l1 and l2 as (2, W - 1).
+
+    Each Laplacian is given by `columns` and `values` (K, W), where L[i, columns[k, i]] += values[k, i].
+    """
     num_workers = laplacians[0][0].shape[1]
     mean_l, mean_ltl = np.zeros((2, num_workers, num_workers))
     for columns, values in laplacians:
         np.add.at(mean_l, (np.arange(num_workers), columns), values / len(laplacians))
+        # (L^T L)[a, b] sums L[i, a] L[i, b] over the rows i, that is over all pairs of each row's K entries.
         np.add.at(mean_ltl, (columns[:, None], columns), values[:, None] * values / len(laplacians))
     # The mean over the workers has eigenvalue 0 of E[L], all others at most 2. Adding 4 puts it last, to be left out.
     averaging = np.full((num_workers, num_workers), 1.0 / num_workers)

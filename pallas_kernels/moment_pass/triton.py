@@ -33,10 +33,10 @@ def semi_updated(h, g, had_m, b1, rest, finite: tl.constexpr):
 def moment_pass(
     h_ptr,
     g_ptr,
-    last_ptr,
-    words_ptr,
-    rest_ptr,
-    first_ptr,
+    previous_mask_ptr,
+    mask_ptr,
+    one_minus_b1_ptr,
+    offset_ptr,
     payload_ptr,
     squares_ptr,
     squares: tl.constexpr,
@@ -47,24 +47,25 @@ def moment_pass(
     block: tl.constexpr,
     slots: tl.constexpr,
 ):
-    # One program gathers g + e / (1-b1) on the mask of one row. `reference.payload` describes the buffers.
+    # One program gathers g + e / (1-b1) on the mask of one row, and with `squares` sums its g^2. The leaf has `size` entries
+    # in `count` rows. `reference.payload` describes the buffers.
     row = tl.program_id(0)
     row_words: tl.constexpr = block // 32
-    words = load_words(words_ptr, row * row_words, row_words, size)
+    words = load_words(mask_ptr, row * row_words, row_words, size)
     at, bits = tile(row * block, row_words), unpack_bits(words)
-    residual = bits & (unpack_bits(load_words(last_ptr, row * row_words, row_words, size)) == 0)
+    residual = bits & (unpack_bits(load_words(previous_mask_ptr, row * row_words, row_words, size)) == 0)
     e = tl.load(h_ptr + at, mask=residual, other=0.0)
     g = tl.load(g_ptr + at, mask=at < size if squares else bits, other=0.0).to(tl.float32)
     if squares:
         tl.store(squares_ptr + row, tl.sum(g * g))
     rank, keep = ranks(words), keeps(row, count, k, k_last)
-    taken = g + e / tl.load(rest_ptr)
-    start = payload_ptr + tl.load(first_ptr) + row * k
+    taken = g + e / tl.load(one_minus_b1_ptr)
+    start = payload_ptr + tl.load(offset_ptr) + row * k
     tl.store(start + rank, taken.to(payload_ptr.dtype.element_ty), mask=bits & (rank < keep))
     # A row with fewer set bits than it keeps.
     slot = tl.arange(0, slots)
-    rest = (slot >= tl.sum(popcount(words))) & (slot < keep)
-    tl.store(start + slot, tl.zeros((slots,), payload_ptr.dtype.element_ty), mask=rest)
+    is_unfilled = (slot >= tl.sum(popcount(words))) & (slot < keep)
+    tl.store(start + slot, tl.zeros((slots,), payload_ptr.dtype.element_ty), mask=is_unfilled)
 
 
 def payload(

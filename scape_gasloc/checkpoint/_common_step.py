@@ -66,7 +66,11 @@ def newest_save(folder: Place) -> Save:
 
 
 def verify(saved: Place, disks: Disks, ranks: Sequence[int], parameters_only: bool) -> list[str]:
-    """Returns for each rank the problem of a checkpoint on its disk, or "". On this disk, `ranks` share the reading."""
+    """Returns for each rank the problem of a checkpoint on its disk, or "". All processes must call it.
+
+    First, the `ranks` on this disk each verify a share of its files. Then the disk's primary process verifies again the
+    shares that have failed.
+    """
 
     def files_of(rank: int, names: list[str]) -> list[str]:
         """Returns the share of the checkpoint's files that `rank` verifies."""
@@ -80,14 +84,15 @@ def verify(saved: Place, disks: Disks, ranks: Sequence[int], parameters_only: bo
     def damage(rank: int) -> str | None:
         return _integrity.find_damage(saved, functools.partial(files_of, rank))
 
+    own_rank = jax.process_index()
+    is_intact = own_rank in ranks and (saved / _integrity.FILE).is_file() and not damage(own_rank)
+    verdicts = of_all("checksums", "passed" if is_intact else "")
+
     def first_problem() -> str:
         # A network file system may show files late to the other hosts, so only the primary can call them damaged.
-        problems = (damage(rank) for rank in ranks if not passed[rank])
+        problems = (damage(rank) for rank in ranks if verdicts[rank] != "passed")
         return _integrity.why_unfinished(saved) or next(filter(None, problems), "")
 
-    rank = jax.process_index()
-    is_intact = rank in ranks and (saved / _integrity.FILE).is_file() and not damage(rank)
-    passed = of_all("checksums", "passed" if is_intact else "")
     return disks.on_each(first_problem)
 
 

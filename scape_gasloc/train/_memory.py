@@ -259,7 +259,8 @@ def _has_fused_update(config: Config) -> bool:
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the peak scratch memory of the update and its collectives, excluding the gradients."""
     optimizer, kind = config.optimizer, config.optimizer._method
-    # The bytes per parameter below are fitted to XLA's compiled programs.
+    # The bytes per parameter are fitted to XLA's compiled programs by tests/gpu_compile/compile_memory.py. The first case
+    # that applies counts alone.
     if not on_gpu:
         per_parameter = _F32
     elif optimizer._is_compensated:
@@ -272,12 +273,12 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
         per_parameter = _F32
     else:
         per_parameter = 1
-    total = sum(cost.scratch_bytes for cost in _stage_costs(config))
+    further = sum(cost.scratch_bytes for cost in _stage_costs(config))
     if kind.needs_whole_matrices:  # Muon iterates on all matrices at once, each with three Gram matrices
         stacks = [x.shape for x in jax.tree.leaves(_local_params(config)["layers"]) if x.ndim == 3]
-        total = max(total, 5 * _local_size(config))
-        total += 3 * _F32 * sum(layers * min(sides) ** 2 for layers, *sides in stacks)
-    return total + per_parameter * models.num_params(config.model.build()) // config.mesh.devices_of_worker
+        further = max(further, 5 * _local_size(config))
+        further += 3 * _F32 * sum(layers * min(sides) ** 2 for layers, *sides in stacks)
+    return further + per_parameter * models.num_params(config.model.build()) // config.mesh.devices_of_worker
 
 
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:

@@ -13,7 +13,7 @@ from jax.typing import DTypeLike
 
 from _scape_common.adams import usable_eps
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import Grads, LeafMask, OptState, Params
+from _scape_common.typing import Grads, OptState, ParamMask, Params
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
 from scape_jax._core.chain import Optimizer, make_optimizer, upcast_float16
 from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, clamp_decay
@@ -85,7 +85,7 @@ def adams(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = 1.0,
     bias_correction: BiasCorrection = "both",
     axis_name: AxisName = None,
@@ -123,7 +123,7 @@ def adamw(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
     payload_dtype: DTypeLike | None = "float32",
@@ -157,7 +157,7 @@ def _make_dense_optimizer(
     payload_dtype: DTypeLike | None,
     learning_rate: optax.ScalarOrSchedule,
     weight_decay: float,
-    weight_decay_mask: LeafMask,
+    weight_decay_mask: ParamMask,
 ) -> Optimizer:
     """Chains a dense all-reduce, `moments`, weight decay and the learning rate."""
     payload_dtype = payload_dtype or "float32"

@@ -22,7 +22,7 @@ from jax.typing import DTypeLike
 
 from _scape_common.checks import check_number
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import LeafMask, Params
+from _scape_common.typing import ParamMask, Params
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
 from scape_jax._core.checks import check_payload_dtype, check_rates, clamp_decay
@@ -95,7 +95,7 @@ def demo(
     *,
     momentum_decay: float = 0.999,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
     block_size: int | None = None,

@@ -18,7 +18,7 @@ import optax
 
 from _scape_common.checks import check_number
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import LeafMask, Params
+from _scape_common.typing import ParamMask, Params
 from scape_jax._baselines.vote import majority_vote, vote_bytes
 from scape_jax._core.chain import Optimizer
 from scape_jax._core.checks import clamp_decay
@@ -50,7 +50,7 @@ def distributed_lion(
     b1: float = 0.9,
     b2: float = 0.99,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
     skip_nonfinite: bool = True,

@@ -7,7 +7,7 @@ import jax
 import optax
 from jax.typing import DTypeLike
 
-from _scape_common.typing import LeafMask, Params
+from _scape_common.typing import ParamMask, Params
 from scape_jax._baselines.all_reduce import all_reduce_gradients
 from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import check_hyperparameters
@@ -26,7 +26,7 @@ def muon(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = 1.0,
     axis_name: str | None = None,
     payload_dtype: DTypeLike = "float32",

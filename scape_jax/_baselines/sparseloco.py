@@ -22,7 +22,7 @@ from _scape_common.arrays.fusion import materialize
 from _scape_common.arrays.resize import resize_worker_axis
 from _scape_common.checks import check_number
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import LeafMask, Params
+from _scape_common.typing import ParamMask, Params
 from scape_jax._baselines.chunks import ChunkExchange, Codec, chunk_bytes, make_chunked_rule
 from scape_jax._core.chain import make_optimizer
 from scape_jax._core.checks import check_hyperparameters, check_rates, clamp_decay, has_weight_decay
@@ -108,7 +108,7 @@ def sparseloco(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
     block_size: int | None = None,

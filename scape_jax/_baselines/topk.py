@@ -14,7 +14,7 @@ from _scape_common.adams import usable_eps
 from _scape_common.checks import check_integer, check_one_of
 from _scape_common.codecs.bits import pack
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import Grads, LeafMask, OptState, Params
+from _scape_common.typing import Grads, OptState, ParamMask, Params
 from pallas_kernels.compact import row_indices
 from pallas_kernels.select import select
 from scape_jax._core import collectives
@@ -150,7 +150,7 @@ def topk(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = 1.0,
     bias_correction: BiasCorrection = "both",
     axis_name: AxisName = None,

@@ -10,7 +10,7 @@ import optax
 
 from _scape_common.arrays.finite import any_nonfinite
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import Grads, LeafMask, OptState, Params, PyTree
+from _scape_common.typing import Grads, OptState, ParamMask, Params, PyTree
 from scape_jax._core.adams import output_dtypes
 from scape_jax._core.checks import check_rates, has_weight_decay
 from scape_jax._core.exchange import communicating_states, extra_args_after_exchange, is_communicating_state
@@ -162,7 +162,7 @@ def chain_with_metadata(front: Optimizer, tx: Optimizer) -> Optimizer:
 
 
 def per_leaf_weight_decay(
-    weight_decay: optax.ScalarOrSchedule, weight_decay_mask: LeafMask, params: Params
+    weight_decay: optax.ScalarOrSchedule, weight_decay_mask: ParamMask, params: Params
 ) -> list[Any] | None:
     """Returns each leaf's weight decay coefficient, or None if there is no decay at all."""
     if not has_weight_decay(weight_decay):
@@ -172,7 +172,7 @@ def per_leaf_weight_decay(
     return [weight_decay if decays else 0.0 for decays in decaying_leaves(weight_decay_mask, params)]
 
 
-def decaying_leaves(weight_decay_mask: LeafMask, params: Params) -> list[bool]:
+def decaying_leaves(weight_decay_mask: ParamMask, params: Params) -> list[bool]:
     """Returns for each leaf whether the mask of the weight decay includes it."""
     chosen = weight_decay_mask(params) if callable(weight_decay_mask) else weight_decay_mask
     return [bool(x) for x in jax.tree.leaves(jax.tree.broadcast(True if chosen is None else chosen, params))]
@@ -182,7 +182,7 @@ def make_optimizer(
     rule: optax.GradientTransformation,
     learning_rate: optax.ScalarOrSchedule,
     weight_decay: optax.ScalarOrSchedule,
-    weight_decay_mask: LeafMask,
+    weight_decay_mask: ParamMask,
     *,
     norm_finds_nonfinite: bool = False,
 ) -> Optimizer:

@@ -44,7 +44,7 @@ from _scape_common.checks import check_integer, check_number
 from _scape_common.codecs import touched
 from _scape_common.mesh.axis import AxisName, assume_replicated, mark_varying
 from _scape_common.mesh.shared_map import is_shared
-from _scape_common.typing import Grads, LeafMask, OptState, Params
+from _scape_common.typing import Grads, OptState, ParamMask, Params
 from scape_jax._core import collectives
 from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import check_hyperparameters, clamp_decay
@@ -218,7 +218,7 @@ def onebit(
     eps: float = 1e-8,
     momentum: float = MOMENTUM,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = 1.0,
     axis_name: AxisName = None,
     block_size: int | None = None,

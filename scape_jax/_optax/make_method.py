@@ -6,7 +6,7 @@ from typing import Any
 import optax
 
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import LeafMask, Params
+from _scape_common.typing import ParamMask, Params
 from scape_jax._core.chain import Optimizer, make_optimizer
 from scape_jax._core.checks import has_weight_decay
 from scape_jax._core.exchange import Exchange
@@ -31,7 +31,7 @@ def make_method(
     init: Callable[[Any], dict[str, Any]] | None = None,
     learning_rate: optax.ScalarOrSchedule | None = None,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = None,
     skip_nonfinite: bool = True,
     skip_spike: float | None = None,

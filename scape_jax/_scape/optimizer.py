@@ -14,12 +14,13 @@ import optax
 from jax.typing import DTypeLike
 
 from _scape_common.mesh.axis import AxisName
-from _scape_common.typing import LeafMask
+from _scape_common.typing import ParamMask
 from scape_jax._core.adams import BiasCorrection, output_dtypes
 from scape_jax._core.chain import Optimizer, decaying_leaves, per_leaf_weight_decay
 from scape_jax._core.checks import check_rates
 from scape_jax._core.exchange import Implementation
 from scape_jax._core.layout import DENSITY
+from scape_jax._core.leaf_mask import LeafMask
 from scape_jax._core.method import Method
 from scape_jax._optax.auto_shard_map import auto_shard_map
 from scape_jax._scape import sharded as sharded_parameters
@@ -78,7 +79,7 @@ def _make_scape_optimizer(
     opts: ScapeOptions,
     learning_rate: optax.ScalarOrSchedule,
     weight_decay: optax.ScalarOrSchedule,
-    weight_decay_mask: LeafMask,
+    weight_decay_mask: ParamMask,
 ) -> Optimizer:
     """Builds SCAPE with the update theta <- theta - eta (u + lam theta), both as `update` and as a fused `apply`.
 
@@ -95,22 +96,25 @@ def _make_scape_optimizer(
         leaves, treedef = jax.tree.flatten(updates)
         dtypes = output_dtypes(leaves, treedef, params)
         eta, lam = rates(params, state)
-        theta = leaves if lam is None else treedef.flatten_up_to(params)
+        theta = (
+            [] if lam is None else treedef.flatten_up_to(params)
+        )  # Only weight decay needs the parameters.
 
-        def leaf(i, kept, u, ok):
+        def update_of_leaf(i: int, kept: LeafMask, u: jax.Array, ok: jax.Array) -> jax.Array:
+            """Returns -eta (u + lam theta), for the direction `u` on the `kept` entries. A step is taken if it is `ok`."""
             decay = 0.0 if lam is None else lam[i] * theta[i].astype(jnp.float32)
             change = kept.add(jnp.broadcast_to(jnp.asarray(decay, jnp.float32), leaves[i].shape), u)
             # -0.0 is the one number that leaves every parameter bit-equal when added.
             return jnp.where(ok, -eta * change, -0.0).astype(dtypes[i])
 
-        emit = OutputSpec(leaf, update=True, dtypes=dtypes, eta=eta, lam=lam, theta=theta)
+        emit = OutputSpec(update_of_leaf, update=True, dtypes=dtypes, eta=eta, lam=lam, theta=theta)
         return _take_step(opts, emit, updates, state, extra_args)
 
     def apply(updates, state, params, **extra_args):
         theta = jax.tree.structure(updates).flatten_up_to(params)
         eta, lam = rates(params, state)
 
-        def leaf(i, kept, u, ok):
+        def new_leaf(i: int, kept: LeafMask, u: jax.Array, ok: jax.Array) -> jax.Array:
             x = theta[i].astype(jnp.float32)
             if kept.at is None:  # the same operations as in the dense optimizers, for the same bits
                 change = u.reshape(x.shape) + (0.0 if lam is None else lam[i] * x)
@@ -118,7 +122,9 @@ def _make_scape_optimizer(
             decayed = x if lam is None else jnp.where(ok, x - (eta * lam[i]) * x, x)
             return kept.add(decayed, jnp.where(ok, -eta * u, -0.0)).astype(theta[i].dtype)
 
-        emit = OutputSpec(leaf, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta)
+        emit = OutputSpec(
+            new_leaf, update=False, dtypes=[x.dtype for x in theta], eta=eta, lam=lam, theta=theta
+        )
         return _take_step(opts, emit, updates, state, extra_args)
 
     if opts.sharded:
@@ -137,7 +143,7 @@ def scape(
     b2: float = 0.95,
     eps: float = 1e-8,
     weight_decay: float = 0.0,
-    weight_decay_mask: LeafMask = None,
+    weight_decay_mask: ParamMask = None,
     clip_norm: float | None = 1.0,
     clip_order: ClipOrder = "before",
     bias_correction: BiasCorrection = "both",
