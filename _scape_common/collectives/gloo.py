@@ -52,7 +52,8 @@ def permute_sequentially(tree: PyTree, axis_name: str, messages: tuple[Pairs, ..
     sent = jnp.concatenate(words)
     received: list[jax.Array] = []
     for pairs in messages:
-        if received:  # The condition is always true, but XLA must wait for the previous message to know that.
+        if received:
+            # `is_computed` is always true, but XLA must wait for the previous message to know that.
             sent = jnp.where(is_computed(received[-1]), sent, jnp.zeros_like(sent))
         received.append(lax.ppermute(sent, axis_name, pairs))
 

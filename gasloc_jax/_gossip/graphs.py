@@ -205,13 +205,14 @@ class Pool:
         """Returns the index of a round's graph, as an int or, for a traced round, an int32 scalar."""
         if len(self.graphs) == 1:
             return 0 if isinstance(round, int) else jnp.zeros((), jnp.int32)
+        is_static = isinstance(round, int)
+        number: Any = round if is_static else jnp.asarray(round).astype(jnp.uint32)
         # With a seed, the draw is pseudo-random, and every process repeats it. Otherwise the graphs take turns.
-        start = None if self.seed is None else hash32(self.seed & _MASK)
-        if isinstance(round, int):
-            return (round if start is None else hash32(round ^ start)) % len(self.graphs)
-        number = jnp.asarray(round).astype(jnp.uint32)
-        index = (number if start is None else hash32(number ^ np.uint32(start))) % len(self.graphs)
-        return index.astype(jnp.int32)
+        if self.seed is not None:
+            start = hash32(self.seed & _MASK)
+            number = hash32(number ^ (start if is_static else np.uint32(start)))
+        index = number % len(self.graphs)
+        return index if is_static else index.astype(jnp.int32)
 
     def graph(self, round: int) -> Graph:
         """Returns the graph of a round."""

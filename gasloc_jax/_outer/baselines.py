@@ -187,7 +187,7 @@ class NoLoCoState(NamedTuple):
 
 
 NoLoCoState.per_worker = ("residual",)  # type: ignore[attr-defined]
-_NOLOCO_PULL = 0.7  # the default
+_NOLOCO_PULL = 0.7
 
 
 def _noloco_recursion(mu: float, k: Any) -> Recursion:
@@ -198,7 +198,7 @@ def _noloco_recursion(mu: float, k: Any) -> Recursion:
 def noloco(
     learning_rate: optax.ScalarOrSchedule = 0.7,
     momentum: float | None = None,
-    pull: optax.ScalarOrSchedule = 0.7,
+    pull: optax.ScalarOrSchedule = _NOLOCO_PULL,
     topology: Topology | None = None,
     axis_name: str | None = None,
     *,
@@ -253,15 +253,12 @@ def noloco(
         velocity = materialize_on_cpu(velocity)
         return step.cast(velocity), velocity, residual
 
-    def recursion_for(workers: int) -> Recursion:
-        return _noloco_recursion(mu_of(workers), pull)
-
     def alternative(mu: float) -> tuple[str, Recursion]:
         return f"momentum={mu}, pull={_NOLOCO_PULL}", _noloco_recursion(mu, _NOLOCO_PULL)
 
-    is_analysed = not callable(pull)  # a schedule is not
+    # The stability of a scheduled pull is not analysed.
+    of_workers = None if callable(pull) else lambda workers: _noloco_recursion(mu_of(workers), pull)
     stability = StabilityCheck(
-        mixer, lambda: recursion_for(mixer.num_workers) if is_analysed else None, alternative
+        mixer, lambda: of_workers(mixer.num_workers) if of_workers else None, alternative
     )
-    of_workers = recursion_for if is_analysed else None
     return make_outer(NoLoCoState, mixer, init_velocity, rule, stability, trees_sent=2, recursion=of_workers)

@@ -66,9 +66,8 @@ class StabilityCheck:
         if recursion is None or is_traced or (growth := pool.growth(*recursion)) < _UNSTABLE:
             self.checked.add(pool.num_workers)
             return False
-        momentum = (
-            np.trace(np.array(recursion.carried, float)) - 1
-        )  # the eigenvalue besides the parameter's 1
+        # The momentum is the eigenvalue besides the parameter's 1.
+        momentum = np.trace(np.array(recursion.carried, float)) - 1
         advice, _ = self.alternative(self.stable_momentum(pool, momentum))
         problem = (
             f"the outer step is unstable for {pool.num_workers} workers on the {pool.name} graph: their squared "

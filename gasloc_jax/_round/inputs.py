@@ -8,9 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh
 
+from _scape_common.arrays.trees import named_leaves
 from _scape_common.checks import check_integer
 from _scape_common.typing import Batch
-from gasloc_jax._checks import path_name
 
 
 def make_mesh(num_workers: int, island_size: int = 1, devices: Sequence[Any] | None = None) -> Mesh:
@@ -64,8 +64,8 @@ def check_batches(batches: Batch, num_workers: int, island_size: int) -> int:
       ValueError: leaves are not (W, H_max, batch, ...), differ in H_max, or do not divide over an island.
     """
     lengths: dict[str, int] = {}
-    for path, leaf in jax.tree.leaves_with_path(batches):
-        name, shape = path_name(path), jnp.shape(leaf)
+    for name, leaf in named_leaves(batches):
+        shape = jnp.shape(leaf)
         if len(shape) < (3 if island_size > 1 else 2) or shape[0] != num_workers:
             raise ValueError(
                 f"batches must be arrays (workers, steps, batch, ...) with {num_workers} workers, got shape {shape} in "

@@ -39,9 +39,8 @@ class Reductions:
             return jax.tree.map(lambda x, like: (x / layout.num_workers).astype(like.dtype), total, tree)
 
         def reduce_rest(rest):
-            of_device = drop_leading_axis(
-                drop_leading_axis(rest)
-            )  # the axes of workers and of an island's devices
+            # These are the axes of the workers and of an island's devices.
+            of_device = drop_leading_axis(drop_leading_axis(rest))
             return exact_mean(of_device, (layout.axis_name, *layout.inner_axes))
 
         return self._reduce_model("mean", mean, reduce_rest, state)

@@ -286,9 +286,8 @@ def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, flo
     optimizer, workers, method = config.optimizer, config.mesh.data, config.optimizer._method
     if optimizer.sharded:  # which only SCAPE takes
         residual, masters = _F32, _F32 / workers
-        moments = (
-            0 if optimizer._is_compensated else _F32 / workers
-        )  # that rule keeps them among the residuals
+        # The compensated rule keeps its moments among the residuals.
+        moments = 0 if optimizer._is_compensated else _F32 / workers
         per_worker, replicated = residual + masters + moments, _MASK_BYTES
     else:
         per_worker = method.state_bytes - method.replicated_bytes + method.sharded_bytes / workers

@@ -7,18 +7,18 @@ not finite, so that a comparison with SCAPE changes one thing at a time.
 import functools
 from typing import Any, NamedTuple, Unpack
 
-import jax
 import optax
 from jax.typing import DTypeLike
 
 from _scape_common.adams import usable_eps
+from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.axis import AxisName
 from _scape_common.typing import Grads, OptState, ParamMask, Params
 from scape_jax._core.adams import BiasCorrection, scale_by_adams
 from scape_jax._core.chain import Optimizer, make_optimizer, upcast_float16
 from scape_jax._core.checks import check_hyperparameters, check_payload_dtype, clamp_decay
 from scape_jax._core.exchange import Exchange, StepStats, all_reduce_mean
-from scape_jax._core.layout import check_real, path_name
+from scape_jax._core.layout import check_real
 from scape_jax._core.method import Method
 from scape_jax._core.step_args import StepArgs
 from scape_jax._core.wire import dense_bytes
@@ -60,8 +60,8 @@ def all_reduce_gradients(
     exchange = Exchange(axis_name, clip_norm, skip_nonfinite, skip_spike)
 
     def init(params):
-        for path, leaf in jax.tree.leaves_with_path(params):
-            check_real(path_name(path), leaf)
+        for name, leaf in named_leaves(params):
+            check_real(name, leaf)
         return AllReduceState(exchange.init_stats())
 
     def update(updates: Grads, state: OptState, params: Params = None, **extra_args: Unpack[StepArgs]) -> Any:

@@ -96,9 +96,8 @@ def _make_scape_optimizer(
         leaves, treedef = jax.tree.flatten(updates)
         dtypes = output_dtypes(leaves, treedef, params)
         eta, lam = rates(params, state)
-        theta = (
-            [] if lam is None else treedef.flatten_up_to(params)
-        )  # Only weight decay needs the parameters.
+        # Only weight decay needs the parameters.
+        theta = [] if lam is None else treedef.flatten_up_to(params)
 
         def update_of_leaf(i: int, kept: LeafMask, u: jax.Array, ok: jax.Array) -> jax.Array:
             """Returns -eta (u + lam theta), for the direction `u` on the `kept` entries. A step is taken if it is `ok`."""

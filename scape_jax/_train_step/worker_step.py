@@ -12,6 +12,7 @@ from _scape_common.adapters.gradients import split_model_loss
 from _scape_common.adapters.look_ahead import look_ahead_on_worker
 from _scape_common.adapters.partition import EMPTY_REST, Changes
 from _scape_common.arrays.finite import any_nonfinite
+from _scape_common.arrays.trees import named_leaves
 from _scape_common.mesh.axis import AxisName, axis_tuple
 from _scape_common.mesh.replica import Parts
 from _scape_common.split.stages import SplitLoss
@@ -19,7 +20,6 @@ from _scape_common.typing import Batch, Grads, OptState, Params, PyTree
 from scape_jax._core.chain import Optimizer, apply_unless_skipped, step_was_taken
 from scape_jax._core.density import Level
 from scape_jax._core.exchange import step_stats
-from scape_jax._core.layout import path_name
 from scape_jax._core.overlap import Overlap
 from scape_jax._core.step_args import StepArgs
 
@@ -28,8 +28,7 @@ def check_batch(batch: Batch, num_workers: int, accumulate: int) -> None:
     """Raises ValueError if the leading axes do not divide over workers and micro-batches, or differ."""
     divisor = num_workers * accumulate
     rows: dict[str, int] = {}
-    for path, leaf in jax.tree.leaves_with_path(batch):
-        name = path_name(path)
+    for name, leaf in named_leaves(batch):
         if not np.ndim(leaf):
             raise ValueError(
                 f"each leaf of a batch must be an array with a row for each example, got a single value in {name!r}. Use "

@@ -51,10 +51,11 @@ def _row_sizes(
     def choose(full: Any, last: Any) -> jax.Array:
         return jnp.where(index_in_leaf < last_index, full, jnp.where(index_in_leaf == last_index, last, 0))
 
-    # The level of the warm-up is known only at run time, so it picks from a table (levels, leaves, fields of `Kept`).
-    table = np.array([[lay.count_kept(d) for lay in layouts] for d in step.densities.levels], np.int32)
+    # The level of the warm-up is known only at run time, so it picks from a table (levels, leaves, 2).
+    kept = [[lay.count_kept(d) for lay in layouts] for d in step.densities.levels]
+    table = np.array([[(x.per_row, x.in_last_row) for x in level] for level in kept], np.int32)
     of_leaves = jnp.asarray(table)[step.densities.index_after(step.count)]
-    k, k_last, _ = of_leaves[per_row(range(len(layouts)))].T
+    k, k_last = of_leaves[per_row(range(len(layouts)))].T
     full_length, last_length = layouts[0].row, per_row([x.last_row for x in layouts])
     return choose(k, k_last), choose(full_length, last_length)
 
