@@ -9,7 +9,7 @@ from scape_gasloc.config import preset
 
 Settings = dict[str, Any]
 WORKERS = 8
-_ROUNDS = {"optimizer.name": "adamw", "outer.local_steps": 30}
+_ROUNDS = {"optimizer.name": "adamw", "outer.local_steps": 10, "outer.evaluate_workers": False}
 _SCAPE = {"optimizer.name": "scape", "optimizer.density": 0.1}
 _COMPRESS = {"optimizer.name": "adamw", "optimizer.bits": 2}
 METHODS: dict[str, Settings] = {
@@ -20,6 +20,7 @@ METHODS: dict[str, Settings] = {
     "compress": _COMPRESS,
     "gasloc": _ROUNDS | {"outer.name": "gasloc"},
     "diloco": _ROUNDS | {"outer.name": "diloco"},
+    "diloco-int4": _ROUNDS | {"outer.name": "diloco", "outer.payload_dtype": "int4"},
     "scape-paper": _SCAPE | {"optimizer.rule": "paper", "optimizer.density_warmup_fraction": 0.1},
     "onebit": {"optimizer.name": "onebit", "optimizer.density": 1.0},
     "overlap": _COMPRESS | {"optimizer.overlap": True},

@@ -140,7 +140,7 @@ def timed_jobs(settings: Settings, platform: str) -> Iterator[Job]:
 def pair_jobs(platform: str) -> Iterator[Job]:
     for method in (x for x in plan.METHODS if x not in ("adams", "scape-0.01")):
         changes = plan.Trial(plan.PAIR_SIZES[platform], method, workers=2).settings()
-        changes |= {"data.source": "stdlib"} | ({"outer.local_steps": 10} if "outer.name" in changes else {})
+        changes |= {"data.source": "stdlib"}
         yield _train_job(f"pair-{method}", "pair", "llama134m", changes, platform)
         yield _train_job(f"solo-{method}", "loss", "llama134m", changes, platform)
 
