@@ -20,12 +20,12 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from scape_gasloc.commands import _cli
+from scripts.bench._lib import rule_runs
 from scripts.bench._lib.common import require_among
 from scripts.bench._lib.english import shrink_flags
 from scripts.bench._lib.study import Missing, Study
 from scripts.bench._lib.tables import Row, byte_share
 from scripts.bench._lib.trainer import TrainerRun, open_study
-from scripts.bench._papers import rule_runs
 
 # Name -> its title, and what differs from the paper's recipe. In its authors' logs, no gradient is clipped.
 VARIANTS = {

@@ -22,7 +22,6 @@ from scape_gasloc import _json
 from scape_gasloc._broken_pipe import until_closed
 from scripts.bench._lib import journal, revisions
 from scripts.bench._lib.tables import Row, markdown
-from scripts.bench._papers import claims
 from scripts.bench._race.contestants import CONTESTANTS
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -68,17 +67,6 @@ def _torch_hook() -> Iterator[Row]:
     return ({"measure": name, "result": x} for name, x in rows.items())
 
 
-def _scape_gaps() -> Iterator[Row]:
-    tables = read("scape_paper/tables.json")
-    yield from tables["rule_rules"]
-    row = dict.fromkeys(tables["rule_rules"][0], "") | {"steps": "100,000"}
-    for run in tables["long_runs"]:
-        column = run["run"].replace("SCAPE, d", "published, d").removeprefix("SCAPE, ")
-        if column in row:
-            row[column] = f"{run['validation loss']} ({run['bytes']})"
-    yield row
-
-
 def _overview() -> Iterator[Row]:
     """Yields the README's table, which is the race without its learning rates."""
     rows = read("race/tables.json")["race"]
@@ -102,10 +90,8 @@ def _stored_table(folder: str, name: str, file: str = "tables.json") -> Callable
 
 TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "overview": _overview,
-    "scape_gaps": _scape_gaps,
-    "scape_claims": lambda: claims.scape(read),
+    "scape_gaps": _stored_table("scape_paper", "rule_rules"),
     "rule_changes": _stored_table("scape_paper", "rule_changes"),
-    "gasloc_claims": lambda: claims.gasloc(read),
     "straggler": _stored_table("straggler", "straggler"),
     "demo": _stored_table("demo", "demo"),
     "gasloc_lengths": _stored_table("demo", "gasloc_lengths"),

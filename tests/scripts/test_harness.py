@@ -10,7 +10,8 @@ from scape_gasloc.config import preset
 from scripts.bench import gasloc_paper, scape_paper
 from scripts.bench._lib import journal, trainer
 from scripts.bench._lib.english import shrink_flags
-from scripts.bench._papers.rule_runs import RuleRun
+from scripts.bench._lib.rule_runs import RuleRun
+from scripts.bench._lib.study import Study
 from scripts.bench.update_docs import RESULTS
 from tests.helpers import long
 from tests.scape_gasloc.runs_for_tests import write_corpus
@@ -18,7 +19,6 @@ from tests.scape_gasloc.runs_for_tests import write_corpus
 pytestmark = pytest.mark.usefixtures("quick_processes")
 KINDS = {
     "compress/runs": trainer.Command,
-    "gasloc_paper/runs": gasloc_paper.Run,
     "scape_paper/rule": RuleRun,
 }
 SMALL = f"--config demo {shrink_flags(0.1, 4)} --mesh.data 4 --run.steps 40 --optimizer.name adamw --optimizer.bits 2"
@@ -44,6 +44,14 @@ def test_a_long_run_has_the_optimizer_schedule_and_steps_of_the_paper():
     config, _ = pretrain.parse(scape_paper.LongRun(0.1).arguments().split())
     paper = preset("llama500m")
     assert (config.optimizer, config.schedule, config.run.steps) == (paper.optimizer, paper.schedule, 100_000)
+
+
+def test_gasloc_is_tuned_and_shown_beside_its_published_loss(tmp_path):
+    study = Study(tmp_path / "runs.jsonl", lambda run: {"loss": 2 + abs(run.rate - 0.008)})
+    row = next(gasloc_paper.every_step(study))
+    assert (row["rates"], row["loss"], row["paper: loss"]) == ("0.008; 0.8, 0.2", "2.000", "3.19")
+    config, _ = pretrain.parse(gasloc_paper.EVERY_STEP[row["method"]][0].arguments().split())
+    assert (config.outer.topology, config.outer.local_steps, config.run.steps) == ("random_ring", 1, 1290)
 
 
 @long

@@ -7,18 +7,16 @@ import shutil
 
 import pytest
 
-from scripts.bench import chaos, compress, demo, gasloc_paper, nodes, scape_paper, straggler
+from scripts.bench import chaos, compress, demo, nodes, scape_paper, straggler
+from scripts.bench._lib import rule_runs
 from scripts.bench._lib.english import bind_to_text
 from scripts.bench._lib.study import Study, key_of, lock
-from scripts.bench._papers import rule_runs
 from scripts.bench.update_docs import RESULTS
 
 TABLES = {
     "compress/runs": {"exchanges": compress.table},
     "demo/runs": demo.TABLES,
-    "gasloc_paper/runs": gasloc_paper.TABLES,
     "nodes/runs": {"bytes": nodes.table},
-    "scape_paper/long": {"long_runs": scape_paper.long_runs},
     "scape_paper/rule": {f"rule_{name}": table for name, table in rule_runs.TABLES.items()},
     "straggler/runs": {"straggler": lambda study: straggler.table(study, [0.1])},
 }

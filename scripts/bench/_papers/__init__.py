@@ -1,1 +1,0 @@
-"""Replications of the SCAPE and GASLoC papers."""
