@@ -37,10 +37,22 @@ def find_residuals(opt_state: OptState) -> dict[str, jax.Array]:
 
 
 def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> list[Any]:
-    """Returns the workers' points (W, *shape) for each leaf of `params`, or None if all of them use the leaf itself."""
+    """Returns the workers' points (W, *shape) for each leaf of `params`, or None if all of them use the leaf itself.
+
+    Raises:
+      ValueError: a residual has no parameter of its name and shape.
+    """
     residuals, leaves = find_residuals(opt_state), named_leaves(params)
     if not residuals:
         return [None] * len(leaves)
+    shapes = {name: x.shape for name, x in leaves}
+    for name, residual in residuals.items():
+        if shapes.get(name) != residual.shape[1:]:
+            raise ValueError(
+                f"the workers cannot look ahead, since SCAPE's state is for a parameter {name!r} of shape "
+                f"{residual.shape[1:]}, which the loss does not get. Give the optimizer the same tree as the loss, and "
+                "do not rearrange it in a wrapper. In a step of your own you can also leave out look_ahead."
+            )
     steps = _pending_steps(tx, opt_state, params)
     if steps is None:
         warn(
@@ -50,7 +62,7 @@ def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Pa
         return [None] * len(leaves)
 
     def point(name: str, x: jax.Array, step: jax.Array) -> jax.Array | None:
-        if name not in residuals or residuals[name].shape[1:] != x.shape:
+        if name not in residuals:
             return None
         return finite_or((x[None] + step[None] * jnp.sign(residuals[name])).astype(x.dtype), x[None])
 

@@ -213,6 +213,34 @@ def test_a_state_that_cannot_be_the_current_one_is_refused():
                 scape_jax.value_and_grad(loss_fn, axis_name="data", look_ahead=pair)(START, TARGETS[0])
 
 
+@pytest.mark.parametrize(
+    ("of_optimizer", "message"),
+    [
+        ({"model": START}, r"'model/w' of shape \(16, 8\)"),
+        (START | {"w": START["w"].T}, r"'w' of shape \(8, 16\)"),
+    ],
+)
+def test_a_state_of_other_parameters_than_the_loss_s_is_refused(of_optimizer, message):
+    tx = make_scape()
+    with jax.set_mesh(make_mesh(WORKERS)):
+        grad_fn = scape_jax.value_and_grad(loss_fn, axis_name="data", look_ahead=(tx, tx.init(of_optimizer)))
+        with pytest.raises(ValueError, match=message):
+            grad_fn(START, TARGETS[0])
+
+
+def test_a_wrapper_that_renames_the_parameters_is_refused():
+    inner = make_scape()
+
+    def update(grads, state, params, **extra):
+        (updates,), state = inner.update([grads], state, [params], **extra)
+        return updates, state
+
+    tx = optax.GradientTransformationExtraArgs(lambda params: inner.init([params]), update)
+    step = scape_jax.make_train_step(loss_fn, tx, make_mesh(WORKERS))
+    with pytest.raises(ValueError, match=r"cannot look ahead.*'0/w'"):
+        step(START, step.init(START), TARGETS[0])
+
+
 def test_what_a_chain_adds_after_scape_does_not_move_the_points():
     tx = optax.chain(make_scape(), optax.add_decayed_weights(0.5))
     with jax.set_mesh(make_mesh(WORKERS)):

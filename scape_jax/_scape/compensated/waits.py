@@ -59,6 +59,6 @@ def pending_steps(opts: ScapeOptions, learning_rate: Any, zeros: Grads, state: O
 
     def for_leaf(path: tuple, zero: jax.Array) -> jax.Array:
         age = ages.get(path_name(path))
-        return zero if age is None or age.shape != zero.shape else unit * missed_distance(opts, age)
+        return zero if age is None else unit * missed_distance(opts, age)
 
     return jax.tree.map_with_path(for_leaf, zeros)
