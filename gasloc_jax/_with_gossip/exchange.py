@@ -19,6 +19,7 @@ from gasloc_jax._round.worker_round import RoundState
 from gasloc_jax._with_gossip.state_args import GossipState
 
 copy = jax.jit(lambda tree: jax.tree.map(jnp.copy, tree))
+_RESIDUAL = jax.tree_util.GetAttrKey("residual")
 
 
 class Exchange:
@@ -96,14 +97,18 @@ class Exchange:
         return jax.tree.map(lambda i: leaves[i], self._positions)
 
 
+def clear_residuals(gossip: GossipState) -> GossipState:
+    """Zeroes the error feedback. It is kept by buckets, so it fits only the very leaves that were exchanged."""
+    return jax.tree.map_with_path(lambda path, x: jnp.zeros_like(x) if _RESIDUAL in path else x, gossip)
+
+
 def _find_places(used: Mapping[Any, Any], stored: Mapping[Any, Any]) -> list[int]:
     """Returns the position among the stored arrays of each used one, given both by their paths.
 
     Most have a stored array of the same path and shape. But a quantized payload keeps a residual for each bucket, which is
     a large leaf or all small ones together. Without the frozen leaves there are fewer buckets, with other numbers and
-    sizes. Each such residual takes the start of any spare stored one with room, the largest first. Residuals begin as
-    zeros, and the same leaves get the same places again. Only if the exchanged leaves change during a run can a bucket
-    inherit another's quantization error, once.
+    sizes. Each such residual takes the start of any spare stored one with room, the largest first. The same leaves get
+    the same places again, and other leaves need `clear_residuals` first.
 
     Raises:
       LookupError: no stored residual has room for one of them.
@@ -111,8 +116,7 @@ def _find_places(used: Mapping[Any, Any], stored: Mapping[Any, Any]) -> list[int
     stored_path_of = {
         path: path for path, x in used.items() if path in stored and stored[path].shape == x.shape
     }
-    residual = jax.tree_util.GetAttrKey("residual")
-    spare = [path for path in stored if path not in stored_path_of and residual in path]
+    spare = [path for path in stored if path not in stored_path_of and _RESIDUAL in path]
     unmatched = [path for path in used if path not in stored_path_of]
     for path in sorted(unmatched, key=lambda path: used[path].size, reverse=True):
         fitting = [other for other in spare if _has_room(stored[other], used[path])]

@@ -26,7 +26,7 @@ from gasloc_jax._round.worker_round import RoundState, WorkerRound
 from gasloc_jax._with_gossip import state_args
 from gasloc_jax._with_gossip.batch_args import array_spec, placement
 from gasloc_jax._with_gossip.dataflow import Roles, find_roles
-from gasloc_jax._with_gossip.exchange import Exchange, copy
+from gasloc_jax._with_gossip.exchange import Exchange, clear_residuals, copy
 from gasloc_jax._with_gossip.selection import Selection, ask, select
 from gasloc_jax._with_gossip.slots import Slots
 from gasloc_jax._with_gossip.state_args import GossipState
@@ -75,7 +75,7 @@ class StateManager:
         self._programs: list[Roles] = []
         self._selection = Selection({}, {}, set())
         self._backups: dict[int, jax.Array] = {}  # of changing local arrays, from the start of the round
-        self._unfrozen: set[int] = set()  # exchanged from now on, so their anchors are out of date
+        self._last_exchanged: dict[int, int] = {}  # the selection of the last call
         self._last: list[weakref.ref] = []  # the arrays that the last call returned
         self._steps, self.has_exchanged = 0, False
 
@@ -138,8 +138,6 @@ class StateManager:
                     "this outer optimizer cannot leave out untrained arrays by itself",
                     selection.exchanged.values(),
                 )
-            if before := self._selection.exchanged:
-                self._unfrozen |= {i for slot, i in selection.exchanged.items() if before.get(slot) != i}
         self._programs, self._selection = programs, selection
 
     def consensus_distance(self, leaves: list[Any], gossip: GossipState) -> jax.Array:
@@ -224,15 +222,17 @@ class StateManager:
             self._backups |= back_up({i: leaves[i] for i in missing})
             self.wait(self._backups)
         exchanged = self._selection.exchanged
+        before, self._last_exchanged = self._last_exchanged or exchanged, exchanged
+        if exchanged != before:
+            gossip = clear_residuals(gossip)
         if steps == 0 and len(exchanged) < len(self._slots.indices):
             # Weights that were restored after `init` may stay frozen until another process resumes the run.
             positions = jax.tree.map(lambda i: exchanged.get(i, i), self._slots.tree)
             gossip = Exchange(positions, self._make_round, self.like, self._gossip).rebase(leaves, gossip)
         elif starts_round and not all(self._is_last(i, leaves[i]) for i in self._exchange.indices):
             gossip = self._exchange.rebase(leaves, gossip)
-        elif self._unfrozen:
-            gossip = self._exchange.rebase(leaves, gossip, self._unfrozen)
-        self._unfrozen = set()
+        elif unfrozen := {i for slot, i in exchanged.items() if before.get(slot) != i}:
+            gossip = self._exchange.rebase(leaves, gossip, unfrozen)  # Their anchors are out of date.
         self.wait(gossip)
         return gossip
 

@@ -128,6 +128,34 @@ def test_weights_that_are_unfrozen_later_start_from_their_present_values(frozen_
         assert_close(train(fresh), train(pretrained), "params")
 
 
+@pytest.mark.parametrize("has_flag", [False, True])
+def test_no_weight_inherits_another_s_residual_when_other_ones_are_exchanged(has_flag):
+    """After a round, `a` takes the first bucket from `b`, or with a flag leaves it to `b`. Neither affects the other."""
+
+    def step(params, opt_state, x, is_late=None):
+        a, b = params["a"], params["b"] - 0.1 * jax.grad(loss)(params["b"], x)
+        if is_late:  # which shows that it is a statistic
+            a = 0.9 * a + x.mean()
+        elif len(x) == 4:  # a worker's rows of the second batch
+            a = a - 0.1 * jax.grad(loss)(a, x)
+        return {"a": a, "b": b}, opt_state
+
+    def train(first):
+        gossip = gj.with_gossip(step, gj.gasloc(axis_name="data", payload_dtype="bfloat16"), 1)
+        state, x = gossip.init(first, SGD.init(first)), draw(3, 16, 256)
+        for args in [(x, False), (x, True)] if has_flag else [(x,), (x[:8],)]:
+            state = gossip(*state, *args)
+        return jax.device_get(state[0])
+
+    def large(seed):  # enough for a bucket of its own
+        return draw(seed, 256, 256) / 8
+
+    other, watched = ("a", "b") if has_flag else ("b", "a")
+    with jax.set_mesh(mesh_of(data=2)):
+        results = [train({watched: large(0), other: large(seed)})[watched] for seed in (1, 2)]
+    np.testing.assert_array_equal(*results)
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["model", "params"])
 @pytest.mark.parametrize("norm", [optax.tree.norm, lambda g: jax.numpy.linalg.norm(g.reshape(2, -1), axis=1)])
