@@ -16,6 +16,7 @@ from typing import Any
 
 import jax
 
+from _scape_common.hosts.consistency import format_ranks
 from _scape_common.typing import OptState, Params
 from scape_gasloc._buckets import BucketError, BucketPath
 from scape_gasloc._files import Place, place, write_atomically
@@ -135,16 +136,21 @@ class Checkpoints:
         steps = [step for step in self.steps if (before is None or step < before) and only in (None, step)]
         check = functools.cache(lambda saved: verify(saved, self._disks, self._verifiers, parameters_only))
         # `check` gives one result for each disk, of which the first process's decides.
-        step, problems = newest_intact(self.folder, steps, lambda saved: check(saved)[0])
+        newest, problems = newest_intact(self.folder, steps, lambda saved: check(saved)[0])
+        step, lacking = newest_common(self.folder, [x for x in steps if x <= newest], self._disks, check)
+        if step < newest:
+            problems.append(
+                f"the checkpoint of step {newest} is missing or damaged on the disk of {format_ranks(lacking)}"
+            )
         for text in problems:
             note(f"{text}; resuming from step {step} instead")
-        if not self._disks.are_separate:
-            return step
-        steps = [x for x in steps if x <= step]
-        common, lacking = newest_common(self.folder, steps, self._disks, check, note)
-        if jax.process_index() in lacking:
-            self._not_on_this_disk.add(common)
-        return common
+        if step == newest and lacking:
+            note(
+                f"no intact checkpoint of step {step} for {format_ranks(lacking)}: sending it over the network"
+            )
+            if jax.process_index() in lacking:
+                self._not_on_this_disk.add(step)
+        return step
 
     def go_on_from(self, step: int, note: Callable[[str], Any] = print) -> None:
         """Prepares the folder for resuming from `step`.

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 import jax
 
-from _scape_common.hosts.consistency import format_ranks
 from _scape_common.hosts.texts import of_all
 from scape_gasloc._files import Place
 from scape_gasloc.checkpoint import _integrity, _parameters
@@ -126,17 +125,15 @@ def require_first_is_newest(folder: Place, steps: Sequence[int], disks: Disks) -
 
 
 def newest_common(
-    folder: Place,
-    steps: Sequence[int],
-    disks: Disks,
-    problems: Callable[[Place], list[str]],
-    note: Callable[[str], Any],
+    folder: Place, steps: Sequence[int], disks: Disks, problems: Callable[[Place], list[str]]
 ) -> tuple[int, list[int]]:
-    """Returns the newest of `steps` that is intact on all disks, or else the newest, and the ranks that lack it.
+    """Returns the newest of `steps` that is intact on all disks, or else the last, and the ranks that lack the last.
 
     `steps` are those of rank 0, whose last is intact. That one is also taken if it was saved to a single disk, or
     with --hosts. `problems` calls `verify`.
     """
+    if not disks.are_separate:
+        return steps[-1], []
 
     def identify(saved: Place, problem: str) -> str:
         return "" if problem else identity_of(_read_meta(saved))
@@ -158,15 +155,7 @@ def newest_common(
         if is_of_earlier_attempt and step not in steps[-2:]:
             break  # a host that was away since then must not take the run back that far
         if not lacking[step]:
-            note(
-                f"the checkpoint of step {newest} is missing or damaged on the disk of {format_ranks(lacking[newest])}; "
-                f"resuming from step {step} instead"
-            )
-            return step, []
-    if lacking[newest]:
-        note(
-            f"no intact checkpoint of step {newest} for {format_ranks(lacking[newest])}: sending it over the network"
-        )
+            return step, lacking[newest]
     return newest, lacking[newest]
 
 

@@ -9,7 +9,7 @@ import types
 import pytest
 
 from scape_gasloc import config as settings
-from scape_gasloc.checkpoint import Checkpoints, runs
+from scape_gasloc.checkpoint import Checkpoints, _checkpoints, runs
 from scape_gasloc.checkpoint._common_step import require_first_is_newest
 from scape_gasloc.checkpoint._integrity import _CHUNK_BYTES, FILE, find_damage, seal
 from scape_gasloc.train import build
@@ -58,6 +58,29 @@ def test_a_disk_that_is_ahead_of_the_first_is_refused(tmp_path):
     disks = types.SimpleNamespace(on_each=lambda step_ahead: [step_ahead(), "8"])
     with pytest.raises(ValueError, match="process 1 has a checkpoint of step 8"):
         require_first_is_newest(tmp_path, [4], disks)
+
+
+def test_all_notes_name_the_step_that_separate_disks_agree_on(tmp_path, monkeypatch):
+    """Step 6 is damaged on the first disk, and step 4 on the second."""
+    problems = {"2": ["", ""], "4": ["", "a is missing"], "6": ["b is missing", ""]}
+    checked, notes = [], []
+
+    def verify(saved, *_):
+        checked.append(saved.name)
+        return problems[saved.name]
+
+    def identities(identify):
+        return ["" if problem else "one attempt" for problem in problems[checked[-1]]]
+
+    monkeypatch.setattr(_checkpoints, "verify", verify)
+    with Checkpoints(tmp_path) as checkpoints:
+        checkpoints.steps = [2, 4, 6]
+        checkpoints._disks = types.SimpleNamespace(are_separate=True, on_each=identities)
+        assert checkpoints.newest_whole(notes.append) == 2
+    assert notes == [
+        "the checkpoint of step 6 is damaged: b is missing; resuming from step 2 instead",
+        "the checkpoint of step 4 is missing or damaged on the disk of process 1; resuming from step 2 instead",
+    ]
 
 
 def test_missing_and_short_files_are_found_and_new_ones_are_no_harm(folder):
