@@ -146,8 +146,6 @@ def chain_with_metadata(front: Optimizer, tx: Optimizer) -> Optimizer:
     def call(
         method: Any, grads: Grads, state: OptState, params: Params = None, **extra: Unpack[StepArgs]
     ) -> tuple[Any, Any]:
-        if "probe" in extra:
-            return method(grads, state[1], params, **extra)[0], state
         grads, front_state = front.update(grads, state[0], params, **extra)
         extra = extra_args_after_exchange(extra, front_state) if front_exchanges else extra
         results, tx_state = method(grads, state[1], params, **extra)
