@@ -98,7 +98,8 @@ class OptimizerConfig(Settings):
 
     @property
     def _method(self) -> Method:
-        return METHODS[self.name]
+        method = METHODS[self.name]
+        return method.variant(vars(self)) if method.variant else method
 
     @property
     def has_density(self) -> bool:

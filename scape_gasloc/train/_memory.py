@@ -32,7 +32,6 @@ _GAPS = 0.03  # between the buffers of a step, as XLA packs them for a GPU
 _OVERLAP_BYTES = 8  # per parameter, with a prediction in float32; one in bfloat16 needs less
 _WORKSPACE_BYTES = 2**25  # of cuBLAS
 _F32, _BF16 = 4, 2  # bytes of an entry
-_MASK_BYTES = 2 / 8  # per parameter, of SCAPE's two packed masks
 
 
 @dataclasses.dataclass(frozen=True)
@@ -98,8 +97,7 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
     state, offloaded = _state_bytes_per_parameter(config, on_gpu)
     outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
     zeros = _kept_zeros_bytes(config) if on_gpu else 0
-    # The point at which a worker looks ahead lives as long as its activations.
-    point = _F32 * parameters if optimizer._is_compensated else 0
+    point = int(parameters * optimizer._method.point_bytes)
     gradient_copies = 2 if config.data.accumulate > 1 else 1  # a micro-batch's, and the sum
     fetched = int(parameters * max(offloaded, outer_offloaded))  # Offloaded state returns for its update.
     return MemoryEstimate(
@@ -116,10 +114,10 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
 def _kept_zeros_bytes(config: Config) -> int:
     """Returns the bytes of zeros that XLA's buffer assignment for a GPU keeps beside the gradients, up to the update.
 
-    The backward loop over the layers begins its gradients with zeros, one array of each shape. Optimizers also return
-    zeros for a skipped step, so XLA keeps those arrays for them. SCAPE's programs and unrolled layers have none.
+    The backward loop over the layers begins its gradients with zeros, one array of each shape. If the optimizer also
+    returns zeros for a skipped step, XLA keeps those arrays for it. Unrolled layers have none.
     """
-    if config.optimizer.name == "scape" or _is_unrolled(config):
+    if not config.optimizer._method.returns_zeros or _is_unrolled(config):
         return 0
     return _F32 * sum(map(math.prod, {x.shape for x in jax.tree.leaves(_local_params(config))}))
 
@@ -152,7 +150,7 @@ def _scale_to_workers(
     copies = islands + 1 if islands > 1 and not together else islands
     waiting = members if members > 1 and not together else 0
     # So do the points at which the members will look ahead. That of the one that computes is among its activations.
-    waiting_points = max(0, waiting - 1) if config.optimizer._is_compensated else 0
+    waiting_points = int(max(0, waiting - 1) * parameters * kind.point_bytes)
     # Update and exchange work in the memory that the activations have left, the exchange leaf by leaf.
     update = busy_islands * members * one.update_bytes if kind.compresses or config._bits_in_use else 0
     density = config.outer.payload_density  # Sparse gossip holds each worker's messages to all of its peers.
@@ -162,7 +160,7 @@ def _scale_to_workers(
         gradients_bytes=computing * one.gradients_bytes + waiting * model_bytes,
         optimizer_bytes=copies * state_of_island,
         update_bytes=max(one.update_bytes, update - computing * one.activations_bytes) + messages,
-        activations_bytes=computing * one.activations_bytes + waiting_points * model_bytes,
+        activations_bytes=computing * one.activations_bytes + waiting_points,
         outer_bytes=copies * one.outer_bytes,
     )
 
@@ -258,15 +256,13 @@ def _has_fused_update(config: Config) -> bool:
 
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the peak scratch memory of the update and its collectives, excluding the gradients."""
-    optimizer, kind = config.optimizer, config.optimizer._method
+    kind = config.optimizer._method
     # The bytes per parameter are fitted to XLA's compiled programs by tests/gpu_compile/compile_memory.py. The first case
     # that applies counts alone.
     if not on_gpu:
-        per_parameter = _F32
-    elif optimizer._is_compensated:
-        per_parameter = 2
-    elif optimizer.sharded:  # the new bfloat16 copy of the parameters
-        per_parameter = 1 + _BF16
+        per_parameter: float = _F32
+    elif kind.scratch_bytes is not None:
+        per_parameter = kind.scratch_bytes
     elif kind.compresses and not _has_fused_update(config):
         per_parameter = 8
     elif config.outer.name != "none":  # the parameters that a round receives
@@ -278,29 +274,20 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
         stacks = [x.shape for x in jax.tree.leaves(_local_params(config)["layers"]) if x.ndim == 3]
         further = max(further, 5 * _local_size(config))
         further += 3 * _F32 * sum(layers * min(sides) ** 2 for layers, *sides in stacks)
-    return further + per_parameter * models.num_params(config.model.build()) // config.mesh.devices_of_worker
+    return further + int(per_parameter * _local_size(config))
 
 
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
     """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
     optimizer, workers, method = config.optimizer, config.mesh.data, config.optimizer._method
-    if optimizer.sharded:  # which only SCAPE takes
-        residual, masters = _F32, _F32 / workers
-        # The compensated rule keeps its moments among the residuals.
-        moments = 0 if optimizer._is_compensated else _F32 / workers
-        per_worker, replicated = residual + masters + moments, _MASK_BYTES
-    else:
-        per_worker = method.state_bytes - method.replicated_bytes + method.sharded_bytes / workers
-        replicated = method.replicated_bytes
-    ages = 1 if optimizer._is_compensated else 0  # for how many steps each entry was not sent
+    per_worker = method.state_bytes - method.replicated_bytes + method.sharded_bytes / workers
     of_stages = sum(cost.state_bytes for cost in _stage_costs(config)) / _local_size(config)
-    total = per_worker + replicated + ages + of_stages
+    total = per_worker + method.replicated_bytes + of_stages
 
     if optimizer.offload == "off" or not on_gpu or config.outer.name != "none":
         return total, 0
     # What differs between workers is offloaded, which includes the residual of `compress`.
-    has_compress = config._bits_in_use and not optimizer.sharded
-    offloaded = per_worker + (_F32 if has_compress else 0)
+    offloaded = per_worker + (_F32 if config._bits_in_use else 0)
     return total - offloaded, offloaded
 
 

@@ -1,8 +1,8 @@
 """Defines the records that say what a method is, to a caller who picks it by name and plans its run."""
 
 import dataclasses
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 from _scape_common.typing import Params
 from scape_jax._core.chain import Optimizer
@@ -24,12 +24,16 @@ class Method:
       state_bytes: its state on a worker.
       replicated_bytes: the part of `state_bytes` that is the same on all workers.
       sharded_bytes: further state, of which each worker holds a shard.
+      point_bytes: the point at which a worker looks ahead, which lives as long as its activations.
+      scratch_bytes: what its update needs for a while on a GPU; None if that is as for other methods.
       update_bytes: what an update in float32 reads and writes.
       density: the share of its entries that it sends by default.
       finetuning_rate: its learning rate for a pretrained model, over AdamW's.
       compresses: whether it sends less than a dense all-reduce.
       has_rows: whether its state is laid out in rows of the local shard, and so is tied to one sharding.
       needs_whole_matrices: whether its update cannot be computed shard by shard.
+      returns_zeros: whether its program has arrays of zeros, as the update of a skipped step.
+      variant: a run's settings -> the record for these, if they change its sizes.
     """
 
     summary: str
@@ -39,12 +43,16 @@ class Method:
     state_bytes: float
     replicated_bytes: float = 0
     sharded_bytes: float = 0
+    point_bytes: float = 0
+    scratch_bytes: float | None = None
     update_bytes: float
     density: float = 1.0
     finetuning_rate: float = 1.0
     compresses: bool = True
     has_rows: bool = False
     needs_whole_matrices: bool = False
+    returns_zeros: bool = True
+    variant: Callable[[Mapping[str, Any]], Method] | None = None
 
     def takes(self, setting: str) -> bool:
         return setting in _COMMON or setting in self.settings

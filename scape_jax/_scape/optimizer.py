@@ -5,7 +5,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 import jax
@@ -247,14 +247,28 @@ def scape(
     return _make_scape_optimizer(opts, learning_rate, weight_decay, weight_decay_mask)
 
 
+def _variant(settings: Mapping[str, Any]) -> Method:
+    """Returns the record for a rule. `sharded` adds master weights, and with the published rule also moments."""
+    if settings["rule"] == "compensated":
+        return dataclasses.replace(SCAPE, sharded_bytes=4) if settings["sharded"] else SCAPE
+    paper = dataclasses.replace(
+        SCAPE, state_bytes=4.25, replicated_bytes=0.25, point_bytes=0, scratch_bytes=None
+    )
+    return dataclasses.replace(paper, sharded_bytes=8, scratch_bytes=3) if settings["sharded"] else paper
+
+
 SCAPE = Method(
     summary="SCAPE",
     build=scape,
     settings=tuple(field.name for field in dataclasses.fields(ScapeOptions)),
     sent_bytes=bytes_for_options,
-    state_bytes=4.25,
-    replicated_bytes=0.25,
+    state_bytes=5.25,
+    replicated_bytes=1.25,  # the ages, and two packed masks
+    point_bytes=4,
+    scratch_bytes=2,
     update_bytes=27.6,
     density=DENSITY,
     has_rows=True,
+    returns_zeros=False,
+    variant=_variant,
 )

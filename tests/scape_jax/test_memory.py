@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import scape_jax
+from scape_jax.methods import METHODS
 from tests.helpers import make_mesh
 from tests.scape_jax.side_by_side import linear_loss, make_step
 
@@ -111,3 +112,12 @@ def test_the_exchanges_of_scape_copy_no_state() -> None:
     params, batch = [leaf] * 4, [np.stack([leaf] * 4)] * 4
     lowered = step.lower(step.abstract_params(params), step.abstract_state(params), batch)
     assert lowered.compile().memory_analysis().temp_size_in_bytes < 14 * P
+
+
+@pytest.mark.parametrize("rule", ["compensated", "paper"])
+@pytest.mark.parametrize("sharded", [False, True])
+def test_scape_s_record_has_the_size_of_its_state(rule, sharded):
+    record = METHODS["scape"].variant({"rule": rule, "sharded": sharded})
+    measured = state_bytes_per_device(scape_jax.scape(0.1, axis_name="data", rule=rule, sharded=sharded), 4)
+    # The record counts two whole packed masks, and the second is sharded or missing.
+    assert measured[0] / P == pytest.approx(record.state_bytes + record.sharded_bytes / 4, abs=1 / 8)
