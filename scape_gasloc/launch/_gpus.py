@@ -3,6 +3,7 @@
 import ctypes
 import subprocess
 import sys
+from typing import Any
 
 _NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE
 
@@ -19,19 +20,23 @@ def visible_gpus() -> list[str]:
     return child.stdout.split()
 
 
-def _ask_driver() -> list[str]:
+def start_driver() -> tuple[Any, int, int]:
+    """Returns NVIDIA's driver, the number of GPUs that it shows, and its error. Its calls return 0 for success."""
     try:
         driver = ctypes.CDLL("libcuda.so.1")
     except OSError:
-        return []
-    count, bus = ctypes.c_int(), ctypes.create_string_buffer(32)
-    error = driver.cuInit(0)  # The driver's calls return 0 for success.
-    if error == 0:
-        error = driver.cuDeviceGetCount(ctypes.byref(count))
+        return None, 0, _NO_DEVICE
+    count = ctypes.c_int()
+    error = driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))
+    return driver, count.value, error
+
+
+def _ask_driver() -> list[str]:
+    driver, count, error = start_driver()
     if error not in (0, _NO_DEVICE):
         sys.exit(f"CUDA error {error}")
-    bus_ids = []
-    for ordinal in range(count.value):
+    bus, bus_ids = ctypes.create_string_buffer(32), []
+    for ordinal in range(count):
         driver.cuDeviceGetPCIBusId(bus, len(bus), ordinal)
         bus_ids.append(bus.value.decode())
     return bus_ids

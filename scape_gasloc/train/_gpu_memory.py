@@ -13,6 +13,8 @@ from collections.abc import Iterator
 
 import jax
 
+from scape_gasloc.launch._gpus import start_driver
+
 _VARIABLE, _DEPRECATED = "XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"
 _JAX_SHARE, _LARGEST_SHARE = 0.75, 0.9
 _OUTSIDE_BYTES = 2e9  # for the CUDA context, cuDNN, NCCL and a desktop, which allocate outside JAX's pool
@@ -64,16 +66,9 @@ def _card_sizes() -> list[int]:
     """Asks NVIDIA's driver for the bytes of each visible GPU, which takes none of their memory."""
     if jax.config.jax_platforms == "cpu":
         return []
-    try:
-        driver = ctypes.CDLL("libcuda.so.1")
-    except OSError:
-        return []
-    count, size = ctypes.c_int(), ctypes.c_size_t()
-    # The driver's calls return 0 for success. JAX reports their errors itself.
-    if driver.cuInit(0) != 0 or driver.cuDeviceGetCount(ctypes.byref(count)) != 0:
-        return []
-    sizes = []
-    for device in range(count.value):
+    driver, count, _ = start_driver()  # JAX reports an error itself.
+    size, sizes = ctypes.c_size_t(), []
+    for device in range(count):
         status = driver.cuDeviceTotalMem_v2(ctypes.byref(size), device)
         if status == 0:
             sizes.append(size.value)
