@@ -9,7 +9,7 @@ from scape_gasloc.config._resolution import as_flags
 from scape_gasloc.config.presets import LITTLE_STATE
 from scape_gasloc.report.progress import amount
 from scape_gasloc.train._hardware import Device
-from scape_gasloc.train._memory import _SAFE_SHARE, _needed_bytes, what_fits
+from scape_gasloc.train._memory import _needed_bytes, what_fits_best
 
 Changes = dict[str, Any]
 _SHARDED, _OFFLOADED = {"optimizer.sharded": True}, {"optimizer.offload": "on"}
@@ -28,11 +28,8 @@ def advice(
     for changes in _changes_to_try(config):
         with contextlib.suppress(ValueError):  # The trainer refuses these settings.
             run, flags = run_with(changes)
-            if _needed_bytes(run, gpu) > room:
-                # Micro-batches that leave a margin are preferred to those that just fit.
-                split = what_fits(run, _SAFE_SHARE * room, gpu) or what_fits(run, room, gpu)
-                if split:
-                    run, flags = run_with(changes | split)
+            if _needed_bytes(run, gpu) > room and (split := what_fits_best(run, room, gpu)):
+                run, flags = run_with(changes | split)
             if (needed := _needed_bytes(run, gpu)) <= room:
                 devices = f" on each of {run.mesh.devices} devices" if "mesh.fsdp" in changes else ""
                 return f"With {as_flags(flags)} it fits ({amount(needed)}{devices})."

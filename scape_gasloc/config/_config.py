@@ -192,12 +192,17 @@ class Config(Settings):
             return round(optimizer.density_warmup_fraction * self.run.steps)
         # It takes at most half of the remaining steps, so that a short run reaches its density too.
         default = min(COMPENSATED_WARMUP_STEPS, max(self.run.steps - start, 0) // 2)
-        rest_of_rate_warmup = round(self.schedule.warmup_fraction * self.run.steps) - start
+        rest_of_rate_warmup = self.schedule._warmup_steps(self.run.steps) - start
         return max(default, rest_of_rate_warmup) if optimizer._is_compensated else default
 
     @property
     def _density_warmup_end(self) -> int:
         return self.optimizer.switched_at + self._density_warmup_steps
+
+    @property
+    def _rate_warmup_end(self) -> int:
+        first, last = self.schedule.start_step, self.schedule.end_step or self.run.steps
+        return first + self.schedule._warmup_steps(last - first)
 
     @property
     def _eval_rows(self) -> int:
@@ -206,6 +211,11 @@ class Config(Settings):
     @property
     def _sections(self) -> list[Settings]:
         return [getattr(self, field.name) for field in dataclasses.fields(self)]
+
+    @property
+    def _has_lists_per_worker(self) -> bool:
+        """Returns whether it lists steps or links for each worker, which fixes their number."""
+        return not isinstance(self.outer.local_steps, int) or len(self.link.rates) > 1
 
     @property
     def _has_other_runs(self) -> bool:

@@ -153,6 +153,9 @@ class ScheduleConfig(Settings):
     restarted: tuple[int, ...] = ()
     """The trainer sets this when a resume switches the optimizer: the step, and the steps of the rate's new warm-up."""
 
+    def _warmup_steps(self, steps: int) -> int:
+        return round(self.warmup_fraction * steps)
+
     def check(self) -> None:
         peak, end = self.learning_rate, self.end_learning_rate
         is_peak_valid = require(

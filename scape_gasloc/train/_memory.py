@@ -327,7 +327,7 @@ def memory_problem(config: Config) -> str | None:
     who = f"{workers} workers on one CPU need" if on_cpu else f"each {kind} needs"
     lines = [f"memory: {who} about {amount(needed)}, {amount(available)} are available."]
     lines.append(f"Estimated: {estimate_memory(config, devices=devices_in_use(config))}.")
-    fitting = what_fits(config, _SAFE_SHARE * available) or what_fits(config, available)
+    fitting = what_fits_best(config, available)
     if fitting is None:
         lines.append("Here it cannot fit, whatever the workers and micro-batches: take a smaller --config.")
     else:
@@ -399,15 +399,18 @@ def what_fits(config: Config, available: float, gpu: Device | None = None) -> di
     return None
 
 
+def what_fits_best(config: Config, available: float, gpu: Device | None = None) -> dict[str, Any] | None:
+    """Returns `what_fits` with a margin, or else what just fits."""
+    return what_fits(config, _SAFE_SHARE * available, gpu) or what_fits(config, available, gpu)
+
+
 def _worker_counts(config: Config, workers: int, gpu: Device | None) -> Iterator[int]:
     """Yields `workers`, and then its halves as long as they relieve a device: 8, 4, 2 for eight workers on two GPUs."""
     yield workers
-    # With a list of steps or links for each worker, these have to stay as many.
-    has_lists = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
     # Where the workers of a device are a set number, fewer workers only mean fewer devices.
     has_fixed_load = 1 < config.mesh.workers_per_device < config.mesh.workers
     is_planned = gpu is not None  # A plan keeps its workers.
-    if has_lists or has_fixed_load or is_planned:
+    if config._has_lists_per_worker or has_fixed_load or is_planned:
         return
     # Fewer workers help only where they share the memory, and must still be spread evenly over the GPUs.
     memories = 1 if _on_cpu(gpu) else _device_count(config, gpu)

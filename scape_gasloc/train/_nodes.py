@@ -37,8 +37,7 @@ def node_rule(settings: Resolution, processes: int) -> Callable[[Resolution], Re
     process, so it can be applied again to settings that were resolved anew.
     """
     config = settings.config
-    has_per_worker_lists = not isinstance(config.outer.local_steps, int) or len(config.link.rates) > 1
-    has_fixed_workers = has_per_worker_lists or config.optimizer.sharded or config._has_other_runs
+    has_fixed_workers = config._has_lists_per_worker or config.optimizer.sharded or config._has_other_runs
     keeps_layout = has_fixed_workers or _is_on_tpu(config)  # The hosts of a TPU slice have fast links.
     nodes = 1 if processes == 1 else _count_hosts(keeps_layout=keeps_layout)
     if nodes == 1:

@@ -2,7 +2,6 @@
 
 from scape_gasloc.config import Config
 from scape_gasloc.config._outer_optimizer import make_outer
-from scape_gasloc.train.schedules import warmup_steps
 
 # To the same loss. They make up for 0.017 nats, about what scripts/bench/compress.py finds.
 EXTRA_STEPS = 1.05
@@ -10,8 +9,7 @@ EXTRA_STEPS = 1.05
 
 def overlap_start(config: Config) -> int:
     """Returns the steps before overlap starts. In the warm-up, errors of the prediction would do lasting harm."""
-    first, last = config.schedule.start_step, config.schedule.end_step or config.run.steps
-    return first + warmup_steps(config.schedule, last - first)
+    return config._rate_warmup_end
 
 
 def hidden_secs(config: Config, exchange_secs: float, compute_secs: float, on_gpu: bool) -> float:

@@ -11,7 +11,7 @@ import numpy as np
 
 from scape_gasloc.config import Config, update
 from scape_gasloc.config._config import restarts_optimizer
-from scape_gasloc.train.schedules import make_schedule, warmup_steps
+from scape_gasloc.train.schedules import make_schedule
 
 _SWITCH, _RESUMED, _RESTARTED = "optimizer.switched_at", "schedule.resumed", "schedule.restarted"
 _MIN_CHANGE = 0.01  # smaller changes of the rate, relative to it, need no transition
@@ -53,8 +53,7 @@ def _transition(before: Config, now: Config, step: int) -> tuple[float, ...]:
 
 def _rest_of_warmup(config: Config, step: int) -> int:
     """Returns how many steps of the schedule's own warm-up come after `step`."""
-    first, last = config.schedule.start_step, config.schedule.end_step or config.run.steps
-    return max(0, first + warmup_steps(config.schedule, last - first) - step)
+    return max(0, config._rate_warmup_end - step)
 
 
 def _only_decays(before: Config, now: Config, step: int) -> bool:
@@ -74,7 +73,7 @@ def _only_decays(before: Config, now: Config, step: int) -> bool:
 
 
 def _warmup_length(config: Config, step: int) -> int:
-    usual = max(_MIN_WARMUP, warmup_steps(config.schedule, config.run.steps))
+    usual = max(_MIN_WARMUP, config.schedule._warmup_steps(config.run.steps))
     return max(1, min(usual, (config.run.steps - step) // 2))
 
 

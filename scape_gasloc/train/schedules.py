@@ -20,11 +20,6 @@ _RESTART_FROM = 0.1  # of the rate
 _TINY = 1e-30  # avoids 0 / 0 if the end rate was raised to the peak
 
 
-def warmup_steps(config: ScheduleConfig, steps: int) -> int:
-    """Returns the number of linear warm-up steps in a run of `steps` steps."""
-    return round(config.warmup_fraction * steps)
-
-
 def decay_steps(config: ScheduleConfig, steps: int) -> int:
     """Returns the length of the final decay of the "wsd" schedule."""
     return max(1, round(config.decay_fraction * steps))
@@ -37,7 +32,7 @@ def make_schedule(config: ScheduleConfig, steps: int) -> Schedule:
     # A schedule that starts in the middle of a run begins at the rate of the one before.
     low = end if first else config.warmup_from * peak
     steps = (config.end_step or steps) - first
-    warmup = warmup_steps(config, steps)
+    warmup = config._warmup_steps(steps)
 
     def after_warmup(update):
         """Returns the learning rate of an update, counted from 1, ignoring the warm-up."""
