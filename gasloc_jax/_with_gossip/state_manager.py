@@ -15,6 +15,7 @@ from _scape_common.adapters.flatten import Structure, find_nodes, is_nnx_object
 from _scape_common.adapters.initial_params import copy_aliased_buffers, place_param
 from _scape_common.arrays.trees import describe_mismatch
 from _scape_common.mesh.replica import make_replica
+from _scape_common.messages import list_names
 from _scape_common.typing import Filter, Params, PyTree
 from gasloc_jax._checks import check_hyperparams, warn_if_low_precision
 from gasloc_jax._gossip.diagnostics import UnboundAxis, is_outer_state
@@ -152,8 +153,7 @@ class StateManager:
             if not indices:
                 continue
             paths, entries = self._slots.paths(indices), sum(self.like[i].size for i in indices)
-            more = f" and {len(paths) - _SHOWN} more" if len(paths) > _SHOWN else ""
-            lines.append(f"{fate}: {entries:,} entries in {', '.join(paths[:_SHOWN])}{more}")
+            lines.append(f"{fate}: {entries:,} entries in {list_names(paths, _SHOWN)}")
         if sent := self._exchange.wire_bytes(self.like):
             lines.append(f"a worker sends {sent:,} bytes in an exchange")
         return lines

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
+from _scape_common.messages import list_names
 from _scape_common.typing import PyTree
 
 _SHOWN = 4  # leaves listed per kind of difference
@@ -59,12 +60,7 @@ def differences(item: str, saved: Mapping[str, str], wanted: Mapping[str, str]) 
             f"{p} {saved[p]}, must be {wanted[p]}" for p in wanted if p in saved and saved[p] != wanted[p]
         ],
     }
-    lines = []
-    for kind, leaves in kinds.items():
-        if leaves:
-            rest = f", and {len(leaves) - _SHOWN} more" if len(leaves) > _SHOWN else ""
-            lines.append(f"{item}, {kind}: {'; '.join(leaves[:_SHOWN])}{rest}")
-    return lines
+    return [f"{item}, {kind}: {list_names(leaves, _SHOWN, '; ')}" for kind, leaves in kinds.items() if leaves]
 
 
 def describe_changes(

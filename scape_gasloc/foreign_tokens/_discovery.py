@@ -10,6 +10,7 @@ import pathlib
 import re
 from collections.abc import Iterable, Sequence
 
+from _scape_common.messages import list_names
 from scape_gasloc._shell_commands import quote_path
 from scape_gasloc.data.corpus import Split
 from scape_gasloc.foreign_tokens.files import (
@@ -24,7 +25,6 @@ from scape_gasloc.foreign_tokens.files import (
 )
 from scape_gasloc.prepare._settings import Settings
 from scape_gasloc.text import _discovery, _splits
-from scape_gasloc.text._discovery import list_names
 
 _TRAIN, _VALIDATION = {"train"}, {"val", "valid", "validation"}
 # These are also just words, so they count only beside a split that is named train.

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from _scape_common.messages import list_names
 from scape_gasloc.data._fast_tokenizer import FILE, FastTokenizer
 from scape_gasloc.data._special_tokens import ENDS
 from scape_gasloc.data._tokenizer_comparison import MIN_SCORE, SAMPLE_TOKENS, SAMPLES, has_made, round_trip
@@ -20,7 +21,6 @@ from scape_gasloc.data.tokenizer import Tokenizer, get_tokenizer
 from scape_gasloc.foreign_tokens._discovery import BinSelection
 from scape_gasloc.foreign_tokens.files import BinFile
 from scape_gasloc.prepare._converter import WrongTokenizer
-from scape_gasloc.text._discovery import list_names
 
 META = "meta.pkl"
 _META_BYTES = 2**24

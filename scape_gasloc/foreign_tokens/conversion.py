@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from _scape_common.messages import list_names
 from scape_gasloc.data._text_bytes import TextBytes
 from scape_gasloc.data.corpus import SPLITS, Split
 from scape_gasloc.data.token_file import token_dtype
@@ -24,7 +25,6 @@ from scape_gasloc.prepare._converter import Converter
 from scape_gasloc.prepare._documents import Notes
 from scape_gasloc.prepare._encoder import Encoded, Part
 from scape_gasloc.prepare._settings import Settings
-from scape_gasloc.text._discovery import list_names
 from scape_gasloc.text._sources import Block, Position
 
 BLOCK_TOKENS = 2**20

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from _scape_common.messages import list_names
 from scape_gasloc._files import on_disk
 from scape_gasloc.data._hub import is_hub_name, similar_local_names
 from scape_gasloc.data.corpus import source_files, stdlib_folder
@@ -23,7 +24,6 @@ from scape_gasloc.text._discovery import (
     is_code_or_docs,
     is_records,
     is_text_name,
-    list_names,
     select_files,
 )
 from scape_gasloc.text._hub_source import PRESETS, HubSource
@@ -121,7 +121,7 @@ def _describe_choice(source: Files, settings: Settings) -> Iterator[str]:
     read = set(source.names)
     others = [name for name in all_names(source.folder) if name not in read]
     if others and not settings.files:
-        first = ", ".join(source.names if len(read) <= 3 else [*source.names[:3], "..."])
+        first = list_names(source.names)
         yield f"Read {len(read)} of {len(read) + len(others)} files ({first}). Passed over: {count_suffixes(others)}."
     if source.validation:
         yield f"For validation, by their names: {list_names(source.validation)}."

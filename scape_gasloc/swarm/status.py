@@ -7,6 +7,7 @@ from typing import Any
 from rich.table import Table
 from rich.text import Text
 
+from _scape_common.messages import list_names
 from scape_gasloc._units import amount, duration, quantity
 
 HEADINGS = ("member", "state", "round", "loss", "tokens/s", "sent", "received", "last exchange")
@@ -59,7 +60,6 @@ def in_a_line(members: Sequence[Record]) -> str:
     """Formats the first few members in one line, for output that is not a terminal."""
     words = [
         f"{name} ({state}, round {round}, loss {loss}, {speed}/s, sent {sent}, exchange {met.partition(' with')[0]})"
-        for name, state, round, loss, speed, sent, _, met in map(cells, members[:_IN_A_LINE])
+        for name, state, round, loss, speed, sent, _, met in map(cells, members)
     ]
-    more = f" and {len(members) - _IN_A_LINE} more" if len(members) > _IN_A_LINE else ""
-    return f"swarm: {', '.join(words)}{more}"
+    return f"swarm: {list_names(words, _IN_A_LINE)}"

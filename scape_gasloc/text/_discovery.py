@@ -6,7 +6,7 @@ import fnmatch
 import os
 import pathlib
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Literal
 
 from scape_gasloc.text import _json, _tables
@@ -180,10 +180,3 @@ def is_auxiliary(name: str) -> bool:
     """Returns whether a file merely accompanies data: a script, readme, config or tokenizer file."""
     is_code_or_config = suffixes(name).content in _CODE or suffixes(name) == (".json", "")
     return is_code_or_config or bool(_ACCESSORY.search(name.lower()))
-
-
-def list_names(names: Iterable[str]) -> str:
-    """Joins the first three names for a message, and counts the rest."""
-    names = list(names)
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return ", ".join(names[:3]) + more

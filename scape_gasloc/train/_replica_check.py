@@ -16,6 +16,7 @@ from jax.sharding import Mesh, PartitionSpec
 
 from _scape_common.arrays.digest import digest
 from _scape_common.mesh.replica import axes_in
+from _scape_common.messages import list_names
 from _scape_common.typing import PyTree
 from scape_gasloc.checkpoint._leaves import by_path, unflatten_like
 
@@ -78,8 +79,7 @@ class ReplicaChecker:
             others = np.argwhere(of_leaf != _most_common(of_leaf, equal_along))
             if len(others):
                 places = [" ".join(f"{a} {i}" for a, i in zip(axes, x, strict=True)) for x in others.tolist()]
-                more = " and others" if len(places) > 4 else ""
-                found[path] = f"{path} differs on {', '.join(places[:4])}{more}"
+                found[path] = f"{path} differs on {list_names(places, 4)}"
         return found
 
 

@@ -11,6 +11,7 @@ import jax
 
 from _scape_common.hosts.consistency import format_ranks
 from _scape_common.hosts.texts import of_all
+from _scape_common.messages import list_names
 from pallas_kernels import MIN_CAPABILITY, capability, old_gpu_reason, unavailable_reason
 from scape_gasloc._files import place
 from scape_gasloc._shell_commands import here, quote_path
@@ -65,9 +66,8 @@ def missing_data(config: Config) -> str | None:
     others = _unprepared_files(folder) if isinstance(folder, Path) else []
     if others:
         command = f"scape-gasloc prepare --source {quote_path(folder)} --out {quote_path(f'{folder}-tokens')}"
-        listed = ", ".join(others if len(others) <= 3 else [*others[:3], "..."])
         return (
-            f"--data.source must be a folder that scape-gasloc prepare made, but {folder} has {listed}"
+            f"--data.source must be a folder that scape-gasloc prepare made, but {folder} has {list_names(others)}"
             ".\n    Convert text, or the token files of nanoGPT, llm.c or Megatron, "
             f"with a --tokenizer of at most {vocabulary} ids, and then name the result:\n    {here(command)}"
         )

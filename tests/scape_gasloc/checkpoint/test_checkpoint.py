@@ -178,7 +178,7 @@ def test_the_checkpoint_of_another_run_is_refused_with_what_differs(tmp_path):
     told = refusal(params, {"mu": opt_state[0].h, "count": opt_state[0].count})
     assert "opt_state, missing from the checkpoint: count int32[]; mu/kernel" in told
     assert "opt_state, only in the checkpoint: 0/count int32[]; 0/h/kernel" in told
-    assert ", and 5 more" in refusal(params | {f"extra{i}": params["embedding"] for i in range(9)}, opt_state)
+    assert " and 5 more" in refusal(params | {f"extra{i}": params["embedding"] for i in range(9)}, opt_state)
     # No shape shows these two.
     assert "model.rope_theta: None -> 0.5" in refusal(params, opt_state, model={"rope_theta": 0.5})
     assert "-> 128" in refusal(params, opt_state, optimizer={"block_size": 128})
