@@ -9,6 +9,7 @@ import graphlib
 import re
 import subprocess
 import sys
+import textwrap
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -196,6 +197,21 @@ def imported_modules() -> dict[str, set[str]]:
 
 def test_no_modules_import_each_other_in_a_circle():
     graphlib.TopologicalSorter(imported_modules()).prepare()  # CycleError names one
+
+
+@pytest.mark.long
+def test_each_module_of_a_side_product_can_be_the_first_import():
+    """It imports a folder of the core, whose `__init__` may import it in turn."""
+    paths = [path for path in modules() if path.parts[0] == "scape_gasloc" and path.parts[1] in SIDE_PRODUCTS]
+    code = textwrap.dedent("""
+        import importlib, sys
+        for name in sys.argv[1:]:
+            for loaded in [x for x in sys.modules if x.startswith("scape_gasloc")]:
+                del sys.modules[loaded]
+            importlib.import_module(name)
+    """)
+    names = [".".join(path.with_suffix("").parts) for path in paths if path.stem != "__init__"]
+    subprocess.run([sys.executable, "-c", code, *names], cwd=ROOT, check=True)
 
 
 def test_the_references_are_independent_of_the_fast_code():

@@ -23,7 +23,7 @@ from scape_gasloc.config._sections import (
     ScheduleConfig,
 )
 from scape_gasloc.config._tuned_defaults import OUTER_STEP
-from scape_gasloc.whitening.defaults import whitened_defaults
+from scape_gasloc.whitening import defaults as whitening
 
 # The tokenizer of Llama 2, from a model that needs no account on the hub.
 _LLAMA = "TinyLlama/TinyLlama-1.1B-Chat-v1.0"
@@ -99,7 +99,7 @@ def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
 
 def tune_with_whitening(config: Config) -> Config:
     """Returns `config` with whitening and matching hyperparameters."""
-    return update(config, whitened_defaults(config, ()))
+    return update(config, whitening.whitened_defaults(config, ()))
 
 
 def _untuned_demo() -> Config:

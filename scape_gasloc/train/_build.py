@@ -10,8 +10,7 @@ from _scape_common.mesh.shared_mesh import Workers, shared_mesh
 from scape_gasloc import models
 from scape_gasloc.config import AXIS_NAME, WORKER_AXIS, Config, division_of
 from scape_gasloc.config._config import REPLICA_AXIS
-from scape_gasloc.swarm.join import make_member_round
-from scape_gasloc.swarm.member import MemberRounds
+from scape_gasloc.swarm import join, member
 from scape_gasloc.train import preflight
 from scape_gasloc.train._setup import Setup
 from scape_gasloc.train._sharing import devices_in_use, vmaps_workers
@@ -84,7 +83,12 @@ class _Kind(NamedTuple):
 
 
 _KINDS = (
-    _Kind(lambda config: config.swarm.is_on, make_member_round, MemberRounds),
+    # Looked up when called, since these modules import this package, and may be the first to be loaded.
+    _Kind(
+        lambda config: config.swarm.is_on,
+        lambda *args: join.make_member_round(*args),
+        lambda setup: member.MemberRounds(setup),
+    ),
     _Kind(lambda config: config.outer.name != "none", make_round, Rounds),
     _Kind(lambda config: True, _make_train_step, DataParallel),
 )
