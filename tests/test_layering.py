@@ -34,19 +34,22 @@ ROOMS = (
     "launch", "distributed", "network", "models",
 )  # fmt: skip
 
-# A side product's folder in `scape_gasloc` -> the words that name it, and the only files outside that have one of them.
+# A side product's folder in `scape_gasloc` -> the words that name it, the only files outside that import it, and the only
+# further ones that have one of the words.
 SIDE_PRODUCTS = {
     "swarm": (
         "swarm",
-        "_shell_commands.py config/_config.py train/_build.py report/_panels.py commands/plan.py commands/pretrain.py",
+        "config/_config.py train/_build.py report/_panels.py commands/plan.py commands/pretrain.py",
+        "_shell_commands.py",
     ),
     "chats": (
         "chat",
         """
         text/_columns.py prepare/_documents.py prepare/_encoder.py prepare/_diagnostics.py data/_fast_tokenizer.py
-        data/_special_tokens.py data/_packing.py checkpoint/_run_tokenizer.py train/_autoconfig.py train/preflight.py
-        commands/_finetuning.py commands/generate.py
-        """  # The rest have only a text for the user, or the name of a file or model.
+        data/_special_tokens.py data/_packing.py checkpoint/_run_tokenizer.py
+        """,
+        "train/_autoconfig.py commands/_finetuning.py commands/generate.py"
+        # The rest have only a text for the user, or the name of a file or model.
         """
         text/_names.py data/_hub.py prepare/_settings.py prepare/_auto_tokenize.py config/_sections.py config/presets.py
         commands/prepare_data.py commands/export_hf.py commands/import_hf.py swarm/command.py
@@ -54,26 +57,26 @@ SIDE_PRODUCTS = {
     ),
     "foreign_tokens": (
         r"foreign_tokens|nanogpt|llm\.c",
-        "prepare/_source.py prepare/_settings.py commands/prepare_data.py train/preflight.py",
+        "prepare/_source.py",
+        "prepare/_settings.py commands/prepare_data.py train/preflight.py",
     ),
     "whitening": (
         "whiten",
-        """
-        config/_optimizer_section.py config/_resolver.py config/presets.py report/_labels.py train/_autoconfig.py
-        train/optimizers.py
-        """,
+        "config/_resolver.py config/presets.py",
+        "config/_optimizer_section.py report/_labels.py train/_autoconfig.py train/optimizers.py",
     ),
 }
 # The same for those whose folder is in `scape_jax`. They enter by `scape_jax.methods.METHODS`.
 SIDE_METHODS = {
     "_onebit": (
         "onebit",
+        "",
         """
         config/_optimizer_section.py config/presets.py migrations.py simulate/_methods.py simulate/_plan.py
         simulate/_time_to_loss.py train/_autoconfig.py whitening/defaults.py
         """,
     ),
-    "_baselines": ("sparseloco|distributed_lion|topk", "config/_optimizer_section.py migrations.py"),
+    "_baselines": ("sparseloco|distributed_lion|topk", "", "config/_optimizer_section.py migrations.py"),
 }
 
 # The folders of the libraries from the top down; those of one entry do not import each other.
@@ -170,9 +173,13 @@ def test_trainer_folder_imports_only_those_below_it():
 @pytest.mark.parametrize("name", SIDE_PRODUCTS | SIDE_METHODS)
 def test_the_core_names_a_side_product_only_where_it_enters(name):
     outside = [path for path in modules() if path.parts[0] == "scape_gasloc" and path.parts[1] != name]
-    words, entries = (SIDE_PRODUCTS | SIDE_METHODS)[name]
-    naming = [path for path in outside if re.search(words, (ROOT / path).read_text(encoding="utf-8").lower())]
-    assert {path.relative_to("scape_gasloc").as_posix() for path in naming} == set(entries.split())
+    words, *allowed = (SIDE_PRODUCTS | SIDE_METHODS)[name]
+    folder = re.compile(rf"scape_(gasloc|jax)\.{name}\b")
+    importing = {path for path in outside if any(folder.match(x) for _, x in imports_of(path))}
+    naming = {path for path in outside if re.search(words, (ROOT / path).read_text(encoding="utf-8").lower())}
+    assert [importing, naming - importing] == [
+        {Path("scape_gasloc", x) for x in files.split()} for files in allowed
+    ]
 
 
 def test_the_trainer_imports_little_from_the_libraries_private_modules():

@@ -14,6 +14,7 @@ from scape_gasloc.checkpoint import runs
 from scape_gasloc.config import Config, dotted, preset, to_dict, update
 from scape_gasloc.config._resolution import Resolution, changes
 from scape_gasloc.data._downloads import PREPARED_FOLDER, local_tokens_folder
+from scape_gasloc.data._packing import PROMPTS
 from scape_gasloc.data._preview import example
 from scape_gasloc.data.token_file import open_tokens
 from scape_gasloc.data.tokenizer import KEPT_FOLDER, get_tokenizer
@@ -99,7 +100,8 @@ def fit_to_devices(settings: Resolution, gpu: Device | None = None) -> Resolutio
 def _fit_preset(settings: Resolution, gpu: Device | None) -> Resolution:
     """Adjusts a preset's masking to the tokens, and its recomputation and dtype to the devices."""
     config, source = settings.config, settings.config.checkpoint.parameters_from
-    if not preflight.missing_data(config) and preflight.has_chats(config):
+    prompts = (place(x) / f"train{PROMPTS}" for x in config.data.sources if x != "stdlib")
+    if not preflight.missing_data(config) and any(path.is_file() for path in prompts):
         settings = settings.set(
             {"data.mask_documents": True}, "derived", "chats, which never attend to each other"
         )

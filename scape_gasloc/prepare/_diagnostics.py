@@ -137,14 +137,11 @@ def loss_error(state: State, *, is_final: bool) -> ValueError | None:
             f"the tokenizer has no token for {100 * lost / total:.0f} % of the text, as in "
             f"{sanitize(notes.places[_documents.UNKNOWN][0])}. Use a --tokenizer that knows this script, or one of bytes."
         )
-    for kind in ("reasoning", "tools"):
-        why = chat_faults.LOST[kind]
+    for why, advice in chat_faults.OF_LOSSES.items():
         count = notes.counts.get(why, 0)
         if count > _MAX_LOST * documents:
             return ValueError(
-                f"{count:,} of {documents:,} {why}, such as {sanitize(notes.places[why][0])}. Put a "
-                f"chat_template.jinja that has the {kind} into a copy of the tokenizer's folder, or remove the {kind} "
-                "from the data."
+                f"{count:,} of {documents:,} {why}, such as {sanitize(notes.places[why][0])}. {advice}"
             )
     return None
 

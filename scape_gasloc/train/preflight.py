@@ -19,7 +19,6 @@ from scape_gasloc.config import Config
 from scape_gasloc.config._optimizer_section import names_taking
 from scape_gasloc.data._downloads import local_tokens_folder
 from scape_gasloc.data._mixture import Mixture, mixture
-from scape_gasloc.data._packing import PROMPTS
 from scape_gasloc.data._tokenizer_comparison import are_alike
 from scape_gasloc.data.corpus import SPLITS, prepare_stdlib
 from scape_gasloc.data.token_file import open_tokens
@@ -50,11 +49,6 @@ def lacking_source(config: Config) -> str | None:
 
 def _missing_files(source: str) -> list[str]:
     return [f"{split}.tokens" for split in SPLITS if not (place(source) / f"{split}.tokens").is_file()]
-
-
-def has_chats(config: Config) -> bool:
-    """Returns whether any of the run's sources contains chats."""
-    return any((place(x) / f"train{PROMPTS}").is_file() for x in config.data.sources if x != "stdlib")
 
 
 def missing_data(config: Config) -> str | None:
