@@ -12,6 +12,7 @@ from jax import Array
 from jax.extend.core import get_opaque_trace_state
 
 from _scape_common.arrays.trees import named_leaves, path_name
+from _scape_common.messages import list_names
 from scape_gasloc.models._config import Config
 from scape_gasloc.models._decoder import Decoder, build
 from scape_gasloc.models._loss import loss_sums
@@ -110,9 +111,8 @@ def merge(config: Config, params: Params) -> Decoder:
         problems += [f"unexpected {path} {shapes[path]}" for path in shapes if path not in expected]
         wrong = [path for path in expected if path in shapes and shapes[path] != expected[path]]
         problems += [f"{path} has shape {shapes[path]}, not {expected[path]}" for path in wrong]
-        more = f" and {len(problems) - 4} more" if len(problems) > 4 else ""
         raise ValueError(
-            f"params do not fit the {config.family} config: {'; '.join(problems[:4])}{more}. Use the config that the "
+            f"params do not fit the {config.family} config: {list_names(problems, 4, '; ')}. Use the config that the "
             "parameters were made for."
         )
     return nnx.merge(graphdef, params)

@@ -1,5 +1,7 @@
 """Parameters that the user has sharded inside the workers stay so in their own step; little crosses the workers' axis."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -57,7 +59,8 @@ def test_parameters_keep_their_sharding(kind, layout, name):
     )
     with jax.set_mesh(mesh := mesh_of(kind, data=2, model=2)):
         tx, params = optax.chain(make()), jax.device_put(tree(), specs)
-        step = tree_step(tx, typed_loss if kind == "explicit" else tree_loss)
+        # Sums in another order than the reference's would round differently, which can flip a sign of onebit.
+        step = tree_step(tx, typed_loss if kind == "explicit" and parts else tree_loss)
         params, state, _ = trained(step, params, tx.init(params), 4)
         sent = scape_jax.traffic(step.lower(params, state, batch_of(0)).compile())
     assert_close(params, wanted, terms=4)
@@ -99,9 +102,12 @@ def test_fsdp_works_with_the_batch_over_both_axes(kind):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("make", [scape_jax.scape, scape_jax.onebit])
+@pytest.mark.parametrize("make", [functools.partial(scape_jax.scape, density=1 / 16), scape_jax.onebit])
 def test_single_worker_fsdp_runs_and_warns(make):
-    """Explicit FSDP without an axis of workers runs, and says that it saves nothing."""
+    """Explicit FSDP without an axis of workers runs, and says that it saves nothing.
+
+    Each shard has its own windows. These are the unsharded leaf's if their length divides the shard.
+    """
 
     def run(tx, params):
         state = tx.init(params)

@@ -65,15 +65,15 @@ def test_the_printed_command_starts_the_fastest_run_as_it_was_timed(seed, capsys
     [
         ("1tbit", "adamw"),
         ("10gbit", "scape_d0.1"),
-        ("300mbit", "adamw_2bit_overlap"),
-        ("50mbit", "diloco_int4"),
+        ("300mbit", "scape_d0.01"),
+        ("20mbit", "diloco_int4"),
         ("1mbit", "alone"),
     ],
 )
 def test_advice_goes_with_the_link(link, name):
     run = "--config llama500m-compressed --data.global_batch 16 --workers 2 --device rtx3090-48gb"
     best = fastest(candidates_of(f"{run} --bandwidth {link}")[1])
-    assert best.name == name and (best.config.run.steps > 100_000) == name.endswith(("int4", "overlap"))
+    assert best.name == name and (best.config.run.steps > 100_000) == name.endswith("int4")
 
 
 def test_the_workers_of_a_node_share_its_link():
@@ -114,7 +114,7 @@ def test_scape_has_its_name_and_its_steps_their_source(capsys, monkeypatch):
     assert plan.main("--config llama500m --optimizer.density 0.01 --bandwidth 1gbit".split()) == 0
     table, _, rest = capsys.readouterr().out.partition("The steps are estimated")
     assert "\nscape_d0.01 " in table and "\nadamw_2bit_overlap " in table
-    assert "race.py" in rest and "Whitened SCAPE at density 0.1" in rest
+    assert "from small runs" in rest and "published rule at density 0.1" in " ".join(rest.split())
 
 
 def test_the_time_of_scape_includes_the_bytes_of_its_warm_up():
