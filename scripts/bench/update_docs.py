@@ -41,7 +41,7 @@ def _memory() -> Iterator[Row]:
 
 
 def _speed() -> Iterator[Row]:
-    models = {"Linen": "narrow", "wide": "wide", "H100": "wide, for H100s"}
+    models = {"Linen": "narrow", "H100": "wide, for H100s"}
     columns = "leaves", "method", "tracing and compiling", "step", "peak memory"
     for row in read("speed/tables.json")["steps"]:
         if model := models.get(row["interface"]):
@@ -92,7 +92,6 @@ TABLES: dict[str, Callable[[], Iterable[Row]]] = {
     "overview": _overview,
     "scape_gaps": _stored_table("scape_paper", "rule_rules"),
     "rule_changes": _stored_table("scape_paper", "rule_changes"),
-    "straggler": _stored_table("straggler", "straggler"),
     "demo": _stored_table("demo", "demo"),
     "gasloc_lengths": _stored_table("demo", "gasloc_lengths"),
     "compress": _stored_table("compress", "exchanges"),

@@ -5,10 +5,21 @@ from dataclasses import replace
 import pytest
 
 from scripts.bench import straggler
+from scripts.bench._lib.study import Study
 from tests.helpers import long
 from tests.scripts.benches import need_links
 
 pytestmark = pytest.mark.usefixtures("quick_processes")
+
+
+def test_the_table_has_the_first_time_at_dilocos_final_loss(tmp_path):
+    def carry_out(plan):
+        losses = (3, 2.5, 2) if plan.system == "diloco" else (2.5, 2, 1.5)
+        curve = [{"at": at, "loss": loss} for at, loss in zip((10, 20, 40), losses, strict=True)]
+        return {"curve": curve, "members": [[{"start": 0, "stepped": 10, "end": 40, "steps": 30}]]}
+
+    (row,) = straggler.table(Study(tmp_path / "runs.jsonl", carry_out), [0.1], ["gasloc_1peer"])
+    assert (row["seconds to DiLoCo's loss"], row["of DiLoCo's time"], row["idle"]) == ("20", "0.50", "75%")
 
 
 @long

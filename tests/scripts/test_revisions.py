@@ -73,7 +73,7 @@ def test_the_check_of_the_docs_rejects_outdated_results(monkeypatch, capsys):
     monkeypatch.setitem(revisions.CURRENT, "gasloc", 99)
     assert update_docs.main(["--check"]) == 1
     said = capsys.readouterr().err
-    assert "race/runs.jsonl" in said and "straggler/runs.jsonl" in said and "compress/" not in said
+    assert "race/runs.jsonl" in said and "compress/" not in said
 
 
 def test_the_check_of_the_docs_rejects_runs_without_revisions(tmp_path, monkeypatch, capsys):

@@ -18,7 +18,6 @@ TABLES = {
     "demo/runs": demo.TABLES,
     "nodes/runs": {"bytes": nodes.table},
     "scape_paper/rule": {f"rule_{name}": table for name, table in rule_runs.TABLES.items()},
-    "straggler/runs": {"straggler": lambda study: straggler.table(study, [0.1])},
 }
 
 

@@ -21,7 +21,7 @@ DENSITIES = {"0.1": 0.1, "1/128": 1 / 128}  # of our rule, by their labels
 _SPARSE = DENSITIES["1/128"]
 _TWICE_THE_BATCH = f"--config llama500m {shrink_flags(0.3, 32)}"
 _CHANGES = {
-    "a shorter run": "",
+    "none": "",
     "no look-ahead": "--bench.without look-ahead",
     "no agreement": "--bench.without agreement",
     "a density warm-up of 80 steps": "--optimizer.density_warmup_fraction 0.0267",
@@ -48,13 +48,6 @@ def _dense_run(steps: int, setting: str, rate: float) -> RuleRun:
     return RuleRun(f"{setting} --run.steps {steps} {_DENSE}", rate)
 
 
-def _dense(
-    study: Study[RuleRun], steps: int = _STEPS, setting: str = _LLAMA, rate: float = 0.00141
-) -> RuleRun:
-    """Returns dense AdamS at its best rate, by default with 0.3 M parameters and 1,024 tokens in a step."""
-    return study.tune(_dense_run(steps, setting, rate), _RATES)
-
-
 def _bytes(study: Study[RuleRun], run: RuleRun, dense: RuleRun, dense_factor: float = 1.0) -> str:
     sent, dense_sent = study.result(run)["bytes"], dense_factor * study.result(dense)["bytes"]
     return byte_share(sent, dense_sent, decimals=int(dense_sent < 10 * sent))
@@ -65,17 +58,19 @@ def _gap(study: Study[RuleRun], run: RuleRun, dense: RuleRun) -> str:
     return f"{study.loss(run) - study.loss(dense):+.3f}"
 
 
-def _dense_for(study: Study[RuleRun], steps: int) -> RuleRun:
+def _tuned_dense(study: Study[RuleRun], steps: int = _STEPS) -> RuleRun:
+    """Returns dense AdamS at its best rate, with 0.3 M parameters and 1,024 tokens in a step."""
     if steps == _STEPS:
-        return _dense(study)
+        return study.tune(_dense_run(steps, _LLAMA, 0.001), _RATES)
     # The learning rate warms up for as many steps as in the longer runs, or the dense run would be an easy rival.
-    return _dense(study, steps, f"{_LLAMA} --schedule.warmup_fraction {0.02 * _STEPS / steps:.3g}")
+    setting = f"{_LLAMA} --schedule.warmup_fraction {0.02 * _STEPS / steps:.3g}"
+    return study.tune(_dense_run(steps, setting, 0.00141), _RATES)
 
 
 def rules(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gaps of both rules by the length of the run, with the first seed."""
     for steps in (1000, 3000, _STEPS):
-        dense, row = _dense_for(study, steps), {"steps": f"{steps:,}"}
+        dense, row = _tuned_dense(study, steps), {"steps": f"{steps:,}"}
         methods = {f"compensated, d = {label}": _scape(x) for label, x in DENSITIES.items()}
         methods |= {f"published, d = {x}": _scape(x, rule="paper") for x in (0.1, 0.01)}
         for name, flags in methods.items():
@@ -86,15 +81,7 @@ def rules(study: Study[RuleRun]) -> Iterator[Row]:
 
 def changes(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gap at density 1/128 over all seeds, with a part of the rule changed or with more workers."""
-    dense = _dense(study)
-    run = dense.but(_scape(_SPARSE))
-    yield {
-        "change": "none",
-        "steps": f"{_STEPS:,}",
-        "bytes": _bytes(study, run, dense),
-        "gap": study.cell(run, dense),
-    }
-    dense = _dense_for(study, 3000)
+    dense = _tuned_dense(study, 3000)
     for name, flags in _CHANGES.items():
         run = dense.but(_scape(_SPARSE, flags))
         sent = _bytes(study, run, dense)
@@ -106,12 +93,12 @@ def changes(study: Study[RuleRun]) -> Iterator[Row]:
 def _at_twice_the_batch(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gap with 32 workers, and with the first seed what the workers and the learning rate add to it."""
     one_worker = f"{_TWICE_THE_BATCH} --mesh.data 1"  # which has the same loss, but sooner
-    dense = _dense(study, setting=one_worker, rate=0.002)
+    dense = _dense_run(_STEPS, one_worker, 0.002)
 
     def row(name: str, workers: int, rate: float, gap: Callable[[RuleRun, RuleRun], str]) -> Row:
         run = _dense_run(_STEPS, f"{_TWICE_THE_BATCH} --mesh.data {workers}", rate).but(_scape(_SPARSE))
         over_eight = (1 - 1 / workers) / (1 - 1 / 8)  # a dense ring's bytes
-        sent = _bytes(study, run, _dense(study), over_eight)
+        sent = _bytes(study, run, _tuned_dense(study), over_eight)
         return {"change": name, "steps": f"{_STEPS:,}", "bytes": sent, "gap": gap(run, dense)}
 
     first_seed = functools.partial(_gap, study)
