@@ -1,9 +1,10 @@
 """Defines `value_and_grad`, which leaves gradients unreduced on each worker so that they can be compressed."""
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 
 from _scape_common.adapters.flatten import is_nnx_object, nnx
@@ -13,6 +14,7 @@ from _scape_common.mesh.axis import AxisName, axis_tuple
 from _scape_common.mesh.user_mesh import is_bound
 from _scape_common.typing import OptState
 from scape_jax._core.exchange import communicating_states
+from scape_jax._core.flax_boxes import OVERWRITTEN
 from scape_jax._grad.check import check
 from scape_jax._grad.data_parallel import differentiate_on_workers
 from scape_jax._grad.loss_call import LossCall, LossSpec, unwrap_aux
@@ -131,6 +133,10 @@ def find_points(optimizer: Any, call: LossCall) -> list[Any]:
     params = call.unflatten_gradients(trained, call.arrays.overwritten)
     if is_nnx_object(optimizer):  # which hands its transformation plain arrays
         params, state = nnx().as_pure((params, state))
+    if hasattr(optimizer, "apply_gradients") and isinstance(params, Mapping) and OVERWRITTEN in params:
+        # With fp8 layers, a TrainState hands its transformation only "params". The other collection's leaves come first.
+        of_fp8 = [None] * len(jax.tree.leaves(params[OVERWRITTEN]))
+        return call.select_trained(of_fp8 + look_ahead(tx, state, params["params"]))
     return call.select_trained(look_ahead(tx, state, params))
 
 

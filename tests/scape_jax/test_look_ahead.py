@@ -75,6 +75,24 @@ def own_step(mesh, name_optimizer):
     return state.params, loss
 
 
+def with_fp8_state():
+    """Flax's TrainState hides the state of fp8 layers from its optimizer, whose tree then has other names."""
+
+    @jax.jit
+    def step(state, targets):
+        of_variables = lambda variables, targets: loss_fn(variables["params"], targets)  # noqa: E731
+        grad_fn = scape_jax.value_and_grad(of_variables, axis_name="data", look_ahead=state)
+        loss, grads = grad_fn(state.params, targets)
+        return state.apply_gradients(grads=grads), loss
+
+    with jax.set_mesh(make_mesh(WORKERS)):
+        variables = {"params": START, "_overwrite_with_gradient": {"scale": jnp.ones(1)}}
+        state = TrainState.create(apply_fn=None, params=variables, tx=make_scape())
+        for targets in TARGETS:
+            state, loss = jax.block_until_ready(step(state, targets))
+    return state.params["params"], loss
+
+
 def with_nnx():
     class Model(nnx.Module):
         def __init__(self):
@@ -142,6 +160,7 @@ INTERFACES = {
     "nnx.Optimizer": with_nnx,
     "a chain on a shared device": lambda: ready_made(make_bare_chain(), WORKERS, accumulate=2),
     "TrainState": lambda: own_step(make_mesh(WORKERS), lambda state: state),
+    "TrainState with fp8": with_fp8_state,
     "explicit axes": lambda: own_step(explicit_mesh(), lambda state: (state.tx, state.opt_state)),
     "pmap": with_pmap,
     "sharded": lambda: ready_made(make_scape(sharded=jnp.float32)),
