@@ -180,7 +180,10 @@ def _changed_settings(setup: Setup, saved: Restored) -> list[str]:
     is_same_text = saved.data_state["data"]["checksum"] == setup.data.train.checksum
     may_have_moved = ("data.cache", "data.source") if is_same_text else ("data.cache",)
     before, now = dotted(saved.config), dotted(setup.config)
-    changes = describe_changes(before, now, _AFFECT_THE_RESULT, may_have_moved + SET_BY_RESUME)
+    # In a longer run, another fraction keeps the warm-up as it was.
+    is_same_warmup = saved.config._density_warmup_steps == setup.config._density_warmup_steps
+    kept = ("optimizer.density_warmup_fraction",) if is_same_warmup else ()
+    changes = describe_changes(before, now, _AFFECT_THE_RESULT, may_have_moved + kept + SET_BY_RESUME)
     if not is_same_text and before["data.source"] == now["data.source"]:  # Only stdlib may change like that.
         changes.append("the built-in text is now that of this Python")
     return changes

@@ -357,6 +357,15 @@ def test_a_later_stage_computes_the_same_model_and_a_longer_run_has_the_same_den
 
 
 @long
+def test_a_longer_run_reports_no_change_of_its_density_warm_up(corpus, tmp_path):
+    train(*options(tiny(corpus, **RUN | {"optimizer.name": "scape"})), "--run.folder", tmp_path)
+    train("--resume", tmp_path, "--run.steps", 8)
+    assert "density_warmup" not in str(series(tmp_path, "changes"))
+    train("--resume", tmp_path, "--run.steps", 10, "--optimizer.density_warmup_fraction", 0.9)
+    assert "density_warmup" in str(series(tmp_path, "changes"))
+
+
+@long
 def test_a_log_of_a_million_lines_takes_little_memory(run, corpus):
     line = json.dumps(metrics.read(run)[0] | {"step": "%d", "loss_mean": "%d"}).replace('"%d"', "%d") + "\n"
     with (run / "metrics.jsonl").open("w") as file:
