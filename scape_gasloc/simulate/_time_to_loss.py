@@ -22,7 +22,7 @@ _TWO_WORKER_ROUNDS = {1: 1.0, 10: 1.09, 30: 1.18}
 _ONE_BIT, _SPARSE = 1.05, 1.37
 # The same for SCAPE's rule "compensated", by density and length. Its losses in `scripts/bench/scape_paper.py --tables rules`
 # are interpolated over the logarithm of the steps.
-_COMPENSATED = {1 / 128: {1000: 1.24, 3000: 1.12, 8000: 1.0}, 0.1: {1000: 1.0, 3000: 1.0, 8000: 1.0}}
+_COMPENSATED = {1 / 128: {1000: 1.4, 3000: 1.12, 8000: 1.0}, 0.1: {1000: 1.06, 3000: 1.0, 8000: 1.0}}
 ROUND_LENGTHS = (5, 10, 30, 60)
 _TIE = 1.02  # predictions closer than this do not justify a method that differs more from dense training
 

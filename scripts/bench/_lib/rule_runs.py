@@ -1,6 +1,6 @@
 """Compares both rules of SCAPE with dense AdamS, in runs of `llama500m` that take minutes.
 
-The learning rate is tuned for dense AdamS, and SCAPE takes it unchanged.
+Dense AdamS gets the best of three learning rates, and SCAPE has the middle one.
 """
 
 import dataclasses
@@ -15,7 +15,7 @@ from scripts.bench._lib.trainer import Command
 
 _STEPS = 8000
 _LLAMA = f"--config llama500m {shrink_flags(0.3, 16)}"
-_RATES = {"rate": tuple(on_grid(0.001 * 2 ** (i / 2)) for i in range(-4, 11))}
+_RATE, _DENSE_RATES = 0.00141, (0.001, 0.00141, 0.002)
 _DENSE = "--optimizer.name adams"
 DENSITIES = {"0.1": 0.1, "1/128": 1 / 128}  # of our rule, by their labels
 _SPARSE = DENSITIES["1/128"]
@@ -60,11 +60,9 @@ def _gap(study: Study[RuleRun], run: RuleRun, dense: RuleRun) -> str:
 
 def _tuned_dense(study: Study[RuleRun], steps: int = _STEPS) -> RuleRun:
     """Returns dense AdamS at its best rate, with 0.3 M parameters and 1,024 tokens in a step."""
-    if steps == _STEPS:
-        return study.tune(_dense_run(steps, _LLAMA, 0.001), _RATES)
-    # The learning rate warms up for as many steps as in the longer runs, or the dense run would be an easy rival.
-    setting = f"{_LLAMA} --schedule.warmup_fraction {0.02 * _STEPS / steps:.3g}"
-    return study.tune(_dense_run(steps, setting, 0.00141), _RATES)
+    # The learning rate warms up for as many steps as in the longest run, or the dense run would be an easy rival.
+    warmup = "" if steps == _STEPS else f" --schedule.warmup_fraction {0.02 * _STEPS / steps:.3g}"
+    return min((_dense_run(steps, _LLAMA + warmup, rate) for rate in _DENSE_RATES), key=study.loss)
 
 
 def rules(study: Study[RuleRun]) -> Iterator[Row]:
@@ -72,9 +70,12 @@ def rules(study: Study[RuleRun]) -> Iterator[Row]:
     for steps in (1000, 3000, _STEPS):
         dense, row = _tuned_dense(study, steps), {"steps": f"{steps:,}"}
         methods = {f"compensated, d = {label}": _scape(x) for label, x in DENSITIES.items()}
-        methods |= {f"published, d = {x}": _scape(x, rule="paper") for x in (0.1, 0.01)}
+        published = {f"published, d = {x}": _scape(x, rule="paper") for x in (0.1, 0.01)}
+        row |= dict.fromkeys(methods | published, "")
+        if steps < _STEPS:  # The published rule's long runs are those of scape_paper.py.
+            methods |= published
         for name, flags in methods.items():
-            run = dense.but(flags)
+            run = replace(dense.but(flags), rate=_RATE)
             row[name] = f"{_gap(study, run, dense)} ({_bytes(study, run, dense)})"
         yield row
 
@@ -83,7 +84,7 @@ def changes(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gap at density 1/128 over all seeds, with a part of the rule changed or with more workers."""
     dense = _tuned_dense(study, 3000)
     for name, flags in _CHANGES.items():
-        run = dense.but(_scape(_SPARSE, flags))
+        run = replace(dense.but(_scape(_SPARSE, flags)), rate=_RATE)
         sent = _bytes(study, run, dense)
         yield {"change": name, "steps": "3,000", "bytes": sent, "gap": study.cell(run, dense)}
 

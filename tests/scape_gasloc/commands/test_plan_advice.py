@@ -128,7 +128,7 @@ def test_the_time_of_scape_includes_the_bytes_of_its_warm_up():
 
 
 @pytest.mark.parametrize(
-    ("steps", "density", "factor"), [(9000, 0.1, 1), (1000, 1 / 128, 1.24), (8000, 0.001, 1.37)]
+    ("steps", "density", "factor"), [(9000, 0.1, 1), (1000, 1 / 128, 1.4), (8000, 0.001, 1.37)]
 )
 def test_the_compensated_rule_has_its_measured_factors(steps, density, factor):
     config = pretrain.parse(
