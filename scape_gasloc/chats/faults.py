@@ -16,13 +16,11 @@ _OF_CHATS = (
     'on those with the role "assistant".'
 )
 OF_RECORDS = dict.fromkeys((BROKEN_CHAT, UNFIT, NO_ANSWER), _OF_CHATS)
-OF_LOSSES = {
-    LOST[
-        kind
-    ]: f"Put a chat_template.jinja that has the {kind} into a copy of the tokenizer's folder, or remove the "
-    f"{kind} from the data."
-    for kind in ("reasoning", "tools")
-}
+_OF_LOSS = (
+    "Put a chat_template.jinja that has the {kind} into a copy of the tokenizer's folder, or remove the {kind} from the "
+    "data."
+)
+OF_LOSSES = {LOST[kind]: _OF_LOSS.format(kind=kind) for kind in ("reasoning", "tools")}
 OF_SETTINGS = {
     NO_TEMPLATE: "A chat needs the chat template of a model, but this tokenizer has none. Fine-tune a chat "
     "model, such as HuggingFaceTB/SmolLM2-135M-Instruct, and prepare with the --tokenizer of a chat model. To teach a base "

@@ -35,9 +35,9 @@ class RuleRun(Command):
     def arguments(self) -> str:
         return f"{super().arguments()} --schedule.end_learning_rate {self.rate / 10:g}"
 
-    def but(self, flags: str) -> RuleRun:
-        """Returns this dense run with another method."""
-        return replace(self, flags=self.flags.replace(_DENSE, flags))
+    def but(self, flags: str, rate: float = _RATE) -> RuleRun:
+        """Returns this dense run with another method, at that method's rate."""
+        return replace(self, flags=self.flags.replace(_DENSE, flags), rate=rate)
 
 
 def _scape(density: float, flags: str = "", rule: str = "compensated") -> str:
@@ -75,7 +75,7 @@ def rules(study: Study[RuleRun]) -> Iterator[Row]:
         if steps < _STEPS:  # The published rule's long runs are those of scape_paper.py.
             methods |= published
         for name, flags in methods.items():
-            run = replace(dense.but(flags), rate=_RATE)
+            run = dense.but(flags)
             row[name] = f"{_gap(study, run, dense)} ({_bytes(study, run, dense)})"
         yield row
 
@@ -84,7 +84,7 @@ def changes(study: Study[RuleRun]) -> Iterator[Row]:
     """Yields the gap at density 1/128 over all seeds, with a part of the rule changed or with more workers."""
     dense = _tuned_dense(study, 3000)
     for name, flags in _CHANGES.items():
-        run = replace(dense.but(_scape(_SPARSE, flags)), rate=_RATE)
+        run = dense.but(_scape(_SPARSE, flags))
         sent = _bytes(study, run, dense)
         yield {"change": name, "steps": "3,000", "bytes": sent, "gap": study.cell(run, dense)}
 
@@ -97,7 +97,7 @@ def _at_twice_the_batch(study: Study[RuleRun]) -> Iterator[Row]:
     dense = _dense_run(_STEPS, one_worker, 0.002)
 
     def row(name: str, workers: int, rate: float, gap: Callable[[RuleRun, RuleRun], str]) -> Row:
-        run = _dense_run(_STEPS, f"{_TWICE_THE_BATCH} --mesh.data {workers}", rate).but(_scape(_SPARSE))
+        run = _dense_run(_STEPS, f"{_TWICE_THE_BATCH} --mesh.data {workers}", rate).but(_scape(_SPARSE), rate)
         over_eight = (1 - 1 / workers) / (1 - 1 / 8)  # a dense ring's bytes
         sent = _bytes(study, run, _tuned_dense(study), over_eight)
         return {"change": name, "steps": f"{_STEPS:,}", "bytes": sent, "gap": gap(run, dense)}
