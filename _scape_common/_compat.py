@@ -92,16 +92,15 @@ def discharge_references(closed: Any) -> tuple[Any, list[Any]]:
     # After the function's own results comes each reference's last value, which is its first if it is only read.
     results, last_values = pure.outvars[: len(closed.outvars)], pure.outvars[len(closed.outvars) :]
     references = [(x, var) for x, var in zip(closed.consts, constvars, strict=True) if isinstance(x, jax.Ref)]
-    written = [
-        (x, last) for (x, first), last in zip(references, last_values, strict=True) if last is not first
-    ]
+    pairs = zip(references, last_values, strict=True)
+    written = [(reference, last) for (reference, first), last in pairs if last is not first]
     jaxpr = pure.replace(
         constvars=[*pure.constvars, *constvars],
         consts=[*pure.consts, *closed.consts],
         invars=invars,
         outvars=[*results, *(last for _, last in written)],
     )
-    return jaxpr, [x for x, _ in written]
+    return jaxpr, [reference for reference, _ in written]
 
 
 def coordination() -> tuple[Any, int, int] | None:

@@ -33,11 +33,11 @@ def check_of(eqn: JaxprEqn) -> Any:
 def _drop_unused_leaves(is_used: list[bool], *arguments: Any) -> tuple[list[bool], JaxprEqn | None]:
     """Implements dead-code elimination. The equation is the last argument in every version of JAX."""
     eqn = arguments[-1]
-    invars, outvars, used = (
-        list(itertools.compress(x, is_used)) for x in (eqn.invars, eqn.outvars, eqn.params["used"])
-    )
-    params = eqn.params | {"used": tuple(used)}
-    return is_used, eqn.replace(invars=invars, outvars=outvars, params=params) if used else None
+    invars, outvars = (list(itertools.compress(x, is_used)) for x in (eqn.invars, eqn.outvars))
+    used = tuple(itertools.compress(eqn.params["used"], is_used))
+    if not used:
+        return is_used, None
+    return is_used, eqn.replace(invars=invars, outvars=outvars, params=eqn.params | {"used": used})
 
 
 def _lower(ctx: Any, *leaves: Any, check: Check, used: tuple[int, ...]) -> Sequence[Any]:

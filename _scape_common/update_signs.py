@@ -52,6 +52,7 @@ class _Flow:
         self._run(eqns)
 
     def read(self, x: Any) -> _Sign:
+        """Returns the sign of a literal or a variable. One that was not computed here counts as positive."""
         if isinstance(x, Literal) and np.ndim(x.val) == 0:
             return _Sign(float(np.real(x.val)), _SCALAR)
         # If the optimizer got no traced parameters, any input may be one.
@@ -149,6 +150,7 @@ class _Descent:
     is_reversed: bool = False
 
     def report(self, used: tuple[int, ...]) -> None:
+        """Raises ValueError if the traced step applies or returns the updates with the wrong sign."""
         # The jaxpr outlives the trace, and must not keep its tracers alive.
         eqns, self.read_equations = self.read_equations(), list
         flow = _Flow(eqns, self)

@@ -110,16 +110,18 @@ class Structure:
 def split(items: Sequence[Any], is_value: Callable[[Any], bool] | None = None) -> tuple[Structure, list[Any]]:
     """Flattens pytrees and nnx objects into (structure, values). Leaves that fail `is_value` become static."""
     trees = list(items)
-    objects = tuple(i for i, x in enumerate(trees) if is_nnx_object(x))
+    nnx_indices = tuple(i for i, x in enumerate(trees) if is_nnx_object(x))
     graphdef = None
-    if objects:
-        graphdef, state = nnx().split([trees[i] for i in objects])  # together: they may share variables
-        for n, i in enumerate(objects):
+    if nnx_indices:
+        graphdef, state = nnx().split([trees[i] for i in nnx_indices])  # together: they may share variables
+        for n, i in enumerate(nnx_indices):
             trees[i] = state.get(n, nnx().State({}))
     leaves, treedef = jax.tree.flatten((graphdef, trees))
     if is_value is None:
-        return Structure(treedef, objects, ()), leaves
+        return Structure(treedef, nnx_indices, ()), leaves
     # The graphdef has no leaves, so these flags line up with `leaves`.
-    is_dynamic = [i in objects or is_value(x) for i, tree in enumerate(trees) for x in jax.tree.leaves(tree)]
+    is_dynamic = [
+        i in nnx_indices or is_value(x) for i, tree in enumerate(trees) for x in jax.tree.leaves(tree)
+    ]
     static = tuple((i, x) for i, x in enumerate(leaves) if not is_dynamic[i])
-    return Structure(treedef, objects, static), [x for i, x in enumerate(leaves) if is_dynamic[i]]
+    return Structure(treedef, nnx_indices, static), [x for i, x in enumerate(leaves) if is_dynamic[i]]

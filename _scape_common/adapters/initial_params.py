@@ -75,12 +75,12 @@ def copy_aliased_buffers(donated: PyTree, kept: PyTree) -> Any:
 
 
 def _has_sharding(x: jax.Array, sharding: NamedSharding) -> bool:
-    # The mesh is part of an array's type: a step on one device would compile again for the arrays that it returns.
+    """Returns whether `x` can be used as it is. Its mesh counts too, since another one would recompile the step."""
     if not isinstance(x.sharding, NamedSharding):
         return False
     if not (x.sharding == sharding or x.sharding.is_equivalent_to(sharding, x.ndim)):
         return False
-    # Arrays of one program must be on one mesh, if its axes are explicit or those of another.
+    # Only meshes without Explicit axes can be mixed in one program.
     meshes = {x.sharding.mesh, sharding.mesh}
     return len(meshes) == 1 or all(AxisType.Explicit not in mesh.axis_types for mesh in meshes)
 
@@ -118,27 +118,29 @@ def check_initial_params(
     sizes = [math.prod(mesh.shape[name] for name in axes) for axes in (workers, replicated, parts)]
     shape = (*sizes, len(flat))
 
-    def gather_digests(leaves: list[jax.Array]) -> list[jax.Array]:
-        per_leaf = [jnp.stack([digest(x) for x in leaves])]
+    def gather_digests(leaves: list[jax.Array]) -> dict[str, jax.Array]:
+        per_leaf = {"digests": jnp.stack([digest(x) for x in leaves])}
         if finite:
-            per_leaf.append(jnp.stack([jnp.isfinite(x).all() for x in leaves]))
-        return [lax.all_gather(x, (*workers, *replicated, *parts)).reshape(shape) for x in per_leaf]
+            per_leaf["is_finite"] = jnp.stack([jnp.isfinite(x).all() for x in leaves])
+        all_axes = (*workers, *replicated, *parts)
+        return {key: lax.all_gather(x, all_axes).reshape(shape) for key, x in per_leaf.items()}
 
+    names, leaves = zip(*flat, strict=True)
     in_specs = jax.tree.leaves(jax.tree.broadcast(specs, params, is_leaf=is_spec), is_leaf=is_spec)
-    fn = shard_map_any_mesh(gather_digests, mesh, (in_specs,), PartitionSpec(), check_vma=False)
-    digests, *is_finite = map(np.asarray, jax.jit(fn)([x for _, x in flat]))
-    differs = (digests != digests[:1, :1]).any(axis=(1, 2))  # (worker, leaf)
+    gather = shard_map_any_mesh(gather_digests, mesh, (in_specs,), PartitionSpec(), check_vma=False)
+    gathered = jax.tree.map(np.asarray, jax.jit(gather)(list(leaves)))
+    differs = (gathered["digests"] != gathered["digests"][:1, :1]).any(axis=(1, 2))  # (worker, leaf)
     if differs.any():
         leaf = int(np.argmax(differs.any(axis=0)))
         raise ValueError(
-            f"all workers must start from the same parameters, but {flat[leaf][0]!r} of worker(s) "
+            f"all workers must start from the same parameters, but {names[leaf]!r} of worker(s) "
             f"{np.flatnonzero(differs[:, leaf]).tolist()} differs from worker 0's. {_REMEDY}"
         )
-    if is_finite and not is_finite[0].all():
-        name = flat[int(np.argmin(is_finite[0].all(axis=(0, 1, 2))))][0]
+    if finite and not gathered["is_finite"].all():
+        leaf = int(np.argmin(gathered["is_finite"].all(axis=(0, 1, 2))))
         raise ValueError(
-            f"the initial parameter {name!r} contains NaN or infinity. Check its initializer, or the checkpoint that it "
-            "was loaded from."
+            f"the initial parameter {names[leaf]!r} contains NaN or infinity. Check its initializer, or the checkpoint that "
+            "it was loaded from."
         )
 
 
@@ -205,8 +207,8 @@ def _all_gather_host_vector(local: np.ndarray, mesh: Mesh, workers: tuple[str, .
     """Gathers a host vector (n,) from the process of each worker's first device, giving (W, n)."""
     sharding = NamedSharding(mesh, PartitionSpec(mesh.axis_names))
     stacked = jax.make_array_from_callback((mesh.size, local.size), sharding, lambda index: local[None])
-    gathered = np.asarray(jax.jit(lambda x: x, out_shardings=NamedSharding(mesh, PartitionSpec()))(stacked))
-    gathered = gathered.reshape(*mesh.devices.shape, local.size)
+    replicated = jax.jit(lambda x: x, out_shardings=NamedSharding(mesh, PartitionSpec()))(stacked)
+    by_device = np.asarray(replicated).reshape(*mesh.devices.shape, local.size)
     worker_dims = [mesh.axis_names.index(name) for name in workers]
-    gathered = np.moveaxis(gathered, worker_dims, range(len(worker_dims)))
-    return gathered.reshape(int(np.prod([mesh.shape[name] for name in workers])), -1, local.size)[:, 0]
+    by_worker = np.moveaxis(by_device, worker_dims, range(len(worker_dims)))
+    return by_worker.reshape(math.prod(mesh.shape[name] for name in workers), -1, local.size)[:, 0]

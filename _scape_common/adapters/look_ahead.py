@@ -37,7 +37,7 @@ def find_residuals(opt_state: OptState) -> dict[str, jax.Array]:
 
 
 def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> list[Any]:
-    """Returns the workers' points (W, *shape) for each leaf of `params`, or None if all of them use the leaf itself.
+    """Returns for each leaf of `params` the workers' look-ahead values (W, *shape), or None if they use the leaf as it is.
 
     Raises:
       ValueError: a residual has no parameter of its name and shape.
@@ -61,16 +61,17 @@ def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Pa
         )
         return [None] * len(leaves)
 
-    def point(name: str, x: jax.Array, step: jax.Array) -> jax.Array | None:
+    def look_ahead_leaf(name: str, x: jax.Array, step: jax.Array) -> jax.Array | None:
         if name not in residuals:
             return None
-        return finite_or((x[None] + step[None] * jnp.sign(residuals[name])).astype(x.dtype), x[None])
+        moved = x[None] + step[None] * jnp.sign(residuals[name])
+        return finite_or(moved.astype(x.dtype), x[None])
 
-    return [point(*leaf, step) for leaf, step in zip(leaves, jax.tree.leaves(steps), strict=True)]
+    return [look_ahead_leaf(*leaf, step) for leaf, step in zip(leaves, jax.tree.leaves(steps), strict=True)]
 
 
 def _pending_steps(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> Params | None:
-    """Returns how far the chain is about to move each entry for its residual, or None if no optimizer got the question."""
+    """Returns the update that each entry's residual is about to cause, or None if the probe reached no optimizer."""
 
     def ask(probe: Probe) -> Params:
         update = optax.with_extra_args_support(tx).update

@@ -133,7 +133,8 @@ class _DictRest:
     ) -> tuple[jax.Array, dict[str, jax.Array], Changes]:
         # A pure function cannot advance its keys, so each call gets fresh ones.
         carried, fresh = split_keys(self.others)
-        loss, aux = _unpack_loss_and_aux(loss_fn(_DictRest(fresh, self.name).join(trained), batch), has_aux)
+        model = _DictRest(fresh, self.name).join(trained)
+        loss, aux = _unpack_loss_and_aux(loss_fn(model, batch), has_aux)
         state = {name: x for name, x in aux.items() if name in self.others}
         for name, x in state.items():
             if jax.tree.structure(x) != jax.tree.structure(self.others[name]):

@@ -51,10 +51,10 @@ def to_bits(x: jax.Array, bits: int = 1) -> tuple[jax.Array, jax.Array]:
     The message, uint32 (R, bits k/32 + 1), holds a plane for each bit, then mean |x| and the first entry of each row in
     bfloat16. That entry is sent as it is if it holds nearly all of the row.
     """
-    scale = jnp.mean(jnp.abs(x), axis=1, keepdims=True)
+    mean_abs = jnp.mean(jnp.abs(x), axis=1, keepdims=True)
     first, others = x[:, :1], jnp.abs(x[:, 1:])
     first_dominates = jnp.square(first) > NEARLY_ALL * jnp.sum(jnp.square(x), axis=1, keepdims=True)
-    scale = _round_to_bfloat16(jnp.where(first_dominates, jnp.mean(others, axis=1, keepdims=True), scale))
+    scale = _round_to_bfloat16(jnp.where(first_dominates, jnp.mean(others, axis=1, keepdims=True), mean_abs))
     if bits == 1:
         planes, dequantized = [pack(x >= 0)], jnp.where(x >= 0, scale, -scale)
     else:

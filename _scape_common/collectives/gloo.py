@@ -35,10 +35,9 @@ def swap(tree: PyTree, axis_name: str, pairs: Pairs, turn: jax.Array | None = No
     if turn is not None:
         words = jax.tree.map(lambda w: jnp.where(turn, w, jnp.zeros_like(w)), words)
     add = functools.partial(lax.psum, axis_name=axis_name, axis_index_groups=[list(pair) for pair in pairs])
-    pair_sums = (
-        low_latency.map_bucketed(add, words) if low_latency.is_between_processes(axis_name) else add(words)
-    )
-    return jax.tree.map(lambda t, w, x: from_words(t - w, x), pair_sums, words, tree)
+    is_bucketed = low_latency.is_between_processes(axis_name)
+    pair_sums = low_latency.map_bucketed(add, words) if is_bucketed else add(words)
+    return jax.tree.map(lambda total, local, x: from_words(total - local, x), pair_sums, words, tree)
 
 
 def permute_sequentially(tree: PyTree, axis_name: str, messages: tuple[Pairs, ...]) -> tuple[Any, ...]:
@@ -102,15 +101,15 @@ def all_to_all(x: jax.Array, axis_name: str, num_workers: int) -> jax.Array:
     if num_workers % 2 or low_latency.is_small_message(x[0].size * x.dtype.itemsize):
         return lax.all_to_all(x, axis_name, 0, 0)
     worker = lax.axis_index(axis_name)
-    out, turn = x, None
+    out, previous_done = x, None
     for pairs in tournament(num_workers):
         partners = np.zeros(num_workers, np.int32)
         for a, b in pairs:
             partners[a], partners[b] = b, a
         partner = jnp.asarray(partners)[worker]
         shard = lax.dynamic_index_in_dim(x, partner, 0, keepdims=False)
-        received = swap(shard, axis_name, pairs, turn)
-        turn = is_computed(received)
+        received = swap(shard, axis_name, pairs, previous_done)
+        previous_done = is_computed(received)
         out = lax.dynamic_update_index_in_dim(out, received, partner, 0)
     return out
 

@@ -71,7 +71,7 @@ class Traffic:
         self._indices = dict(zip(shape, np.unravel_index(positions, tuple(shape.values())), strict=True))
         # The layers of a model repeat a few kinds of collective over the same groups.
         self._cached_sent_ratios = functools.cache(self._sent_ratios)
-        self._counted = list(self._iter_collectives(parts, 1, True, (), True))
+        self._counted = list(self._iter_collectives(parts, times=1, known=True, branch=(), steady=True))
         self.collectives = [collective for collective, _ in self._counted]
 
     def __getitem__(self, axes: Axes) -> int:
@@ -99,18 +99,21 @@ class Traffic:
         )
 
     def _steady_rows(self, axes: list[str]) -> list[list[str]]:
-        """Returns the table's rows for the steady step, in which like collectives at the same place are added up."""
-        sums: dict[tuple[str, str, str], np.ndarray] = {}
+        """Returns the table's rows for the steady step. Collectives of the same kind, axes and branch share a row."""
+        totals: dict[
+            tuple[str, str, str], np.ndarray
+        ] = {}  # (calls, operand bytes, bytes sent over each axis)
         for collective, times in self._counted:
             if not collective.steady:
                 continue
-            where = [f"branch {index + 1} of {count}" for index, count in collective.branch]
+            notes = [f"branch {index + 1} of {count}" for index, count in collective.branch]
             if collective.times is None:
-                where.append("loop of unknown length, counted once")
-            key = (collective.kind, ", ".join(collective.axes), ", ".join(where))
+                notes.append("loop of unknown length, counted once")
+            key = (collective.kind, ", ".join(collective.axes), ", ".join(notes))
             sent = [collective.sent_bytes.get(axis, 0) for axis in axes]
-            sums[key] = sums.get(key, 0) + times * np.array([1, collective.operand_bytes, *sent], np.int64)
-        return [[kind, over, *(f"{n:,}" for n in row), where] for (kind, over, where), row in sums.items()]
+            per_call = np.array([1, collective.operand_bytes, *sent], np.int64)
+            totals[key] = totals.get(key, 0) + times * per_call
+        return [[kind, over, *(f"{n:,}" for n in row), note] for (kind, over, note), row in totals.items()]
 
     def _validate_axes(self, axes: Axes) -> tuple[str, ...]:
         names = axes if isinstance(axes, tuple) else (axes,)
@@ -123,20 +126,25 @@ class Traffic:
 
     def _sent_ratios(self, kind: str, groups: Groups, axes: tuple[str, ...]) -> np.ndarray:
         """Returns the bytes that each worker sends per operand byte of a collective, with shape (W,)."""
-        worker = np.ravel_multi_index([self._indices[a] for a in axes], [self._shape[a] for a in axes])
+        worker_of = np.ravel_multi_index([self._indices[a] for a in axes], [self._shape[a] for a in axes])
         sent = np.zeros(self._num_workers(axes))
         for group in groups:
-            size, owners = len(group), worker[list(group)]
-            workers, members = np.unique(owners, return_counts=True)
+            size, group_workers = len(group), worker_of[list(group)]
+            workers, members = np.unique(group_workers, return_counts=True)
             if len(workers) == 1:
                 continue
             if kind in IN_PAIRS:  # the group is (source, target)
-                sent[owners[0]] += 1
+                sent[group_workers[0]] += 1
             elif kind.endswith("all-to-all"):  # each device sends 1 / size to each one outside its worker
                 sent[workers] += members * (size - members) / size
             else:
-                ring_ratios = {"all-reduce": 2 * (size - 1) / size, "reduce-scatter": (size - 1) / size}
-                sent[workers] += (ring_ratios | {"all-gather": size - 1, "collective-broadcast": 1})[kind]
+                ring_ratios = {
+                    "all-reduce": 2 * (size - 1) / size,
+                    "reduce-scatter": (size - 1) / size,
+                    "all-gather": size - 1,
+                    "collective-broadcast": 1,
+                }
+                sent[workers] += ring_ratios[kind]
         return sent
 
     def _sent_bytes(self, nodes: list[Node], axes: tuple[str, ...], *, steady: bool) -> np.ndarray:
@@ -257,19 +265,17 @@ def _program_meshes(compiled: Any) -> list[Mesh]:
 
 
 def _infer_mesh(program_meshes: list[Mesh]) -> Mesh:
+    """Returns the context's mesh, or else the only one that the program's shardings name. Raises ValueError otherwise."""
     if not (context_mesh := jax.sharding.get_mesh()).empty:
         return context_mesh
     shapes = list(dict.fromkeys(mesh.shape_tuple for mesh in program_meshes))
-    if len(shapes) != 1:
-        problem = (
-            f"are on several meshes, {' and '.join(str(dict(x)) for x in shapes)}"
-            if program_meshes
-            else "name no mesh"
-        )
-        raise ValueError(
-            f"The program's arguments and results {problem}. Pass the mesh whose axes you mean: traffic(compiled, mesh)."
-        )
-    return program_meshes[0]
+    if len(shapes) == 1:
+        return program_meshes[0]
+    listed = " and ".join(str(dict(x)) for x in shapes)
+    problem = f"are on several meshes, {listed}" if shapes else "name no mesh"
+    raise ValueError(
+        f"The program's arguments and results {problem}. Pass the mesh whose axes you mean: traffic(compiled, mesh)."
+    )
 
 
 def _device_positions(mesh: Mesh | AbstractMesh, program_meshes: list[Mesh], devices: int) -> np.ndarray:

@@ -87,15 +87,13 @@ def has_accelerators() -> bool:
 
 def describe_mismatches(facts: Mapping[int, Mapping[str, str]]) -> str | None:
     """Lists the values on which the ranks disagree, given each rank's facts. Returns None if they all agree."""
-    lines = []
-    for name in dict.fromkeys(name for index in sorted(facts) for name in facts[index]):
-        holders: dict[str, list[int]] = {}
-        for index in sorted(facts):
-            holders.setdefault(facts[index].get(name, "not set"), []).append(index)
-        if len(holders) > 1:
-            parts = (
-                f"{_truncate_value(value)} in {format_ranks(indices)}" for value, indices in holders.items()
-            )
+    lines, ranks = [], sorted(facts)
+    for name in dict.fromkeys(name for rank in ranks for name in facts[rank]):
+        ranks_with: dict[str, list[int]] = {}  # by value
+        for rank in ranks:
+            ranks_with.setdefault(facts[rank].get(name, "not set"), []).append(rank)
+        if len(ranks_with) > 1:
+            parts = (f"{_truncate_value(value)} in {format_ranks(ranks_with[value])}" for value in ranks_with)
             lines.append(f"  {name}: {join_truncated(parts)}")
     return join_truncated(lines, "\n", "  ") if lines else None
 

@@ -17,13 +17,13 @@ _THRESHOLDS = "jax_persistent_cache_min_compile_time_secs", "jax_persistent_cach
 
 
 def disable_unshared_cache() -> None:
-    """Probes the cache with a new program, since a shared folder also misses if the keys differ. All ranks must call it."""
+    """Turns the compilation cache off on all ranks unless each can load what rank 0 compiles. All ranks must call it."""
     if jax.default_backend() != "gpu" or jax.process_count() == 1:
         return
     folder = jax.config.jax_compilation_cache_dir if jax.config.jax_enable_compilation_cache else None
     if not any(of_all("cache", str(folder or ""))):
         return
-    # Process 0 compiles a program of a new name. Then each process looks whether it finds that in the cache.
+    # A shared folder is not enough, since the keys may differ. So rank 0 compiles a new program, which the others look up.
     name, is_first = f"probe_{uuid.uuid4().hex}", jax.process_index() == 0
     if is_first:
         _compile_probe(name)

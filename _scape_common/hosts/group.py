@@ -52,18 +52,18 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
     Raises:
       ValueError: the description is incomplete, contradicts itself, or holds text in place of a number.
     """
-    by_flags = {n: v for n, v in zip(_FLAGS, dataclasses.astuple(flags), strict=True) if v is not None}
-    if len(by_flags) == len(_FLAGS):  # All three together override everything else.
+    given_flags = {n: v for n, v in zip(_FLAGS, dataclasses.astuple(flags), strict=True) if v is not None}
+    if len(given_flags) == len(_FLAGS):  # All three together override everything else.
         environment = {}
     variables = {name: environment[name] for name in _VARIABLES if environment.get(name)}
     given_count = parse_int(COUNT, variables.get(COUNT)) if flags.processes is None else flags.processes
-    has_address = "--coordinator" in by_flags or ADDRESS in variables
+    has_address = "--coordinator" in given_flags or ADDRESS in variables
     if given_count == 1 and not flags.process and not has_address:  # It is told to train alone.
         return Group()
     launcher = _try_detect_launcher(environment, is_needed=len(variables) < len(_VARIABLES))
-    if not (by_flags or variables or launcher):
+    if not (given_flags or variables or launcher):
         launcher = detect_tpu_pod()
-    if not (by_flags or variables or launcher):
+    if not (given_flags or variables or launcher):
         if _POD_INDEX in environment:
             raise ValueError(
                 f"a pod of an indexed Job needs {ADDRESS} and {COUNT} to train with the others, got neither. Set both in "
@@ -73,9 +73,9 @@ def describe(environment: Mapping[str, str], flags: Flags = NO_FLAGS) -> Group:
     chosen = _read_sources(flags, environment, launcher)
     address, count, index = chosen
     if address is None or count is None or index is None:
-        raise ValueError(_incomplete_group_message(chosen, [*by_flags, *variables], launcher))
+        raise ValueError(_incomplete_group_message(chosen, [*given_flags, *variables], launcher))
     _validate_process_group(address, count, index)
-    sources = [name for name, given in (("flags", by_flags), ("JAX's variables", variables)) if given]
+    sources = [name for name, given in (("flags", given_flags), ("JAX's variables", variables)) if given]
     group = Group(source=" and ".join(sources)) if launcher is None else launcher.group
     # Under a scheduler a host's name only says where process 0 runs, while the user's IP address names a network.
     is_scheduled = launcher is not None or _POD_INDEX in environment

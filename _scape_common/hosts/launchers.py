@@ -93,10 +93,10 @@ def _detect_slurm(environment: Mapping[str, str]) -> Launcher | None:
     if not any(name.startswith("SLURM_STEP") for name in environment) or "SLURM_PROCID" not in environment:
         return None
     # The last two may be those of the job, whose steps can have more tasks.
-    counts = ("SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE", "SLURM_NTASKS", "SLURM_NPROCS")
-    name = next((name for name in counts if environment.get(name)), None)
+    count_variables = ("SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE", "SLURM_NTASKS", "SLURM_NPROCS")
+    name = next((name for name in count_variables if environment.get(name)), None)
     if name is None:
-        raise ValueError(_missing_variables_message("a Slurm step", counts))
+        raise ValueError(_missing_variables_message("a Slurm step", count_variables))
     is_by_node = name == "SLURM_STEP_TASKS_PER_NODE"
     tasks = _parse_task_count(environment[name]) if is_by_node else _int_from_env(name, environment)
     index = _int_from_env("SLURM_PROCID", environment)
@@ -168,6 +168,7 @@ def _detect_open_mpi(environment: Mapping[str, str]) -> Launcher | None:
     """Returns the group of a process that Open MPI's mpirun started, or None."""
     if not all(name in environment for name in _MPI):
         return None
+    size_name, rank_name, local_rank_name, _ = _MPI
     size, rank, _, local_size = (_int_from_env(name, environment) for name in _MPI)
     if size < 2:
         return None
@@ -177,7 +178,6 @@ def _detect_open_mpi(environment: Mapping[str, str]) -> Launcher | None:
     job_id = job.partition(";")[0]
     port = environment.get(PORT) or _FIRST_PORT + zlib.crc32(job_id.encode()) % _PORTS
     host = "127.0.0.1" if local_size == size else _mpirun_host(job)
-    size_name, rank_name, local_rank_name, _ = _MPI
     device = _local_device_ids(environment, local_rank_name, shared=local_size > 1)
     group = Group(source="Open MPI", name=f"Open MPI job {job_id}", local_device_ids=device)
     address = f"{host}:{port}" if job and host else None
@@ -190,18 +190,24 @@ def _mpirun_host(job: str) -> str | None:
         return match[1]
     if match := re.search(r"tcp6://\[([^]]+)\]", job):
         addresses = match[1].split(",")
-        # A link-local address (fe80:) works only with the number of an interface.
-        return f"[{next((a for a in addresses if not a.lower().startswith('fe80:')), addresses[0])}]"
+        routable = [
+            a for a in addresses if not a.lower().startswith("fe80:")
+        ]  # A link-local one needs an interface.
+        return f"[{(routable or addresses)[0]}]"
     return None
 
 
 def _detect_generic(environment: Mapping[str, str]) -> Launcher | None:
     """Detects a launcher that sets the rank and process count but no coordinator address."""
-    for name, (size, rank, local) in _WITHOUT_ADDRESS.items():
-        if size in environment and rank in environment and _int_from_env(size, environment) > 1:
-            device = _local_device_ids(environment, local, shared=True) if local in environment else None
-            count, index = ((variable, _int_from_env(variable, environment)) for variable in (size, rank))
-            return Launcher(count, index, None, Group(source=name, local_device_ids=device))
+    for name, (size_variable, rank_variable, local_rank_variable) in _WITHOUT_ADDRESS.items():
+        is_set = size_variable in environment and rank_variable in environment
+        if is_set and (size := _int_from_env(size_variable, environment)) > 1:
+            device = None
+            if local_rank_variable in environment:
+                device = _local_device_ids(environment, local_rank_variable, shared=True)
+            rank = _int_from_env(rank_variable, environment)
+            group = Group(source=name, local_device_ids=device)
+            return Launcher((size_variable, size), (rank_variable, rank), None, group)
     return None
 
 

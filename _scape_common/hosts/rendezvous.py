@@ -75,11 +75,10 @@ def rendezvous(group: Group, facts: Mapping[str, str], timeout_secs: float) -> M
         raise Missing(problem) if verdict.get("missing") else ValueError(problem)
     # From here on they carry only signals, from several threads, which a connection of TLS does not allow.
     links = {index: socket.socket(fileno=link.detach()) for index, link in links.items()}
-    own_addresses = {link.getsockname()[0].removeprefix("::ffff:") for link in links.values()} or {
-        "127.0.0.1"
-    }
-    coordinators = {links[0].getpeername()[0]} if group.index else own_addresses
-    return Meeting(links, names, own_addresses, coordinators, verdict["certificate"])
+    local_addresses = {link.getsockname()[0].removeprefix("::ffff:") for link in links.values()}
+    local_addresses = local_addresses or {"127.0.0.1"}
+    coordinators = {links[0].getpeername()[0]} if group.index else local_addresses
+    return Meeting(links, names, local_addresses, coordinators, verdict["certificate"])
 
 
 class _RendezvousServer:
@@ -226,9 +225,9 @@ class _RendezvousServer:
             if CANNOT_START in hello["facts"]:
                 return f"process {index} on {hello['host']} cannot start: {hello['facts'][CANNOT_START]}"
         facts = {index: hello["facts"] for index, hello in self.present.items()}
-        for index, own in facts.items():
-            if NO_SETTINGS in own:  # What it could not state counts as equal to process 0's.
-                facts[index] = {name: own.get(name, value) for name, value in facts[0].items()}
+        for index, stated in facts.items():
+            if NO_SETTINGS in stated:  # What it could not state counts as equal to process 0's.
+                facts[index] = {name: stated.get(name, value) for name, value in facts[0].items()}
         if not (mismatches := describe_mismatches(facts)):
             return None
         return (

@@ -55,7 +55,9 @@ def _only_address(host: str) -> str | None:
         address = ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
         return None if address.is_link_local else str(address)
     with contextlib.suppress(socket.gaierror):
-        address, *more = {ipaddress.ip_address(x[4][0]) for x in socket.getaddrinfo(host, None)}
+        address, *others = {
+            ipaddress.ip_address(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(host, None)
+        }
         # Debian resolves a host's own name to 127.0.1.1.
-        return None if more or address.is_loopback or address.is_link_local else str(address)
+        return None if others or address.is_loopback or address.is_link_local else str(address)
     return None

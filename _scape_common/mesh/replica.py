@@ -36,12 +36,11 @@ def is_spec(x: object) -> bool:
 
 def axes_in(spec: PartitionSpec) -> tuple[str, ...]:
     """Returns the mesh axes that a PartitionSpec names, in order."""
-    return tuple(
-        a
-        for entry in spec.partitions
-        if entry is not None
-        for a in ([entry] if isinstance(entry, str) else entry)
-    )
+    axes: list[str] = []
+    for entry in spec.partitions:
+        if entry is not None:
+            axes += [entry] if isinstance(entry, str) else entry
+    return tuple(axes)
 
 
 def restrict_specs(specs: Specs, axes: Iterable[str]) -> Any:

@@ -69,9 +69,8 @@ def shared_map(
       apart: axes over which `fn` does not communicate, so that their workers can run sequentially.
     """
     for axis in reversed(workers.axis_names):
-        fn = _vmap_over_axis(
-            loop_over_workers(fn) if axis in apart else fn, workers, axis, in_specs, out_specs
-        )
+        per_worker = loop_over_workers(fn) if axis in apart else fn
+        fn = _vmap_over_axis(per_worker, workers, axis, in_specs, out_specs)
 
     def constrain(x: jax.Array, spec: PartitionSpec) -> jax.Array:
         return lax.with_sharding_constraint(x, NamedSharding(workers.mesh, spec))
@@ -108,17 +107,18 @@ def _vmap_over_axis(
                 results = fn(*in_tree.unflatten(leaves))
             out_dims, out_tree = sharded_dims(out_specs, results), jax.tree.structure(results)
             pairs = list(zip(jax.tree.leaves(results), out_dims, strict=True))
-            sharded = [x for x, d in pairs if d is not None]
-            replicated = [assume_replicated(x, axis) for x, d in pairs if d is None]
+            sharded = [x for x, dim in pairs if dim is not None]
+            replicated = [assume_replicated(x, axis) for x, dim in pairs if dim is None]
             return sharded, replicated
 
         shards = [
-            x if d is None else _split_dimension(x, d, size) for x, d in zip(leaves, in_dims, strict=True)
+            x if dim is None else _split_dimension(x, dim, size)
+            for x, dim in zip(leaves, in_dims, strict=True)
         ]
         batched = jax.vmap(one_worker, tuple(in_dims), (0, None), axis_name=axis, axis_size=size)
         sharded, replicated = map(iter, batched(*shards))
         return out_tree.unflatten(
-            [next(replicated) if d is None else _concatenate_shards(next(sharded), d) for d in out_dims]
+            [next(replicated) if dim is None else _concatenate_shards(next(sharded), dim) for dim in out_dims]
         )
 
     return all_workers
@@ -182,11 +182,8 @@ def loop_over_workers(fn: Callable) -> Callable:
 def on_own_device(fn: Callable) -> Callable:
     """Wraps a kernel in `loop_over_workers` if the workers span several devices, since XLA cannot partition it."""
     context = _context.get()
-    return (
-        loop_over_workers(fn)
-        if context and context.axis and context.workers.mesh.shape[context.axis] > 1
-        else fn
-    )
+    spans_devices = context and context.axis and context.workers.mesh.shape[context.axis] > 1
+    return loop_over_workers(fn) if spans_devices else fn
 
 
 def _find_aliases(args: Any, results: PyTree) -> list[int | None]:
@@ -216,25 +213,27 @@ def _sequential_vmap_rule(
     mesh = context.workers.mesh
     devices = mesh.shape[context.axis]
     # By the position of an argument, that of the result which takes its buffer.
-    written_by = {
+    result_of_arg = {
         alias: result for result, alias in enumerate(aliases) if alias is not None and batched[alias]
     }
 
     def on_device(*args: Any) -> list[jax.Array]:
         # The loop's carry holds each result of all workers. It begins as the argument that the result overwrites, if any.
         initial = [
-            args[alias] if alias in written_by else lax.empty((size // devices, *x.shape), x.dtype)
+            args[alias] if alias in result_of_arg else lax.empty((size // devices, *x.shape), x.dtype)
             for x, alias in zip(results, aliases, strict=True)
         ]
 
         def run_worker(worker: jax.Array, stacked_results: list[jax.Array]) -> list[jax.Array]:
-            own_args = []
+            worker_args = []
             for i, (x, is_per_worker) in enumerate(zip(args, batched, strict=True)):
                 # An overwritten argument is read from the carry, so that XLA can update it in place.
-                x = stacked_results[written_by[i]] if i in written_by else x
-                own_args.append(lax.dynamic_index_in_dim(x, worker, keepdims=False) if is_per_worker else x)
-            pairs = zip(stacked_results, fn(*own_args), strict=True)
-            return [lax.dynamic_update_index_in_dim(stack, own, worker, 0) for stack, own in pairs]
+                x = stacked_results[result_of_arg[i]] if i in result_of_arg else x
+                if is_per_worker:
+                    x = lax.dynamic_index_in_dim(x, worker, keepdims=False)
+                worker_args.append(x)
+            pairs = zip(stacked_results, fn(*worker_args), strict=True)
+            return [lax.dynamic_update_index_in_dim(stack, result, worker, 0) for stack, result in pairs]
 
         return lax.fori_loop(0, size // devices, run_worker, initial)
 

@@ -110,19 +110,20 @@ class Builder:
         def read(atoms: Sequence[Any], twins: Sequence[Any]) -> list[Value]:
             """Returns the values of variables, and adds a constant for each literal."""
             literals = [x for x in atoms if isinstance(x, Literal)]
-            others = [x for x in twins if isinstance(x, Literal)]
-            if len(literals) != len(others):
+            twin_literals = [x for x in twins if isinstance(x, Literal)]
+            if len(literals) != len(twin_literals):
                 raise SplitError(OTHER_OPERATIONS)
-            constants = (self._constant(x, y, x.val, y.val) for x, y in zip(literals, others, strict=True))
+            pairs = zip(literals, twin_literals, strict=True)
+            constants = (self._constant(x, y, x.val, y.val) for x, y in pairs)
             return [next(constants) if isinstance(x, Literal) else values[x] for x in atoms]
 
-        for eqn, other in zip(jaxpr.eqns, twin.eqns, strict=True):
-            outputs = self._add_equation(eqn, other, read(eqn.invars, other.invars))
+        for eqn, twin_eqn in zip(jaxpr.eqns, twin.eqns, strict=True):
+            outputs = self._add_equation(eqn, twin_eqn, read(eqn.invars, twin_eqn.invars))
             values.update(zip(eqn.outvars, outputs, strict=True))
-            for x, y in zip(eqn.outvars, other.outvars, strict=False):
+            for var, twin_var in zip(eqn.outvars, twin_eqn.outvars, strict=False):
                 # An empty array needs no rows, though `jnp.pad` cuts one from the first.
-                if is_float(values[x]) and 0 in (shape := values[x].aval.shape):
-                    values[x] = self._constant(x, y, np.zeros(shape), np.zeros(shape))
+                if is_float(values[var]) and 0 in (shape := values[var].aval.shape):
+                    values[var] = self._constant(var, twin_var, np.zeros(shape), np.zeros(shape))
         return read(jaxpr.outvars, twin.outvars)
 
     def new_value(self, var: Any, twin: Any, **fields: Any) -> Value:
@@ -179,25 +180,26 @@ class Builder:
             return total
         return self.apply(eqn, lambda _, a, b: a + b, total, inputs=[start, total], name="add")
 
-    def _constant(self, var: Any, twin: Any, x: Any, other: Any) -> Value:
+    def _constant(self, var: Any, twin: Any, x: Any, twin_x: Any) -> Value:
         """Adds a literal or a closed-over array. Those on the devices become inputs of the graph."""
         value = self.new_value(var, twin, name="constant")
         if isinstance(x, jax.Array | jax.Ref) and value.axis is None:
             self.graph.inputs.append(value)
-            self.graph.consts.append(self.graph.sizes.of_whole(x, other))
+            self.graph.consts.append(self.graph.sizes.of_whole(x, twin_x))
             return value
-        x, other = np.asarray(x, var.aval.dtype), np.asarray(other, var.aval.dtype)
-        value.constant = x, other
+        x, twin_x = np.asarray(x, var.aval.dtype), np.asarray(twin_x, var.aval.dtype)
+        value.constant = x, twin_x
         if value.axis is not None:
             is_arange = is_integer(value) and np.array_equal(x.ravel(), np.arange(value.length))
             value.layout = row_indices.arange_layout(value) if is_arange else Layout(Fraction(1), ORIGINAL)
-        elif x.size == 1 and x != other and np.isfinite(x * other) and x * other != 0:
+        elif x.size == 1 and x != twin_x and np.isfinite(x * twin_x) and x * twin_x != 0:
             # A number such as len(batch) grows with some power of the batch size.
             sizes = self.graph.sizes
-            value.degree = round(math.log(abs(other.item() / x.item()), sizes.twin / sizes.base))
+            value.degree = round(math.log(abs(twin_x.item() / x.item()), sizes.twin / sizes.base))
         return value
 
     def _add_equation(self, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
+        """Adds any equation to the graph by the handler for its primitive, and returns its outputs."""
         name = eqn.primitive.name
         if name == "optimization_barrier":
             return self.append(Barrier, eqn, [self.derive(x) for x in inputs]).outputs
@@ -279,16 +281,14 @@ class Builder:
         return [effect]
 
     def _draws(self, key: Value, out: Value) -> str | None:
-        """Says for what a primitive must draw anew from one key: each "part", each "micro-batch", or None."""
+        """Returns for which unit a random primitive needs a fresh key: each "part", each "micro-batch", or None."""
         if key.axis is not None:
             return None
         if out.axis is not None:
             return "part"
         # The body of a shard_map has said itself what differs between its devices.
-        is_repeated = (
-            self.is_per_device and self.worker_sizes and self.graph.sizes.base < self.graph.sizes.whole
-        )
-        return "micro-batch" if is_repeated else None
+        has_micro_batches = self.graph.sizes.base < self.graph.sizes.whole
+        return "micro-batch" if self.is_per_device and self.worker_sizes and has_micro_batches else None
 
     def _follow_per_device(self, eqn: JaxprEqn, inputs: list[Value], outputs: list[Value]) -> list[Value]:
         """Follows values that differ by device. Outside their `shard_map` they are stacked, and can only be reduced."""
@@ -309,11 +309,9 @@ class Builder:
         return outputs
 
     def _extrapolated_params(self, eqn: JaxprEqn, twin: JaxprEqn) -> dict[str, Any]:
-        sizes = {
-            key: self.graph.sizes.of_part(x, twin.params[key])
-            for key, x in eqn.params.items()
-            if key in _SIZES
-        }
+        """Returns an equation's parameters with their sizes extrapolated to a part's rows."""
+        keys = [key for key in eqn.params if key in _SIZES]
+        sizes = {key: self.graph.sizes.of_part(eqn.params[key], twin.params[key]) for key in keys}
         if eqn.primitive.name in _TYPE_CASTS:
             sizes["axes"] = tuple(a for a in named_axes(eqn) if a not in self.graph.axes)
         return eqn.params | sizes

@@ -68,7 +68,7 @@ class _Chunks:
         self._check_backward(liveness)
 
     def _find_shares(self) -> None:
-        """Goes through the graph until it finds no more, since a loop carries them back to earlier values."""
+        """Fills `shares` by iterating to a fixed point, since a loop carries them back to earlier values."""
         num_found = None
         while num_found != len(self.shares):
             num_found = len(self.shares)
@@ -119,20 +119,20 @@ class _Chunks:
         loop, op = self._loops.get(x), self._ops.get(x)
         is_last_carry = isinstance(op, Scan) and x.inputs[0] in op.carries
         inputs = x.inputs[0].inputs if is_last_carry else x.inputs
-        marked = [y for y in inputs if y in self.shares]
+        chunked = [y for y in inputs if y in self.shares]
         if (axis := self._cut_axis(x)) is not None:
             return self._take_chunk(x, axis)
         if x.is_cut and not loop:
             stacks_chunks = x.name == "reshape" and x.axis == 1 and not x.inputs[0].axis
-            if stacks_chunks and not marked:
+            if stacks_chunks and not chunked:
                 return Share((Term(self._operations[x], _STACKED, x.aval.shape[0]),))
             raise refusal(x, _why_cut(x))
-        if not marked:
+        if not chunked:
             return None
-        share, chunks = self.shares[marked[0]], self._chunks_of(marked[0])
+        share, chunks = self.shares[chunked[0]], self._chunks_of(chunked[0])
         # A carry without rows may only add up the chunks' results, which nothing in the loop sees.
         if loop and x in loop.carries and not x.has_rows:
-            if marked != x.inputs[1:] or loop.kinds[loop.carries.index(x)] != share.kind:
+            if chunked != x.inputs[1:] or loop.kinds[loop.carries.index(x)] != share.kind:
                 raise refusal(x, GROUPS)
             return None
         if is_last_carry and not x.has_rows:  # The loop has now added all of its chunks.
@@ -142,11 +142,11 @@ class _Chunks:
             return _moved(share, loop)
         if chunks == {op}:  # which stacks its iterations' results
             return _moved(share, _STACKED)
-        if x.name in ("concatenate", "stack") and chunks != self._chunks_of(marked[-1]):
+        if x.name in ("concatenate", "stack") and chunks != self._chunks_of(chunked[-1]):
             return self._join(x)
-        if _STACKED in chunks and self._merges_stack(x, marked):
+        if _STACKED in chunks and self._merges_stack(x, chunked):
             return None
-        return self._follow_totals(x, marked) if share.kind else self._follow_rows(x, marked)
+        return self._follow_totals(x, chunked) if share.kind else self._follow_rows(x, chunked)
 
     def _take_chunk(self, x: Value, axis: int) -> Share | None:
         """Follows a slice, which must be one of several equal chunks of the rows, or one entry of their stack."""
@@ -174,17 +174,14 @@ class _Chunks:
         axis = params.get("dimension", params.get("axis"))
         is_along_rows_or_stacked = axis == x.axis or (axis, x.aval.shape[0]) == (0, count)
         shares = [self.shares.get(y) for y in x.inputs]
-        if (
-            not first
-            or not is_along_rows_or_stacked
-            or shares != [_moved(first, i, count) for i in range(count)]
-        ):
+        is_in_order = first and shares == [_moved(first, i, count) for i in range(count)]
+        if not first or not is_along_rows_or_stacked or not is_in_order:
             raise refusal(x, GROUPS)
         return None if axis == x.axis else _moved(first, _STACKED)
 
-    def _merges_stack(self, x: Value, marked: Sequence[Value]) -> bool:
+    def _merges_stack(self, x: Value, chunked: Sequence[Value]) -> bool:
         """Returns whether a primitive undoes a stack of chunks. Raises SplitError unless it treats them alike."""
-        stack = marked[0]
+        stack = chunked[0]
         params = self._ops[x].eqn.params if x in self._ops else {}
         kind, count = self.shares[stack].kind, stack.aval.shape[0]
         if x.name == "reshape" and x.axis is not None and math.prod(x.aval.shape[: x.axis]) == 1:
@@ -194,10 +191,10 @@ class _Chunks:
                 return True  # It reduces over all chunks.
         elif x.name == "dot_general":
             (contracted, _), (batch, _) = params["dimension_numbers"]
-            if marked == x.inputs[:1] and 0 not in contracted and not batch:
+            if chunked == x.inputs[:1] and 0 not in contracted and not batch:
                 return False  # Each chunk is multiplied by the same matrix.
         elif x.aval.shape[:1] == (count,) and x.name not in ("rev", "gather", "pad", "sort", "concatenate"):
-            others = [y for y in x.inputs if y not in marked and y.scalar is None]
+            others = [y for y in x.inputs if y not in chunked and y.scalar is None]
             stays_first = params.get("permutation", params.get("broadcast_dimensions", [0]))[0] == 0
             is_along = x.name in RULES and 0 in RULES[x.name].along(params, 0, stack.aval.ndim)
             others_are_broadcast = all(y.aval.shape[:1] in ((), (1,)) for y in others)
@@ -205,30 +202,30 @@ class _Chunks:
                 return False
         raise refusal(x, GROUPS)
 
-    def _follow_rows(self, x: Value, marked: Sequence[Value]) -> Share:
+    def _follow_rows(self, x: Value, chunked: Sequence[Value]) -> Share:
         """Follows an operation on one chunk, which may meet only that chunk, broadcasts, and indices into it."""
-        shares = [self.shares[y] for y in marked]
+        shares = [self.shares[y] for y in chunked]
         if len({(share.kind, share.terms[0].chunk, share.terms[0].num_chunks) for share in shares}) > 1:
             raise refusal(x, SLICES)
-        others = [y for y in x.inputs if y not in marked and y.axis is not None]
+        others = [y for y in x.inputs if y not in chunked and y.axis is not None]
         if any(y.layout.cycles and y.layout.points_to != OWN_ROW for y in others):
             raise refusal(x, GROUPS)
-        term = self.shares[marked[0]].terms[0]._replace(operations=self._operations[x])
+        term = self.shares[chunked[0]].terms[0]._replace(operations=self._operations[x])
         return Share((term,), self._graph.reductions[x].kind if x in self._graph.reductions else None)
 
-    def _follow_totals(self, x: Value, marked: Sequence[Value]) -> Share:
+    def _follow_totals(self, x: Value, chunked: Sequence[Value]) -> Share:
         """Follows a linear operation on reductions of chunks, and drops the terms of which it has every chunk."""
-        kind = self.shares[marked[0]].kind
-        terms = [term for y in marked for term in self.shares[y].terms]
-        is_scaled = len(marked) == 1 and (x.name == "mul" or (x.name == "div" and marked[0] is x.inputs[0]))
+        kind = self.shares[chunked[0]].kind
+        terms = [term for y in chunked for term in self.shares[y].terms]
+        is_scaled = len(chunked) == 1 and (x.name == "mul" or (x.name == "div" and chunked[0] is x.inputs[0]))
         is_linear = x.name in (*MOVES, "concatenate", "stack") or (
             kind == "sum" and (is_scaled or x.name in ("neg", "reduce_sum"))
         )
-        are_alike = len({(self.shares[y].kind, _STACKED in self._chunks_of(y)) for y in marked}) == 1
+        are_alike = len({(self.shares[y].kind, _STACKED in self._chunks_of(y)) for y in chunked}) == 1
         if x.has_rows or not are_alike:
             raise refusal(x, GROUPS)
         if x.name == "sub" and kind == "sum":  # The terms of the second operand change their sign.
-            first = len(self.shares[marked[0]].terms) if marked[0] is x.inputs[0] else 0
+            first = len(self.shares[chunked[0]].terms) if chunked[0] is x.inputs[0] else 0
             terms[first:] = [t._replace(operations=(t.operations, "neg")) for t in terms[first:]]
         elif is_linear and len({t.chunk for t in terms}) == 1:
             terms = [terms[0]._replace(operations=self._operations[x])]

@@ -116,11 +116,7 @@ def _slice_fields(x: Value, over_rows: bool) -> dict[str, Any]:
 def _stacked_fields(y: Value, xs: list[Value], over_rows: bool) -> dict[str, Any]:
     """Returns how a scan's stacked output differs from one iteration's."""
     if over_rows:
-        return {
-            "axis": 0,
-            "is_per_device": False,
-            "layout": row_rules.join_layouts(xs),
-        }
+        return {"axis": 0, "is_per_device": False, "layout": row_rules.join_layouts(xs)}
     return {"axis": None if y.axis is None else y.axis + 1}
 
 
@@ -132,13 +128,16 @@ def _carry_kind(carry: Value, result: Value, in_body: list[Value], results: list
     if origin is carry:
         return "constant"
     # It accumulates if a single chain of copies and of one kind of reduction leads from the carry to the result.
-    x, kinds = carry, set[str | None]()
-    while len(readers := [y for y in in_body for z in y.inputs if z is x]) == 1 and x not in results:
-        x = readers[0]
-        if x.name not in COPIES:
-            kinds.add(ACCUMULATING.get(x.name))
-    is_only_returned = x is result and not readers and results.count(x) == 1
-    return kinds.pop() if is_only_returned and len(kinds) == 1 and carry.axis is None else None
+    last, kinds = carry, set[str | None]()
+    while True:
+        readers = [x for x in in_body for operand in x.inputs if operand is last]
+        if len(readers) != 1 or last in results:
+            break
+        last = readers[0]
+        if last.name not in COPIES:
+            kinds.add(ACCUMULATING.get(last.name))
+    ends_in_result = last is result and not readers and results.count(last) == 1
+    return kinds.pop() if ends_in_result and len(kinds) == 1 and carry.axis is None else None
 
 
 def _while(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:

@@ -62,15 +62,15 @@ class Evaluator:
         run = dataclasses.replace(self, arrays={}, mark=varying_marker(graph.axes))
         run._write([(x, Form.GLOBAL) for x in graph.inputs], inputs)
         collected = jax.tree.map(on_context_mesh, run._run(graph.ops))
-        return {
-            x: jnp.asarray(run._read((x, Form.GLOBAL))) for x in self.task.outputs if x.aval is not None
-        }, collected
+        arrays = [x for x in self.task.outputs if x.aval is not None]  # The others stand for effects.
+        return {x: jnp.asarray(run._read((x, Form.GLOBAL))) for x in arrays}, collected
 
     @property
     def liveness(self) -> Liveness:
         return self.task.liveness
 
     def _read(self, key: Key) -> Any:
+        """Returns the array of a value in one form. A constant is cut to this part's rows, or scaled to its size."""
         value, form = key
         if value.constant is None:
             return self.arrays[key]
@@ -110,6 +110,7 @@ class Evaluator:
         return self._inputs(keys, 1)
 
     def _run(self, ops: Sequence[Op]) -> ById:
+        """Evaluates the live operations with their original source and mesh, and returns what they collect."""
         collected: ById = {}
         for op in ops:
             is_collected = op.outputs and op.outputs[0] in self.task.collected
@@ -179,14 +180,14 @@ class Evaluator:
     def _reduction(self, op: Reduction) -> ById:
         (total,) = op.outputs
         for _, form in self._live_keys(op.outputs):
-            known = on_context_mesh(self.totals[total.id]) if total.id in self.totals else None
-            if form == Form.GLOBAL and known is not None:
-                x = known
+            known_total = on_context_mesh(self.totals[total.id]) if total.id in self.totals else None
+            if form == Form.GLOBAL and known_total is not None:
+                x = known_total
             else:
-                (own,) = self._inputs([(total, form)])
-                x = own if form == Form.LOCAL else self.estimate(op, own)
-            if form == Form.ESTIMATED and known is not None and not total.aval.shape:
-                x = jnp.where(x == 0, known, x)  # so that a part without targets does not divide by zero
+                (local,) = self._inputs([(total, form)])
+                x = local if form == Form.LOCAL else self.estimate(op, local)
+            if form == Form.ESTIMATED and known_total is not None and not total.aval.shape:
+                x = jnp.where(x == 0, known_total, x)  # or a part without targets would divide by zero
             self._write([(total, form)], [x])
         return {total.id: self._read((total.inputs[0], Form.GLOBAL))} if total in self.task.collected else {}
 

@@ -144,9 +144,8 @@ class _GlobalLoss(SplitLoss):
     ) -> tuple[Any, ById, Any]:
         evaluate = Evaluator(self._plan.main, part, self.split.accumulate, self._estimate, counts)
         outputs, collected = evaluate([*inputs, *jax.tree.leaves(batch)])
-        terms = self._linear.unflatten(
-            [outputs[x] for x in self.program.graph.outputs[: self._linear.num_leaves]]
-        )
+        linear_outputs = self.program.graph.outputs[: self._linear.num_leaves]
+        terms = self._linear.unflatten([outputs[x] for x in linear_outputs])
         return terms, collected | {_result_key(x): outputs[x] for x in self._from_passes}, None
 
     def _estimate(self, op: Reduction, x: jax.Array) -> jax.Array:
@@ -211,11 +210,10 @@ class _MeanOfParts(SplitLoss):
             loss, grads, results = self._fn(self._unflatten_model(inputs), batch)
             others, self._results = jax.tree.flatten(results)
         else:
-            outputs = self.program.run_alone(
-                [*inputs, *jax.tree.leaves(batch)], part, self.program.graph.draws
-            )
+            arguments = [*inputs, *jax.tree.leaves(batch)]
+            outputs = self.program.run_alone(arguments, part, self.program.graph.draws)
             linear = jax.tree.structure(self.program.trace.like[:2])
-            (loss, grads) = linear.unflatten(outputs[: linear.num_leaves])
+            loss, grads = linear.unflatten(outputs[: linear.num_leaves])
             others = outputs[linear.num_leaves :]
         pending = dict(enumerate(others))
         if counts is None or self._weight is None:
@@ -237,12 +235,12 @@ def _combine_with_loss(
     split: Split, pending: ById, how: dict[int, Combination], loss: Any
 ) -> tuple[Any, ById]:
     """Combines the pending values, and averages the workers' losses in the same all-reduce."""
-    if loss is not None:
-        pending = pending | {
-            _LOSS: jnp.asarray(loss, jnp.promote_types(loss.dtype, jnp.float32))[None] * split.accumulate
-        }
-    totals = split.combine(pending, how | {_LOSS: "mean"})
-    return None if loss is None else totals.pop(_LOSS).astype(loss.dtype), totals
+    how = how | {_LOSS: "mean"}
+    if loss is None:
+        return None, split.combine(pending, how)
+    widened = jnp.asarray(loss, jnp.promote_types(loss.dtype, jnp.float32))
+    totals = split.combine(pending | {_LOSS: widened[None] * split.accumulate}, how)
+    return totals.pop(_LOSS).astype(loss.dtype), totals
 
 
 def _mean_of_parts(
@@ -275,10 +273,10 @@ def _mean_of_parts(
 
 
 def classify_results(program: Program, *, averages_floats: bool = False) -> list[Combination]:
-    """Returns how each output is best combined, if each part computes it as though its rows were the whole batch."""
+    """Returns for each output how to combine the parts' results: its row axis, or "sum", "mean", "max", "min" or "first"."""
     graph = program.graph
     liveness = Liveness(graph)
-    follows = {
+    depends_on = {
         kind: liveness.followers(x for x, op in graph.reductions.items() if op.kind == kind)
         for kind in ("sum", "max", "min")
     }
@@ -286,7 +284,7 @@ def classify_results(program: Program, *, averages_floats: bool = False) -> list
     def classify(x: Value) -> Combination:
         if x.axis is not None:
             return x.axis
-        kinds = [kind for kind, values in follows.items() if x in values]
+        kinds = [kind for kind, values in depends_on.items() if x in values]
         if kinds in (["max"], ["min"]):
             return kinds[0]
         if x.degree == 1 and not (is_float(x) and averages_floats):
@@ -297,7 +295,7 @@ def classify_results(program: Program, *, averages_floats: bool = False) -> list
 
 
 def _guess_combinations(tracing: Tracing, program: Program, rows: int) -> list[Combination]:
-    """Concatenates the outputs that grow with the batch, adds the integers that follow from it, and averages the floats."""
+    """Guesses how to combine each output: concatenate rows, add integers that depend on the batch, and average floats."""
     graph = program.graph
     try:
         twins = jax.tree.leaves(next(tracing.part_traces(2 * rows)).like)

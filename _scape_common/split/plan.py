@@ -110,7 +110,7 @@ class Plan:
         return [x for x in self.exact if x not in costly and not (is_local and self._centers_rows(x))]
 
     def _exact_reductions(self, linear: Sequence[Value], exact: Sequence[Value]) -> list[Value]:
-        """Returns the reductions for which an estimate does not do, given the values that need only be right on average."""
+        """Returns the reductions that must be exact, if the values `exact` must be, and `linear` need only be unbiased."""
 
         def inputs(node: tuple[Key, bool]) -> list[tuple[Key, bool]]:
             """Returns each input, and whether it must be exact. It need not where an inexact value is linear in it."""
@@ -138,7 +138,7 @@ class Plan:
         return [_LINEAR_IN_ONE[value.name]] if value.name in _LINEAR_IN_ONE and is_float(value) else []
 
     def _with_estimates(self, statistics: set[Value], counts: set[Value]) -> Liveness:
-        """Returns the liveness of passes in which `statistics` are a part's own. A guard's predicate is no estimate."""
+        """Returns the liveness of passes in which each part estimates `statistics` from its rows. Predicates stay exact."""
         readers = self._liveness.readers
         estimates = reachable(
             statistics, lambda x: [y for y in readers[x] if not y.has_rows and (is_float(y) or is_integer(y))]

@@ -62,7 +62,7 @@ def row_column(name: str, params: Params, inputs: Sequence[Value]) -> int | None
 def follow_arithmetic(
     name: str, params: Params, inputs: Sequence[Value], out: Value, position: int, sizes: Sizes
 ) -> None:
-    """Lets the result at `position` be indices of rows if its inputs are, and it cannot name a row of another part."""
+    """Marks `out`, the result at `position`, as row indices if its inputs are, and it cannot name another part's row."""
     takes_from_stack = name in ("slice", "unstack") and inputs[0].name == "stack"
     if takes_from_stack and out.aval.size == inputs[0].inputs[0].aval.size:
         # It is one of the stacked arrays again, as with those of `jnp.indices`.

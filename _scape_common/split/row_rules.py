@@ -131,24 +131,25 @@ def _follow_aligned(name: str, params: Params, inputs: Sequence[Value], out: Val
 
 def _follow_resizing(name: str, params: Params, rows: Sequence[Value], out: Value, is_forward: bool) -> None:
     """Follows a primitive that changes the length of the row axis."""
-    x = next((x for x in rows if x.layout.cycles is not None), rows[0])
-    cycles = Fraction(x.layout.cycles or 1)
+    operand = next((x for x in rows if x.layout.cycles is not None), rows[0])
+    cycles = Fraction(operand.layout.cycles or 1)
     # Cotangents and constants fit any rows. Other broadcasts get a pattern, as the labels of two halves of a batch do.
-    if x.layout.cycles is None and (not is_forward or (name == "reshape" and x.scalar is not None)):
+    fits_any_rows = not is_forward or (name == "reshape" and operand.scalar is not None)
+    if operand.layout.cycles is None and fits_any_rows:
         return
-    keeps_neighbours = name == "reshape" or _is_strided(params, x)
+    keeps_neighbours = name == "reshape" or _is_strided(params, operand)
     # A (6, rows) array that is flattened has six cycles, and a (rows, 6) array has one.
     if name == "reshape":
-        axes = list(params["dimensions"] or range(x.aval.ndim))
-        new_cycles = cycles * math.prod(x.aval.shape[i] for i in axes[: axes.index(x.axis or 0)])
+        axes = list(params["dimensions"] or range(operand.aval.ndim))
+        new_cycles = cycles * math.prod(operand.aval.shape[i] for i in axes[: axes.index(operand.axis or 0)])
         new_cycles /= math.prod(out.aval.shape[: out.axis])
         out.is_cut = new_cycles.denominator > cycles.denominator
     else:
-        new_cycles = cycles if keeps_neighbours else cycles * out.length / x.length
+        new_cycles = cycles if keeps_neighbours else cycles * out.length / operand.length
         is_dynamic = name.startswith("dynamic")
-        out.is_cut = is_dynamic or not (keeps_neighbours or _keeps_cycles(name, params, x, out))
+        out.is_cut = is_dynamic or not (keeps_neighbours or _keeps_cycles(name, params, operand, out))
     # A part's sorted rows have other neighbours than the batch's.
-    out.is_cut |= is_forward and out.length < x.length and x.layout.is_sorted
+    out.is_cut |= is_forward and out.length < operand.length and operand.layout.is_sorted
     out.layout = out.layout._replace(cycles=new_cycles, order=out.layout.order or ORIGINAL)
 
 

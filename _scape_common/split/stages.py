@@ -56,15 +56,20 @@ class Split(NamedTuple):
 
     def combine(self, stacked: ById, how: dict[int, Combination]) -> ById:
         """Combines values that have an axis of micro-batches, over those and the workers. Sums share one all-reduce."""
-        local = {i: _combine_micro_batches(x, how[i]) for i, x in stacked.items()}
+        values = {i: _combine_micro_batches(x, how[i]) for i, x in stacked.items()}
+
+        def of_kind(*kinds: str) -> ById:
+            return {i: x for i, x in values.items() if how[i] in kinds}
+
         if self.num_workers > 1:
-            chosen = lambda *kinds: {i: x for i, x in local.items() if how[i] in kinds}  # noqa: E731
-            local |= low_latency.psum(chosen("sum", "mean"), self.axes)
-            local |= lax.pmax(chosen("max"), self.axes) | lax.pmin(chosen("min"), self.axes)
-            if firsts := chosen("first"):
-                local |= broadcast_from(firsts, lax.axis_index(self.axes) == 0, self.axes)
-        local |= {i: x / self.parts for i, x in local.items() if how[i] == "mean"}
-        return {i: x if x.dtype == stacked[i].dtype else x.astype(stacked[i].dtype) for i, x in local.items()}
+            values |= low_latency.psum(of_kind("sum", "mean"), self.axes)
+            values |= lax.pmax(of_kind("max"), self.axes) | lax.pmin(of_kind("min"), self.axes)
+            if firsts := of_kind("first"):
+                values |= broadcast_from(firsts, lax.axis_index(self.axes) == 0, self.axes)
+        values |= {i: x / self.parts for i, x in of_kind("mean").items()}
+        return {
+            i: x if x.dtype == stacked[i].dtype else x.astype(stacked[i].dtype) for i, x in values.items()
+        }
 
 
 def _combine_micro_batches(x: jax.Array, how: Combination) -> jax.Array:
@@ -153,9 +158,8 @@ class SplitLoss(abc.ABC):
     def unflatten(self, leaves: Sequence[Any]) -> Any:
         """Returns the tree of the results from `finish`, after writing those that belong to references."""
         count = self._results.num_leaves
-        for reference, x in zip(
-            self.program.trace.written if self.program else (), leaves[count:], strict=True
-        ):
+        references = self.program.trace.written if self.program else ()
+        for reference, x in zip(references, leaves[count:], strict=True):
             reference[...] = x
         return self._results.unflatten(leaves[:count])
 

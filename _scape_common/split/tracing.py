@@ -43,7 +43,7 @@ class Program(NamedTuple):
         return [x[...] if isinstance(x, jax.Ref) else x for x in self.graph.consts]
 
     def run_alone(self, inputs: Sequence[Any], part: Any, own_draws: Collection[Value]) -> list[Any]:
-        """Returns the outputs for a part that communicates with nobody, and takes all other parts to have its rows."""
+        """Returns a part's outputs without communication, estimating each sum as if all parts had this part's rows."""
         graph = self.graph
         parts = graph.sizes.whole // graph.sizes.part
         task = Liveness(graph).make_pass([*graph.outputs, *graph.effects])
@@ -77,13 +77,12 @@ class Tracing:
         self._traces: dict[Any, Trace] = {}
 
     def trace(self, rows: int, mesh: AbstractMesh | None = None) -> Trace:
+        """Returns the function's cached trace for a batch of `rows` rows, by default on the user's mesh."""
         mesh = self._mesh if mesh is None else mesh
         if (rows, mesh) not in self._traces:
             with contextlib.nullcontext() if mesh is None else on_mesh(mesh):
-                structs = [
-                    self._struct(x, axis, rows, mesh)
-                    for x, axis in zip(self._leaves, self._row_axes, strict=True)
-                ]
+                leaves = zip(self._leaves, self._row_axes, strict=True)
+                structs = [self._struct(x, axis, rows, mesh) for x, axis in leaves]
                 axis_env = None if mesh is None else list(self._workers.items())
                 # A new function, since JAX would otherwise skip the Python code for types that it has seen.
                 make_jaxpr = jax.make_jaxpr(
@@ -96,10 +95,10 @@ class Tracing:
         return self._traces[rows, mesh]
 
     def part_traces(self, rows: int) -> Iterator[Trace]:
-        """Yields the traces for a part's rows that succeed, and raises the first one's error if that is none.
+        """Yields the function's traces for `rows` rows on each mesh that works. Raises the first error if none does.
 
-        They are made as inside a worker, which kernels need, on a single worker's mesh, which divides any batch, and on the
-        user's mesh, which the function may name.
+        The meshes have manual worker axes, which kernels need; a single worker, which divides any batch; and the user's
+        axes, which the function may name.
         """
         meshes, errors = [self._mesh], []
         if (mesh := self._mesh) is not None:
@@ -145,12 +144,15 @@ class Tracing:
         """
         num_workers = math.prod(self._workers.values())
         # The body of a shard_map comes from the first trace, so that has one micro-batch of each worker if it can.
-        pairs = [(whole // accumulate, whole)] if 1 < accumulate < whole else []
+        batch_sizes = [(whole // accumulate, whole)] if 1 < accumulate < whole else []
         # A smaller batch is tried first, since trainers cut a larger one to the size of their settings.
-        pairs += [(whole, whole // 2)] if whole > 2 and num_workers * accumulate % 2 == 0 else []
-        pairs += [(whole, 2 * whole), (whole, whole // num_workers if 1 < num_workers < whole else 3 * whole)]
+        batch_sizes += [(whole, whole // 2)] if whole > 2 and num_workers * accumulate % 2 == 0 else []
+        batch_sizes += [
+            (whole, 2 * whole),
+            (whole, whole // num_workers if 1 < num_workers < whole else 3 * whole),
+        ]
         errors = []
-        for base, twin in pairs:
+        for base, twin in batch_sizes:
             sizes = Sizes(whole, base, twin, whole // num_workers // accumulate)
             try:
                 traces = self._trace_other_size(base, whole), self._trace_other_size(twin, whole)
