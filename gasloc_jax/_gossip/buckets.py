@@ -101,19 +101,20 @@ class Stacking:
 def pack(tree: PyTree) -> tuple[list[jax.Array], Callable[[list[jax.Array]], Any]]:
     """Concatenates the arrays of each type into as few vectors as possible, and returns these with the inverse."""
     leaves, treedef = jax.tree.flatten(tree)
-    # A group has the sizes of one vector's leaves, by their positions.
-    by_type: dict[Any, list[dict[int, int]]] = {}
+    by_type: dict[
+        Any, list[list[int]]
+    ] = {}  # For each type, the indices of the leaves in each of its vectors.
     for i, x in enumerate(leaves):
-        groups_of_type = by_type.setdefault((x.dtype, jax.typeof(x).manual_axis_type.varying), [])
-        if not groups_of_type or sum(groups_of_type[-1].values()) + x.size > _MAX_PACKED:
-            groups_of_type.append({})
-        groups_of_type[-1][i] = x.size
-    groups = [sizes for groups_of_type in by_type.values() for sizes in groups_of_type]
+        of_type = by_type.setdefault((x.dtype, jax.typeof(x).manual_axis_type.varying), [])
+        if not of_type or sum(leaves[j].size for j in of_type[-1]) + x.size > _MAX_PACKED:
+            of_type.append([])
+        of_type[-1].append(i)
+    groups = [group for of_type in by_type.values() for group in of_type]
 
-    def unpack(buffers: list[jax.Array]) -> Any:
+    def unpack(vectors: list[jax.Array]) -> Any:
         pieces: dict[int, jax.Array] = {}
-        for buffer, sizes in zip(buffers, groups, strict=True):
-            pieces.update(zip(sizes, split(buffer, list(sizes.values())), strict=True))
+        for vector, group in zip(vectors, groups, strict=True):
+            pieces.update(zip(group, split(vector, [leaves[i].size for i in group]), strict=True))
         return treedef.unflatten([pieces[i].reshape(x.shape) for i, x in enumerate(leaves)])
 
-    return [lax.concatenate([leaves[i].reshape(-1) for i in sizes], 0) for sizes in groups], unpack
+    return [lax.concatenate([leaves[i].reshape(-1) for i in group], 0) for group in groups], unpack

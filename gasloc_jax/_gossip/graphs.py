@@ -76,11 +76,10 @@ class Graph:
     def matchings(self) -> tuple[tuple[tuple[tuple[int, int], ...], ...], np.ndarray] | None:
         """Decomposes a graph of even-length rings into two perfect matchings, or returns None for any other graph.
 
-        In a ring every worker exchanges both ways with two others. Going around it, the exchanges belong to the one and the
-        other set in turn, so that each worker is in one pair of each set.
+        Going around a ring, its edges belong to the two matchings in turn, so each worker has one partner in each.
 
         Returns:
-          (two tuples of pairs; int (2, W), the number of the set that brings a worker its message k).
+          (the two matchings as tuples of pairs; int (2, W), which matching brings each worker its first and second message).
         """
         size = self.self_weights.size
         sources = [{to: source for source, to in pairs} for pairs in self.messages]
@@ -91,13 +90,13 @@ class Graph:
         rings = _rings(neighbours)
         if any(len(ring) % 2 for ring in rings):
             return None
-        sets: tuple[list[tuple[int, int]], list[tuple[int, int]]] = ([], [])
+        matchings: tuple[list[tuple[int, int]], list[tuple[int, int]]] = ([], [])
         for ring in rings:
-            for place, pair in enumerate(itertools.pairwise([*ring, ring[0]])):
-                sets[place % 2].append((min(pair), max(pair)))
-        second_partner = dict(sets[1]) | {j: i for i, j in sets[1]}
-        set_of = [[source_of[i] == second_partner[i] for i in range(size)] for source_of in sources]
-        return tuple(tuple(sorted(pairs)) for pairs in sets), np.array(set_of, np.int32)
+            for position, edge in enumerate(itertools.pairwise([*ring, ring[0]])):
+                matchings[position % 2].append((min(edge), max(edge)))
+        second_partner = dict(matchings[1]) | {j: i for i, j in matchings[1]}
+        is_in_second = [[source_of[i] == second_partner[i] for i in range(size)] for source_of in sources]
+        return tuple(tuple(sorted(pairs)) for pairs in matchings), np.array(is_in_second, np.int32)
 
     def sources(self) -> np.ndarray:
         """Returns the sender of each worker's message k as int32 (K, W), with -1 where there is none."""
@@ -203,9 +202,9 @@ class Pool:
 
     def index(self, round: Scalar) -> Any:
         """Returns the index of a round's graph, as an int or, for a traced round, an int32 scalar."""
-        if len(self.graphs) == 1:
-            return 0 if isinstance(round, int) else jnp.zeros((), jnp.int32)
         is_static = isinstance(round, int)
+        if len(self.graphs) == 1:
+            return 0 if is_static else jnp.zeros((), jnp.int32)
         number: Any = round if is_static else jnp.asarray(round).astype(jnp.uint32)
         # With a seed, the draw is pseudo-random, and every process repeats it. Otherwise the graphs take turns.
         if self.seed is not None:

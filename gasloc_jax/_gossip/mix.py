@@ -243,16 +243,16 @@ class Mixer:
         send_along = functools.partial(
             send_replicated, index=index, axis=self.axis_name, island_axis=island_axis
         )
-        own = modulo.rotate(tree, round)
-        samples = send_along(modulo.sample(own), list(map(reversed_graph, pool.graphs)))
-        answers = []
+        rotated = modulo.rotate(tree, round)
+        samples = send_along(modulo.sample(rotated), list(map(reversed_graph, pool.graphs)))
+        messages, extras = [], []
         for k, sample in enumerate(samples):
             to_that_peer = [single_message(graph, k) for graph in pool.graphs]
-            (answer,) = send_along((modulo.quantize(own, sample), extra), to_that_peer)
-            answers.append(answer)
+            ((message, peer_extra),) = send_along((modulo.quantize(rotated, sample), extra), to_that_peer)
+            messages.append(message)
+            extras.append(peer_extra)
         weights = pool.receive_table[index, :, lax.axis_index(self.axis_name)]
-        difference = modulo.difference(own, [message for message, _ in answers], weights)
-        return modulo.unrotate(difference, tree, round), [x for _, x in answers]
+        return modulo.unrotate(modulo.difference(rotated, messages, weights), tree, round), extras
 
     # Operations on one device's buckets, each float32 (n,)
 
@@ -272,9 +272,8 @@ class Mixer:
         owner = lax.axis_index(self.axis_name) % owners
         encode, decode = jax.vmap(payload.encode), jax.vmap(payload.decode)
         stacking = Stacking(buckets)
-        shards = stacking.stack(
-            [(x + e[0]).reshape(owners, -1) for x, e in zip(buckets, residual, strict=True)]
-        )
+        corrected = [(x + error[0]).reshape(owners, -1) for x, error in zip(buckets, residual, strict=True)]
+        shards = stacking.stack(corrected)
         sent = list(map(encode, shards))
         received, flags = self._all_to_all((sent, flags))
         # An owner's local shard is not quantized.
@@ -285,15 +284,15 @@ class Mixer:
         if on_owner:
             means, flags = on_owner(stacking.unstack(means), flags)
             means = stacking.stack(means)
-        reduced, residual = list(map(payload.encode, means)), []
-        for x, local, mean, message in zip(shards, sent, means, reduced, strict=True):
+        encoded_means, errors = list(map(payload.encode, means)), []
+        for shard, encoded_shard, mean, encoded_mean in zip(shards, sent, means, encoded_means, strict=True):
             # The error of quantizing the mean enters the owner's residual W times, so that later means compensate for it.
             # Low-bit payloads drop it; see `Payload.feedback`.
-            owner_error = owners * (mean - payload.decode(message)) if payload.feedback == 1 else 0.0
-            residual.append(payload.feedback * (x - decode(local)).at[owner].set(owner_error))
-        reduced, flags = self._all_gather((reduced, flags))
-        means, residual = stacking.unstack(list(map(decode, reduced))), stacking.unstack(residual)
-        return [x.reshape(-1) for x in means], tuple(x.reshape(1, -1) for x in residual), flags
+            owner_error = owners * (mean - payload.decode(encoded_mean)) if payload.feedback == 1 else 0.0
+            errors.append(payload.feedback * (shard - decode(encoded_shard)).at[owner].set(owner_error))
+        gathered, flags = self._all_gather((encoded_means, flags))
+        means, errors = stacking.unstack(list(map(decode, gathered))), stacking.unstack(errors)
+        return [x.reshape(-1) for x in means], tuple(x.reshape(1, -1) for x in errors), flags
 
     def _gossip(
         self, buckets: list[jax.Array], residual: PyTree, pool: Pool, index: jax.Array

@@ -130,18 +130,19 @@ def sample(own: Rotated) -> jax.Array:
     return _concatenate([x[:, sample_positions(x.shape[1])] for x in own.chunks], SAMPLE)
 
 
-def quantize(own: Rotated, peer_sample: jax.Array) -> Message:
-    """Returns the second message, for the peer that has sent this sample of the same round."""
-    own_sample = sample(own)
-    distance, magnitude = _rms(peer_sample - own_sample), _rms(jnp.maximum(abs(peer_sample), abs(own_sample)))
+def quantize(rotated: Rotated, peer_sample: jax.Array) -> Message:
+    """Quantizes the rotated parameters to 4 bits, with steps that suit their distance from the peer's sample."""
+    local_sample = sample(rotated)
+    distance = _rms(peer_sample - local_sample)
+    magnitude = _rms(jnp.maximum(abs(peer_sample), abs(local_sample)))
     # On this coarse grid a pair agrees on the step even if its two sums round differently.
     steps = lax.reduce_precision(_STEP * distance, exponent_bits=8, mantissa_bits=_STEP_BITS - 1)
     steps = jnp.where(jnp.isfinite(steps) & (distance > _RESOLUTION * magnitude), steps, 0.0)
     symbols = []
-    for x, step in zip(own.chunks, _by_bundle(steps, own), strict=True):
+    for x, step in zip(rotated.chunks, _by_bundle(steps, rotated), strict=True):
         planes = (_low_bits(plane, step) << 4 * i for i, plane in enumerate(jnp.split(x, _PER_WORD, axis=1)))
         symbols.append(functools.reduce(jnp.bitwise_or, planes))
-    return Message(steps, symbols, own.small)
+    return Message(steps, symbols, rotated.small)
 
 
 def quantize_on_host(offered: Sequence[np.ndarray], peer_sample: np.ndarray) -> Iterator[np.ndarray]:
@@ -151,7 +152,8 @@ def quantize_on_host(offered: Sequence[np.ndarray], peer_sample: np.ndarray) -> 
     the answer.
     """
     sample, *bundles, small = offered
-    yield (steps := _host_steps(sample, peer_sample))
+    steps = _host_steps(sample, peer_sample)
+    yield steps
     scales = np.reciprocal(steps, out=np.zeros_like(steps), where=steps > 0)
     for bundle in bundles:
         for start in range(0, len(bundle), _CHUNKS_AT_ONCE):
@@ -164,10 +166,8 @@ def quantize_on_host(offered: Sequence[np.ndarray], peer_sample: np.ndarray) -> 
 @np.errstate(all="ignore")
 def _host_steps(sample: np.ndarray, peer_sample: np.ndarray) -> np.ndarray:
     """Returns each chunk's step. It stays non-finite, for the peer to refuse, where 0 would pass for an equal chunk."""
-    distance, magnitude = (
-        np.sqrt(np.mean(np.square(x), axis=1))
-        for x in (peer_sample - sample, np.maximum(abs(peer_sample), abs(sample)))
-    )
+    distance = np.sqrt(np.mean(np.square(peer_sample - sample), axis=1))
+    magnitude = np.sqrt(np.mean(np.square(np.maximum(abs(peer_sample), abs(sample))), axis=1))
     mantissa, exponent = np.frexp(_STEP * distance)
     steps = np.ldexp(np.rint(np.ldexp(mantissa, _STEP_BITS)), exponent - _STEP_BITS)
     return np.where(np.isfinite(magnitude) & (distance <= _RESOLUTION * magnitude), 0, steps)

@@ -55,8 +55,8 @@ def send(messages: Any, graphs: Sequence[Graph], index: jax.Array, axis: str | N
 def send_replicated(
     messages: Any, graphs: Sequence[Graph], index: jax.Array, axis: str | None, island_axis: str | None
 ) -> tuple[Any, ...]:
-    """Sends messages that an island's devices, or a worker's replicas, all have. Each sends a shard, and they all-gather."""
-    axes = (*([island_axis] if island_axis else []), *replica_axes())
+    """Sends messages that are replicated within a worker: each device sends one shard, and the receivers all-gather."""
+    axes = (island_axis, *replica_axes()) if island_axis else tuple(replica_axes())
     devices = lax.axis_size(axes)
 
     def shard(x: jax.Array) -> jax.Array | None:
@@ -81,9 +81,8 @@ def _read_peer_messages(
     messages: Any, graphs: Sequence[Graph], index: jax.Array, axis_name: Any
 ) -> tuple[Any, ...]:
     """Emulates sending under `vmap`, where each worker indexes its peers' rows without a branch per graph."""
-    sources = jnp.asarray(np.stack([graph.sources() for graph in graphs]))[
-        index, :, lax.axis_index(axis_name)
-    ]
+    source_table = jnp.asarray(np.stack([graph.sources() for graph in graphs]))  # (graphs, messages, W)
+    sources = source_table[index, :, lax.axis_index(axis_name)]
 
     def row(source: jax.Array, x: jax.Array) -> jax.Array:
         return jnp.where(source < 0, jnp.zeros_like(x), lax.all_gather(x, axis_name)[source])

@@ -83,7 +83,7 @@ class Sparse(Payload):
         return message, z, jnp.where(mask, 0.0, accumulated)
 
     def mean_of_senders(
-        self, z: jax.Array, own_weight: jax.Array, messages: Sequence[Message], weights: jax.Array
+        self, z: jax.Array, self_weight: jax.Array, messages: Sequence[Message], weights: jax.Array
     ) -> jax.Array:
         """Averages each entry over `z` and the messages that contain it, by weight. A missing message has weight 0."""
         if not messages or not z.size:
@@ -101,7 +101,7 @@ class Sparse(Payload):
         # Peer after peer: a scatter that meets an entry twice adds in any order, and a resumed run would differ.
         stacked = jax.tree.map(lambda *x: jnp.stack(x), *messages)
         (pull, peers_weight), _ = lax.scan(add_peer, [jnp.zeros_like(z)] * 2, (stacked, weights))
-        return z + pull / jnp.where(peers_weight > 0, own_weight + peers_weight, 1.0)
+        return z + pull / jnp.where(peers_weight > 0, self_weight + peers_weight, 1.0)
 
     def _encode_selected(self, z: jax.Array, columns: jax.Array) -> tuple[jax.Array, ...]:
         values = z.at[_flat_indices(columns, self.granularity)].get(mode="promise_in_bounds")

@@ -166,11 +166,12 @@ def _ring_graph(order: Any, peers: int = 2) -> Graph:
     size = len(order)
     peers = min(peers, size - 1)
     offsets = [side * distance for distance in range(1, size) for side in (1, -1)][:peers]  # 1, -1, 2, ...
-    messages = tuple(
-        tuple(sorted((int(order[i]), int(order[(i + offset) % size])) for i in range(size)))
-        for offset in offsets
-    )
-    return Graph(messages, np.full((peers, size), 1 / (peers + 1)), np.full(size, 1 / (peers + 1)))
+    messages = []
+    for offset in offsets:
+        pairs = [(int(order[i]), int(order[(i + offset) % size])) for i in range(size)]
+        messages.append(tuple(sorted(pairs)))
+    weight = 1 / (peers + 1)
+    return Graph(tuple(messages), np.full((peers, size), weight), np.full(size, weight))
 
 
 def random_ring(seed: int = 0, pool: int = 64, *, peers: int = 2) -> Topology:
@@ -220,12 +221,11 @@ def random_ring(seed: int = 0, pool: int = 64, *, peers: int = 2) -> Topology:
 
 def ring() -> Topology:
     """Returns the fixed ring 0, 1, .., W-1 with weights 1/3. It has two messages per round and a gap of order 1/W^2."""
-    return Topology(
-        "ring",
-        lambda size: (
-            _single_worker_pool("ring") if size == 1 else Pool("ring", size, (_ring_graph(range(size)),))
-        ),
-    )
+
+    def make(size: int) -> Pool:
+        return _single_worker_pool("ring") if size == 1 else Pool("ring", size, (_ring_graph(range(size)),))
+
+    return Topology("ring", make)
 
 
 def exponential() -> Topology:

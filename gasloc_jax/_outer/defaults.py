@@ -29,10 +29,10 @@ def rate_for(momentum: Any, topology: str | None = None) -> Any:
 def complete_step(
     mixer: Mixer, workers: int, rate: Any = None, momentum: Any = None, wanted: float = MOMENTUM
 ) -> tuple[Any, Any]:
-    """Returns the rate and momentum of Nesterov's SGD, where None becomes the highest that suits and is stable.
+    """Returns the (rate, momentum) of Nesterov's SGD, replacing each None by the highest stable value up to its default.
 
     Args:
-      wanted: the momentum that suits the rounds.
+      wanted: the default momentum.
     """
     pool, topology = mixer.topology.build(workers), mixer.topology.name
     if momentum is None:
@@ -46,12 +46,9 @@ def complete_step(
         rate = rate_for(momentum, topology)
         if isinstance(momentum, Real):
             lower_rates = [x / 20 for x in range(19, 0, -1) if x / 20 < rate]  # in steps of 0.05
-            stable = (
-                x
-                for x in (rate, *lower_rates)
-                if is_stable(mixer, pool, nesterov_recursion(x, float(momentum)))
-            )
-            rate = next(stable, rate)
+            for candidate in (rate, *lower_rates):
+                if is_stable(mixer, pool, nesterov_recursion(candidate, float(momentum))):
+                    return candidate, momentum
     return rate, momentum
 
 
@@ -71,9 +68,11 @@ def nesterov_sgd(mixer: Mixer, rate: Any = None, momentum: Any = None) -> optax.
     if rate is not None and momentum is not None:
         return optax.sgd(rate, momentum, nesterov=True)
     wanted = _SPICE_MOMENTUM if isinstance(mixer.payload, Sparse) else MOMENTUM
-    step = functools.cache(lambda workers: complete_step(mixer, workers, rate, momentum, wanted))
+    resolve = functools.cache(lambda workers: complete_step(mixer, workers, rate, momentum, wanted))
+
+    def update(*args: Any) -> Any:
+        return optax.sgd(*resolve(mixer.num_workers), nesterov=True).update(*args)
+
     # The state depends only on whether the rate is a schedule.
-    return optax.GradientTransformation(
-        optax.sgd(1.0 if rate is None else rate, MOMENTUM, nesterov=True).init,
-        lambda *args: optax.sgd(*step(mixer.num_workers), nesterov=True).update(*args),
-    )
+    init = optax.sgd(1.0 if rate is None else rate, MOMENTUM, nesterov=True).init
+    return optax.GradientTransformation(init, update)

@@ -167,9 +167,8 @@ def make_gossip_optimizer(chain: optax.GradientTransformation, mixer: Mixer) -> 
         updates, state = chain.update(step.cast(gradient), state, params, **extra_args)
         return updates, state, residual
 
-    return make_outer(
-        GaslocState, mixer, chain.init, rule, chain_stability(chain, mixer), mixes_proposals=True
-    )
+    stability = chain_stability(chain, mixer)
+    return make_outer(GaslocState, mixer, chain.init, rule, stability, mixes_proposals=True)
 
 
 def nesterov_gossip(

@@ -90,7 +90,7 @@ class Fragments:
         return jax.tree_util.tree_map_with_path(put, tree, fragment)
 
     def _stacked_layers(self, tree: PyTree) -> dict[str, int]:
-        """Returns the number of layers of each stacked leaf. Layers in a list, or of unequal first axes, are no stack."""
+        """Returns the number of layers of each stacked leaf, or {} unless all have the same. A list is no stack."""
         layers = {
             name: jnp.shape(x)[0]
             for name, x in named_leaves(tree)

@@ -149,9 +149,8 @@ class RoundBuilder:
 
         def on_worker(state: RoundState) -> RoundState:
             # Workers that share a device then choose one fragment and one graph for all of them.
-            return self._worker.exchange(
-                state._replace(round=assume_replicated(state.round, (self._layout.axis_name,)))
-            )
+            round = assume_replicated(state.round, (self._layout.axis_name,))
+            return self._worker.exchange(state._replace(round=round))
 
         replica = self._layout.replica
         sharing = shard_messages(on_worker, unused_axes(replica.specs, replica.sizes) if replica else ())

@@ -56,10 +56,10 @@ class PayloadCheck:
         if self._is_done or self._wait > 0 or isinstance(state.round, jax.core.Tracer):
             return
         leaves = [x for x in jax.tree.leaves(state.params) if x.size and x.dtype != self._codec.dtype]
-        entries = self._codec.granularity if self._codec.dtype == jnp.int8 else 256
+        block_size = self._codec.granularity if self._codec.dtype == jnp.int8 else 256
         with jax.set_mesh(None):
             local = jax.tree.map(lambda x: x.addressable_data(0), (leaves, state.round))
-            blocks, (count,) = jax.device_get(_middle_blocks(local, entries))
+            blocks, (count,) = jax.device_get(_middle_blocks(local, block_size))
         if (round := int(count)) < self.rounds.start:
             self._before = None
             self._wait = self.rounds.start - round

@@ -52,7 +52,7 @@ def reset_if_nonfinite(
     params: Params, state: PyTree, anchor: Params, backups: list[Any]
 ) -> tuple[Any, Any, jax.Array]:
     """Returns (parameters, other state, 1 if they were reset), given that state's backups from the start of the round."""
-    bad = any_nonfinite(params)
+    nonfinite = any_nonfinite(params)
     leaves, treedef = jax.tree.flatten(state)
     # A leaf with a backup returns to it. The others are moments, which only lose their non-finite entries.
     moments = [x if old is None else None for x, old in zip(leaves, backups, strict=True)]
@@ -65,15 +65,15 @@ def reset_if_nonfinite(
     params, moments = lax.platform_dependent(
         params,
         moments,
-        cpu=lambda *kept: lax.cond(bad > 0, drop, lambda *x: x, *kept),
-        default=lambda *kept: lax.fori_loop(0, bad, lambda _, x: drop(*x), kept),
+        cpu=lambda *kept: lax.cond(nonfinite > 0, drop, lambda *x: x, *kept),
+        default=lambda *kept: lax.fori_loop(0, nonfinite, lambda _, x: drop(*x), kept),
     )
     # Out here, XLA sees that frozen weights need no copy.
     leaves = [
-        moment if old is None else jnp.where(bad > 0, old, x)
+        moment if old is None else jnp.where(nonfinite > 0, old, x)
         for x, old, moment in zip(leaves, backups, moments, strict=True)
     ]
-    return params, treedef.unflatten(leaves), bad
+    return params, treedef.unflatten(leaves), nonfinite
 
 
 def _is_floating(x: jax.Array) -> bool:

@@ -50,10 +50,9 @@ class Reductions:
         layout = self._layout
 
         def pick(tree, worker):
-            mine = lax.axis_index(layout.axis_name) == worker
-            return lax.psum(
-                jax.tree.map(lambda x: jnp.where(mine, x[0], 0).astype(x.dtype), tree), layout.axis_name
-            )
+            is_chosen = lax.axis_index(layout.axis_name) == worker
+            summands = jax.tree.map(lambda x: jnp.where(is_chosen, x[0], 0).astype(x.dtype), tree)
+            return lax.psum(summands, layout.axis_name)
 
         def reduce_rest(rest, worker):
             rest = synchronize_state(drop_leading_axis(drop_leading_axis(rest)), layout.inner_axes)

@@ -37,17 +37,11 @@ def resize_round_state(state: RoundState, like: RoundState, drift: Literal["merg
     num_workers = like.round.shape[0]
     if drift == "drop" and num_workers < state.round.shape[0]:
         state = jax.tree.map(lambda x: x[:num_workers], state)
-    merged = {
-        name: jax.tree.map(lambda x: resize_worker_axis(x, num_workers), getattr(state, name))
-        for name in ("params", "anchor")
-    }
-    copied = {
-        name: jax.tree.map(lambda x: _tile_workers(x, num_workers), getattr(state, name))
-        for name in ("inner", "round", "steps", "skipped")
-    }
-    return RoundState(
-        **merged, **copied, outer=_resize_outer_state(state.outer, like.outer, num_workers), arrival=None
-    )
+    params, anchor = jax.tree.map(lambda x: resize_worker_axis(x, num_workers), (state.params, state.anchor))
+    per_worker = {name: getattr(state, name) for name in ("inner", "round", "steps", "skipped")}
+    tiled = jax.tree.map(lambda x: _tile_workers(x, num_workers), per_worker)
+    outer = _resize_outer_state(state.outer, like.outer, num_workers)
+    return RoundState(params=params, anchor=anchor, outer=outer, arrival=None, **tiled)
 
 
 def _tile_workers(x: jax.Array, num_workers: int) -> jax.Array:

@@ -109,12 +109,8 @@ def _outer_state_structure(outer: OptState) -> list[Any]:
     nodes, treedef = jax.tree.flatten(outer, is_leaf=has_residual)
     structure: list[Any] = [treedef]
     for node in filter(has_residual, nodes):
-        other_fields = [
-            _outer_state_structure(getattr(node, name))
-            for name in node._fields
-            if name not in node.per_worker
-        ]
-        structure.append((type(node), other_fields))
+        names = [name for name in node._fields if name not in node.per_worker]
+        structure.append((type(node), [_outer_state_structure(getattr(node, name)) for name in names]))
     return structure
 
 

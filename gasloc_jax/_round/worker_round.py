@@ -94,9 +94,8 @@ class WorkerRound:
         inner = self.local_step.init(params)
         if not rest.is_nothing:
             inner = InnerState(inner, add_leading_axis(rest))
-        outer = [
-            self.outer.init(self.fragments.take(params, jnp.int32(f))) for f in range(self.fragments.count)
-        ]
+        fragments = (self.fragments.take(params, jnp.int32(i)) for i in range(self.fragments.count))
+        outer = list(map(self.outer.init, fragments))
         state = RoundState(
             params=params,
             anchor=jax.tree.map(jnp.copy, params) if self.keeps_anchor else None,
@@ -167,14 +166,15 @@ class WorkerRound:
             # All reads come before the first write, so that XLA can write in place without a copy of the whole model.
             sent, anchor, outer = materialize_on_cpu((sent, anchor, outer))
 
+        proposal = {"proposal": sent} if isinstance(self.outer, OuterOptimizer) else {}
         updates, outer = self.outer.update(
-            jax.tree.map(jnp.subtract, anchor, sent),
+            jax.tree.map(jnp.subtract, anchor, sent),  # the pseudo-gradient
             outer,
             anchor,
             round=state.round,
             turn=lax.div(state.round, jnp.int32(self.fragments.count)),
             nonfinite=jnp.zeros((), jnp.int32),  # the local half has dropped such parameters
-            **({"proposal": sent} if isinstance(self.outer, OuterOptimizer) else {}),
+            **proposal,
         )
         new = optax.apply_updates(anchor, updates)
 
@@ -279,9 +279,9 @@ def check_same_types(kind: str, before: PyTree, after: PyTree) -> None:
             f"a local step must keep the structure of its {kind}, which it changed. Return the same tree."
         )
     pairs = zip(jax.tree.leaves_with_path(before), jax.tree.leaves(after), strict=True)
-    for (path, x), y in pairs:
-        if (x.shape, x.dtype) != (y.shape, y.dtype):
+    for (path, old), new in pairs:
+        if (old.shape, old.dtype) != (new.shape, new.dtype):
             raise TypeError(
                 f"a local step must keep shapes and dtypes of its {kind}, but {path_name(path)!r} went from "
-                f"{x.dtype}{list(x.shape)} to {y.dtype}{list(y.shape)}. Cast it back."
+                f"{old.dtype}{list(old.shape)} to {new.dtype}{list(new.shape)}. Cast it back."
             )

@@ -47,9 +47,11 @@ def flatten_batch_args(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[S
             f"the step got a {type(objects[0]).__name__} of flax.nnx that is not part of its state. Move that argument "
             "before the batch, and pass it to step.init too."
         )
-    return split(
-        (args, kwargs), lambda x: is_array(x) or (isinstance(x, int | float) and not isinstance(x, bool))
-    )
+
+    def is_dynamic(x: Any) -> bool:
+        return is_array(x) or (isinstance(x, int | float) and not isinstance(x, bool))
+
+    return split((args, kwargs), is_dynamic)
 
 
 def batch_specs(
@@ -111,7 +113,7 @@ def _subsets_to_shard(ambiguous: list[int], only_all: bool) -> list[Sequence[int
 def trace_first_that_fits(
     trace: Callable[[list[PartitionSpec]], Any], choices: list[list[PartitionSpec]], names: Sequence[str]
 ) -> Any:
-    """Returns the trace for the first of `batch_specs` whose shapes the step takes, and warns if it takes the last too."""
+    """Returns the trace for the first choice of specs that the step accepts. Warns if it also accepts the last one."""
     for specs in choices[:-1]:
         try:
             traced = trace(specs)
@@ -119,10 +121,10 @@ def trace_first_that_fits(
             continue
         with contextlib.suppress(TypeError, ValueError):
             trace(choices[-1])
-            whole = [name for name, x, y in zip(names, specs, choices[-1], strict=True) if x != y]
+            replicated = [name for name, x, y in zip(names, specs, choices[-1], strict=True) if x != y]
             warn(
-                f"the step's arguments {whole} have as many rows as the batch, but are replicated, so every worker gets "
-                "all their rows. If they belong to the batch, place them as you do the batch. Otherwise bind them by "
+                f"the step's arguments {replicated} have as many rows as the batch, but are replicated, so every worker "
+                "gets all their rows. If they belong to the batch, place them as you do the batch. Otherwise bind them by "
                 "functools.partial."
             )
         return traced

@@ -175,7 +175,7 @@ def _is_flag(aval: Any) -> bool:
 
 
 def find_roles(jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]) -> Roles:
-    """Analyzes a step that takes arrays like `like` from its argument `first` on, and returns their new values first."""
+    """Returns the roles of a step's state arrays, which are its jaxpr's inputs from `first` on, and its first outputs."""
     step = _Step(jaxpr, first, like, floats)
     trained = step.trained_by_gradients()
     ahead = step.trained_ahead(trained)

@@ -11,16 +11,16 @@ from _scape_common.split.liveness import Liveness
 
 
 def guard_divisions(graph: Graph, batch: list[Value], state: list[Value], backward: set[Value]) -> Graph:
-    """Returns the graph in which a division takes a count of 0 for 1, or `graph` itself if it divides by none.
+    """Returns the graph with each division by a count of 0 turned into one by 1, or `graph` itself if it has none.
 
     A count is a single number that follows from the batch or from random draws, and from weights only by a comparison.
     Divisions that the new state does not need are left alone, since a 0 among the results would pass for a loss.
     """
     liveness = Liveness(graph)
-    of_model = reachable(filter(is_float, state), lambda x: filter(is_float, liveness.readers[x]))
-    of_model |= liveness.followers(backward & of_model, through_rows=True)
-    of_batch = liveness.followers([*batch, *graph.draws], through_rows=True)
-    counts = {x for x in of_batch - of_model if getattr(x.aval, "size", 0) == 1}
+    from_model = reachable(filter(is_float, state), lambda x: filter(is_float, liveness.readers[x]))
+    from_model |= liveness.followers(backward & from_model, through_rows=True)
+    from_batch = liveness.followers([*batch, *graph.draws], through_rows=True)
+    counts = {x for x in from_batch - from_model if getattr(x.aval, "size", 0) == 1}
     used = reachable(graph.outputs[: len(state)], lambda x: x.inputs)
     divisions = {x for x in used if x.name == "div" and is_float(x) and x.inputs[1] in counts}
 

@@ -77,12 +77,12 @@ class Exchange:
 
     def read(self, leaves: Sequence[Any], gossip: GossipState) -> RoundState:
         """Returns the round's view of the state."""
-        stored, (like, treedef) = jax.tree.leaves((gossip.anchor, gossip.outer)), jax.tree.flatten(self._like)
+        stored = jax.tree.leaves((gossip.anchor, gossip.outer))
+        like, treedef = jax.tree.flatten(self._like)
         anchor, outer = treedef.unflatten(_fit(stored[i], x) for i, x in zip(self._places, like, strict=True))
         counters = {"round": gossip.round, "steps": gossip.steps, "skipped": gossip.skipped}
-        return RoundState(
-            self._params(leaves), anchor=anchor, inner=(), outer=outer, arrival=None, **counters
-        )
+        params = self._params(leaves)
+        return RoundState(params, anchor=anchor, inner=(), outer=outer, arrival=None, **counters)
 
     def _write(self, gossip: GossipState, state: RoundState) -> GossipState:
         """Returns the gossip state with the round's anchors, outer state and counters. It is the inverse of `read`."""

@@ -222,9 +222,8 @@ class LocalProgram:
         self.how = self._rows.combinations(results)
         if estimates_totals:
             workers = lax.axis_size(self._axis_name)
-            results = [
-                _share(x, workers) if kind == "sum" else x for x, kind in zip(results, self.how, strict=True)
-            ]
+            pairs = zip(results, self.how, strict=True)
+            results = [_share(x, workers) if kind == "sum" else x for x, kind in pairs]
         return combine(results, self.how, self._axis_name, groups)
 
 

@@ -28,7 +28,7 @@ class Pooling:
         self.across_processes = jax.jit(self._across_processes)
 
     def within_process(self, finish: Callable[..., list[Any]], terms: Any, groups: Groups) -> tuple[Any, Any]:
-        """Returns a worker's statistics, as if other processes had the rows of its own, and what it must keep."""
+        """Returns (statistics estimated from this process's rows, the inputs that `across_processes` needs later)."""
 
         def pool(groups: Groups, terms: Any) -> list[Any]:
             def total(op: Reduction, term: jax.Array) -> jax.Array:
@@ -57,20 +57,20 @@ class Pooling:
 
 
 def _postpone(fn: Callable[[Any], list[Any]], argument: Any) -> tuple[list[Any], Jaxpr]:
-    """Runs what does not depend on a function's argument, and returns the inputs of the rest and its jaxpr."""
+    """Partially evaluates `fn`: runs what does not depend on `argument`, and returns (inputs, jaxpr) for the rest."""
     closed = jax.make_jaxpr(fn)(argument)
-    late = set(closed.invars)
+    dependent = set(closed.invars)
     now: list[JaxprEqn] = []
     later: list[JaxprEqn] = []
     for eqn in closed.eqns:
-        if any(isinstance(x, Var) and x in late for x in eqn.invars):
-            late.update(eqn.outvars)
+        if any(isinstance(x, Var) and x in dependent for x in eqn.invars):
+            dependent.update(eqn.outvars)
             later.append(eqn)
         else:
             now.append(eqn)
-    read_later = [*(x for eqn in later for x in eqn.invars), *closed.outvars]
-    computed_now = dict.fromkeys(x for x in read_later if isinstance(x, Var) and x not in late)
-    needed = [*closed.invars, *computed_now]
-    first_part = closed.replace(eqns=now, outvars=needed)
-    kept = jax.core.eval_jaxpr(first_part, closed.consts, *jax.tree.leaves(argument))
-    return list(map(jnp.asarray, kept)), closed.replace(constvars=[], invars=needed, eqns=later)
+    read_later = [x for eqn in later for x in eqn.invars] + list(closed.outvars)
+    residuals = dict.fromkeys(x for x in read_later if isinstance(x, Var) and x not in dependent)
+    later_invars = [*closed.invars, *residuals]
+    first_half = closed.replace(eqns=now, outvars=later_invars)
+    inputs = jax.core.eval_jaxpr(first_half, closed.consts, *jax.tree.leaves(argument))
+    return list(map(jnp.asarray, inputs)), closed.replace(constvars=[], invars=later_invars, eqns=later)

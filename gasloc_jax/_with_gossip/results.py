@@ -100,13 +100,13 @@ class Statistics:
         results: PyTree,
         how: Sequence[Combination],
         pooled: Sequence[int],
-        of_all: Callable[[], list[Any]],
+        pool_all: Callable[[], list[Any]],
     ) -> Any:
-        """Returns the results with shares in place of sums. `of_all` computes the `pooled` ones for all processes."""
+        """Records `how` to all-reduce each result, and returns them with each per-host sum wrapped in a `HostShare`."""
         leaves, treedef = jax.tree.flatten(results)
         # The user hands a result back for its all-reduce, so each is known by its identity for as long as it lives.
         for i, (x, kind) in enumerate(zip(leaves, how, strict=True)):
-            self._how[id(x)] = functools.partial(_pick, of_all, pooled.index(i)) if i in pooled else kind
+            self._how[id(x)] = functools.partial(_pick, pool_all, pooled.index(i)) if i in pooled else kind
             weakref.finalize(x, self._how.pop, id(x), None)
             leaves[i] = HostShare(x) if self._groups and kind == "sum" else x
         return treedef.unflatten(leaves)
@@ -121,13 +121,14 @@ class Statistics:
                 f"{np.shape(unknown[0])} from elsewhere. Combine the results first, and compute with them afterwards."
             )
         # A statistic has the name of its reduction, or a function that pools it. Rows have neither.
-        kinds = [self._how[id(x)] for x in leaves]
-        chosen = {i: x for i, x in enumerate(leaves) if isinstance(kinds[i], str)}
-        if chosen and self._groups:
-            program = self._program(tuple(kinds[i] for i in chosen))
-            chosen = dict(zip(chosen, jax.block_until_ready(program(list(chosen.values()))), strict=True))
-        chosen |= {i: compute() for i, compute in enumerate(kinds) if callable(compute)}
-        return treedef.unflatten([chosen.get(i, x) for i, x in enumerate(leaves)])
+        reductions = [self._how[id(x)] for x in leaves]
+        combined = {i: x for i, x in enumerate(leaves) if isinstance(reductions[i], str)}
+        if combined and self._groups:
+            program = self._program(tuple(reductions[i] for i in combined))
+            totals = jax.block_until_ready(program(list(combined.values())))
+            combined = dict(zip(combined, totals, strict=True))
+        combined |= {i: compute() for i, compute in enumerate(reductions) if callable(compute)}
+        return treedef.unflatten([combined.get(i, x) for i, x in enumerate(leaves)])
 
     def _make_program(self, how: tuple[Combination, ...]) -> Any:
         # Each group has the n-th worker of every process.

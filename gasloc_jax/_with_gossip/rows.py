@@ -104,12 +104,12 @@ class Rows:
         return list(map(kind_of, graph.outputs, classify_results(self.whole), strict=True))[self.num_state :]
 
     def _guess_kinds(self) -> list[Combination | None]:
-        """Takes for counts the scalars that follow from the batch, if they are integers or only add up its entries."""
+        """Returns "sum" for each count among the results, else None. A count is an integer or a sum, of the batch alone."""
         assert self.part is not None
         graph, liveness = self.part.graph, Liveness(self.part.graph)
         from_batch = liveness.followers(self._batch(graph), through_rows=True)
-        of_model = liveness.followers(self.state(graph), through_rows=True)
-        sums = {x for x in from_batch - of_model if x.name == "reduce_sum"}
+        from_model = liveness.followers(self.state(graph), through_rows=True)
+        sums = {x for x in from_batch - from_model if x.name == "reduce_sum"}
         sums = reachable(sums, lambda x: [y for y in liveness.readers[x] if y.name in ("add", *COPIES)])
 
         def is_count(x: Value) -> bool:
@@ -128,20 +128,19 @@ class Rows:
         return bool(self.shared_draws(self.part.graph)) or self.divides_by_count
 
     def shared_draws(self, graph: Graph) -> set[Value]:
-        """Returns the draws of a graph that would give all workers the same noise.
+        """Returns the random draws whose key the step makes or closes over, so that all workers would get the same noise.
 
-        Their key is made or closed over by the step. One that draws the same in every step, and nothing for the rows, makes
-        a constant of the model, and stays shared.
+        A draw that never changes and has no rows is a constant of the model, and is left out.
         """
         arguments, liveness = _arguments(graph), Liveness(graph)
-        differ = self._batch(graph) + [x for x in arguments if is_key(x.aval) or is_raw_key(x.aval)]
+        per_worker = self._batch(graph) + [x for x in arguments if is_key(x.aval) or is_raw_key(x.aval)]
         # The same draws in the global batch's graph show which of them have rows.
         twins = self.whole.graph.draws if isinstance(self.whole, Program) else []
         for_rows = set()
         if len(twins) == len(graph.draws):
             for_rows = {x for x, twin in zip(graph.draws, twins, strict=True) if twin.has_rows}
         changing = liveness.followers(arguments, through_rows=True) & set(graph.draws)
-        return (for_rows | changing) - liveness.followers(differ, through_rows=True)
+        return (for_rows | changing) - liveness.followers(per_worker, through_rows=True)
 
 
 def _arguments(graph: Graph) -> list[Value]:

@@ -30,7 +30,7 @@ class AmbiguousStep(ValueError):
 def select(
     slots: Slots, programs: Sequence[Roles], is_explicit: bool, has_flags: bool, before: Selection
 ) -> Selection:
-    """Selects for all programs so far. With `has_flags`, another value of a static argument may train other arrays.
+    """Returns which arrays to exchange, given all programs so far. With `has_flags`, later ones may train other arrays.
 
     Raises:
       AmbiguousStep: the step is ambiguous, or trains arrays without a slot. The message gives a `wrt`.
@@ -46,11 +46,8 @@ def select(
             trained = known_trained | (slots.plausible - changed)
     exchanged = _assign_slots(slots, trained, copies, before, may_take_spare=not has_flags)
     if missing := set(exchanged) - slots.indices:
-        ask(
-            slots,
-            f"the step trains {slots.paths(missing)}, which step.init could not tell from the state",
-            known_trained,
-        )
+        problem = f"the step trains {slots.paths(missing)}, which step.init could not tell from the state"
+        ask(slots, problem, known_trained)
     if not exchanged:
         ask(slots, "the step updates no array of its state from the gradient of that array", slots.indices)
     copies = {i: j for i, j in copies.items() if j in trained}
@@ -66,13 +63,13 @@ def _lasting_copies(programs: Sequence[Roles]) -> dict[int, int]:
 def _assign_slots(
     slots: Slots, trained: set[int], copies: dict[int, int], before: Selection, may_take_spare: bool
 ) -> dict[int, int]:
-    """Returns slot -> trained array. One for which there is no slot stands under its own index."""
-    slot_of_master = {j: i for i, j in copies.items() if i in slots.indices}
+    """Maps each slot to the trained array that takes it. An array without a slot is listed under its own index."""
+    slot_of_master = {master: copy for copy, master in copies.items() if copy in slots.indices}
     # Master weights take the slot of their copy.
     exchanged = {i if i in slots.indices else slot_of_master.get(i, i): i for i in trained}
-    held = {i: slot for slot, i in before.exchanged.items()}
+    previous_slot = {i: slot for slot, i in before.exchanged.items()}
     for i in sorted(set(exchanged) - slots.indices):
-        slot = held.get(i)  # An array keeps its slot, where its anchor is.
+        slot = previous_slot.get(i)  # An array keeps its slot, where its anchor is.
         if slot is None and may_take_spare:
             slot = slots.find_spare(i, {*exchanged, *before.exchanged})
         if slot is not None and slot not in exchanged:
@@ -95,9 +92,8 @@ def _trained_indices(roles: Roles, slots: Slots) -> set[int]:
         why = f"the step computes {slots.paths(roles.overwritten)} anew from other state, which would undo each exchange"
         ask(slots, why, roles.changed & slots.candidates)
     if slots.are_all_tracked:  # also those whose gradients are written by hand
-        return roles.trained | {
-            i for i, sources in roles.learning.items() if i in slots.indices and slots.has_moment(i, sources)
-        }
+        learning = {i for i in roles.learning if i in slots.indices}
+        return roles.trained | {i for i in learning if slots.has_moment(i, roles.learning[i])}
     if unclear := {j for i, j in roles.coupled if {i, j} <= slots.indices}:
         why = f"the step couples its parameters with {slots.paths(unclear)}, which may be weights too, or moments"
         ask(slots, why, roles.trained - unclear)

@@ -100,14 +100,12 @@ class Slots:
 
     def dtypes(self) -> dict[int, Any]:
         """Returns each slot's dtype. It is float32 where a master weight may have to take the slot of its copy."""
-        float32_shapes = self._shapes(
-            [i for i in self.restorable - self.indices if self._leaves[i].dtype == jnp.float32]
-        )
-        arrays = {i: self._leaves[i] for i in self.indices}
-        return {
-            i: jnp.promote_types(x.dtype, jnp.float32) if x.shape in float32_shapes else x.dtype
-            for i, x in arrays.items()
-        }
+        possible_masters = [i for i in self.restorable - self.indices if self._leaves[i].dtype == jnp.float32]
+        master_shapes, dtypes = self._shapes(possible_masters), {}
+        for i in self.indices:
+            x = self._leaves[i]
+            dtypes[i] = jnp.promote_types(x.dtype, jnp.float32) if x.shape in master_shapes else x.dtype
+        return dtypes
 
     def has_moment(self, i: int, among: Collection[int]) -> bool:
         """Returns whether one of these arrays can be a moment that an optimizer holds for array `i`."""
@@ -160,11 +158,10 @@ class Slots:
         return functools.reduce(operator.or_, by_kind.values(), collections.Counter())
 
     def _first_model(self, arg: Any, tree: PyTree, wrt: Filter, nnx_filter: Filter) -> PyTree:
-        """Returns the parameters of the first argument, or of its entry `wrt` or "params", or None if it has others."""
+        """Returns the tree of parameter indices in the step's first argument, flattened by path if some are no floats."""
         if is_nnx_object(arg):
-            tree = nnx().to_pure_dict(
-                nnx().filter_state(tree, nnx().Param if nnx_filter is None else nnx_filter)
-            )
+            selected = nnx().filter_state(tree, nnx().Param if nnx_filter is None else nnx_filter)
+            tree = nnx().to_pure_dict(selected)
         else:
             tree = self._parameters_in(tree, wrt)
         leaves = jax.tree.leaves_with_path(tree, is_leaf=lambda x: x is None)
@@ -172,12 +169,10 @@ class Slots:
         return tree if len(floats) == len(leaves) else floats  # outer optimizers take floats alone
 
     def _parameters_in(self, tree: PyTree, wrt: Filter) -> PyTree:
-        """Does that for an argument that is no object of flax.nnx. `wrt` is a filter only if it holds variables."""
+        """Returns the entry `wrt` or "params" of a plain pytree, or else all of it. None if that holds an optimizer."""
         entries = {path_name(path): child for path, child in flatten_one_level(tree)[0]}
-        names_entry = wrt is not None and (
-            isinstance(wrt, str | int) or not find_nodes(tree, is_nnx_variable)
-        )
-        if not names_entry:
+        is_filter = wrt is None or (not isinstance(wrt, str | int) and find_nodes(tree, is_nnx_variable))
+        if is_filter:
             tree = entries.get("params", tree)
             return None if holds_optimizer(tree) else _filter_variables(tree, wrt)
         if str(wrt) not in entries or holds_optimizer(entries[str(wrt)]):

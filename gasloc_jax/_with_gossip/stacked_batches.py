@@ -41,31 +41,31 @@ def _needs_all_entries(rows: Rows) -> bool:
 
 
 def _reads_past_end(graph: Graph, used: set[Value]) -> bool:
-    """Returns whether the step takes more entries, one after the other, than a worker has."""
+    """Returns whether a loop of the step indexes the batch past the end of a worker's shard."""
     starts: dict[Value, set[int]] = collections.defaultdict(set)
     for x in used:
         takes_an_entry = x.name in ("slice", "dynamic_slice", "gather") and x.axis is None
         if not takes_an_entry or (source := x.inputs[0]).axis is None:
             continue
         params = x.source[-1].params
-        own_entries = source.length * graph.sizes.part // graph.sizes.base
+        shard_length = source.length * graph.sizes.part // graph.sizes.base
         if x.name == "slice":  # in a Python loop
             starts[source].add(params["start_indices"][source.axis])
-            if len(starts[source]) > 1 and max(starts[source]) >= own_entries:
+            if len(starts[source]) > 1 and max(starts[source]) >= shard_length:
                 return True
         per_iteration = params["slice_sizes"][source.axis] if "slice_sizes" in params else 0
         loops = [op for op in graph.ops if isinstance(op, Scan | While) and x in op.inner]
         lengths = [op.length if isinstance(op, Scan) else math.inf for op in loops]
-        if any(length * per_iteration > own_entries for length in lengths):
+        if any(length * per_iteration > shard_length for length in lengths):
             return True
     return False
 
 
 def _has_fixed_divisor(rows: Rows, growth: float = 0) -> bool:
-    """Returns whether the step scales its gradients alike for all entries and for a worker's.
+    """Returns whether the step scales its gradients by the same constants for the global batch as for a worker's shard.
 
     Args:
-      growth: it is false too unless the backward passes have this many times more operations for all entries.
+      growth: also require that the global batch's backward passes have this many times more operations.
     """
     if rows.part is None or (dense := rows.program_for(rows.count)) is None:
         return False
@@ -75,6 +75,6 @@ def _has_fixed_divisor(rows: Rows, growth: float = 0) -> bool:
         constants = (y.constant for x in scaled if x.name in ("mul", "div") for y in x.inputs)
         return {x[0].tobytes() for x in constants if x}
 
-    few, many = rows.part.graph, dense.graph
-    grows = len(rows.backward(many)) > growth * len(rows.backward(few))
-    return grows and factors(few) == factors(many) and not rows.divides_by_count
+    of_shard, of_batch = rows.part.graph, dense.graph
+    grows = len(rows.backward(of_batch)) > growth * len(rows.backward(of_shard))
+    return grows and factors(of_shard) == factors(of_batch) and not rows.divides_by_count

@@ -151,7 +151,7 @@ def write(
 
 
 def _flatten(args: Sequence[Any]) -> tuple[Structure, list[Any]]:
-    # The user's step must see its objects as they were.
+    """Flattens the arguments without their gossip state, which is detached from nnx objects only for the moment."""
     detached = {id(x): (x, getattr(x, _ATTRIBUTE)) for x in args if _has_gossip_state(x)}.values()
     for x, _ in detached:
         delattr(x, _ATTRIBUTE)

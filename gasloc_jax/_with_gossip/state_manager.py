@@ -134,11 +134,8 @@ class StateManager:
             try:
                 self._exchange = Exchange(positions, self._make_round, self.like, self._gossip)
             except LookupError:
-                ask(
-                    slots,
-                    "this outer optimizer cannot leave out untrained arrays by itself",
-                    selection.exchanged.values(),
-                )
+                problem = "this outer optimizer cannot leave out untrained arrays by itself"
+                ask(slots, problem, selection.exchanged.values())
         self._programs, self._selection = programs, selection
 
     def consensus_distance(self, leaves: list[Any], gossip: GossipState) -> jax.Array:
@@ -147,13 +144,13 @@ class StateManager:
     def describe(self) -> list[str]:
         """Returns a line each for the arrays that are exchanged, cast from those, and local, and one with the bytes."""
         exchanged, cast = set(self._selection.exchanged.values()), set(self._selection.copies)
-        fates = {"exchanged": exchanged, "cast": cast, "local": self._slots.floats - exchanged - cast}
+        by_role = {"exchanged": exchanged, "cast": cast, "local": self._slots.floats - exchanged - cast}
         lines = []
-        for fate, indices in fates.items():
+        for role, indices in by_role.items():
             if not indices:
                 continue
             paths, entries = self._slots.paths(indices), sum(self.like[i].size for i in indices)
-            lines.append(f"{fate}: {entries:,} entries in {list_names(paths, _SHOWN)}")
+            lines.append(f"{role}: {entries:,} entries in {list_names(paths, _SHOWN)}")
         if sent := self._exchange.wire_bytes(self.like):
             lines.append(f"a worker sends {sent:,} bytes in an exchange")
         return lines
@@ -241,9 +238,8 @@ class StateManager:
         arrays = [jax.tree.leaves(tree) for tree in structure.index_trees()]
 
         def is_from(new: list[int], old: list[int]) -> bool:
-            return len(new) == len(old) and all(
-                self._is_last(j, leaves[i]) for i, j in zip(new, old, strict=True)
-            )
+            pairs = zip(new, old, strict=True)
+            return len(new) == len(old) and all(self._is_last(j, leaves[i]) for i, j in pairs)
 
         def origin(position: int) -> int:
             candidates = [position, *range(len(arrays))]  # its own first
@@ -257,7 +253,7 @@ class StateManager:
         self.wait(gossip.steps)
         self.has_exchanged = True
         trained, local = self._exchange.indices, sorted(self._selection.changing)
-        params, rest, skipped = self.ops.reset_nonfinite(
+        params, local_state, skipped = self.ops.reset_nonfinite(
             [leaves[i] for i in trained],
             [leaves[i] for i in local],
             jax.tree.leaves(self._exchange.read(leaves, gossip).anchor),
@@ -265,10 +261,9 @@ class StateManager:
             [self._backups.pop(i, None) for i in local],
         )
         self.wait(skipped)
-        new = dict(zip([*trained, *local], [*params, *rest], strict=True))
-        leaves, gossip = self._exchange(
-            [new.get(i, x) for i, x in enumerate(leaves)], gossip._replace(skipped=skipped)
-        )
+        after_reset = dict(zip([*trained, *local], [*params, *local_state], strict=True))
+        leaves = [after_reset.get(i, x) for i, x in enumerate(leaves)]
+        leaves, gossip = self._exchange(leaves, gossip._replace(skipped=skipped))
         for i, master in self._selection.copies.items():
             leaves[i] = place_param(leaves[master].astype(self.like[i].dtype, copy=True), self.shardings[i])
         return leaves, gossip

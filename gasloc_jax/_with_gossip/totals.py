@@ -53,14 +53,13 @@ class Totals(NamedTuple):
         """Returns the pooled outputs, given a function that completes a reduction from a worker's term."""
         reductions = self.main.liveness.graph.reductions
         totals = {x.id: total(op, terms[x.id]) for x, op in reductions.items() if x.id in terms}
-        outputs, _ = Evaluator(self.final, worker, estimate=total, totals=totals, own_draws=self.draws)(
-            inputs
-        )
+        evaluate = Evaluator(self.final, worker, estimate=total, totals=totals, own_draws=self.draws)
+        outputs, _ = evaluate(inputs)
         return [outputs[x] for x in self.final.outputs]
 
 
 def plan_totals(rows: Rows) -> Totals | None:
-    """Returns the passes, or None if adding or averaging the workers' own results is as good, or all that can be done."""
+    """Plans the passes that compute statistics of the global batch, or returns None if no result needs or allows that."""
     if isinstance(rows.whole, Exception) or rows.num_workers == 1:
         return None
     graph = rows.whole.graph
@@ -89,9 +88,8 @@ class _Analysis:
         of_backward = reachable(self._backward, lambda x: self.liveness.readers[x] if x.has_rows else ())
         self._gradients = of_backward & set(graph.reductions)
         # State that grows with the batch would be W times as large in the graph as on the worker's rows.
-        self._growing = {
-            old: new for old, new in zip(rows.state(graph), graph.outputs, strict=False) if new.degree
-        }
+        old_and_new = zip(rows.state(graph), graph.outputs, strict=False)
+        self._growing = {old: new for old, new in old_and_new if new.degree}
 
     def given_reductions(self) -> set[Value]:
         """Returns the reductions whose totals the final pass is given.
@@ -103,9 +101,9 @@ class _Analysis:
             return [y for y in self.liveness.readers[x] if not (y.has_rows and y.name in _PRODUCTS)]
 
         reductions = set(self._graph.reductions)
-        again = reachable(reductions - self._gradients, cheap_readers)
-        again -= self.liveness.followers(self._gradients, through_rows=True)
-        return {x for x in reductions if x.inputs[0] not in again or len(x.inputs) > 1}
+        recomputed = reachable(reductions - self._gradients, cheap_readers)
+        recomputed -= self.liveness.followers(self._gradients, through_rows=True)
+        return {x for x in reductions if x.inputs[0] not in recomputed or len(x.inputs) > 1}
 
     def pooled_outputs(self, given: set[Value]) -> list[int]:
         """Returns the statistics to compute from totals, or none if the workers' own would combine to the same."""
@@ -118,18 +116,18 @@ class _Analysis:
         return list(filter(can_pool, candidates)) if gains else []
 
     def _statistics_of_the_batch(self) -> list[int]:
+        """Returns the indices of the outputs that reduce the batch, and do not follow from a worker's gradients."""
         # A counter in the state is each worker's own. Weights may be read, as by a penalty, however their gradients grow.
-        own = self.liveness.followers(self._gradients)
-        own |= self.liveness.followers(old for old, new in self._growing.items() if new not in own)
+        per_worker = self.liveness.followers(self._gradients)
+        counters = [old for old, new in self._growing.items() if new not in per_worker]
+        per_worker |= self.liveness.followers(counters)
 
         def is_of_the_batch(x: Value) -> bool:
             # loss[None] asks for each worker's value, and the last state of a scan over the rows has rows.
-            return x not in own and x.aval.shape != (1,) and not x.has_rows
+            return x not in per_worker and x.aval.shape != (1,) and not x.has_rows
 
-        statistics = [
-            i for i, kind in enumerate(self._rows.kinds, self._rows.num_state) if isinstance(kind, str)
-        ]
-        return [i for i in statistics if is_of_the_batch(self._graph.outputs[i])]
+        kinds = enumerate(self._rows.kinds, self._rows.num_state)
+        return [i for i, kind in kinds if isinstance(kind, str) and is_of_the_batch(self._graph.outputs[i])]
 
     def local_outputs(self, among: list[int]) -> set[int]:
         """Returns the outputs that the graph cannot give a worker, so that the step must run on its rows."""

@@ -104,11 +104,10 @@ class WorkerAxisOps:
         def per_worker(leaves: list[jax.Array]) -> list[jax.Array]:
             return add_leading_axis([per_worker_key(x, lax.axis_index(self.axis_name)) for x in leaves])
 
-        results = [self.sharding(spec) for spec in specs]
-        fn = shard_map_any_mesh(
-            per_worker, self.mesh, (list(specs),), [x.spec for x in results], check_vma=False
-        )
-        return jax.jit(fn, out_shardings=results)
+        shardings = [self.sharding(spec) for spec in specs]
+        out_specs = [x.spec for x in shardings]
+        fn = shard_map_any_mesh(per_worker, self.mesh, (list(specs),), out_specs, check_vma=False)
+        return jax.jit(fn, out_shardings=shardings)
 
     def _make_worker_mean(self, specs: tuple[PartitionSpec, ...]) -> Any:
         mean = lambda leaves: synchronize_state(drop_leading_axis(leaves), (self.axis_name,))  # noqa: E731
@@ -120,8 +119,8 @@ class WorkerAxisOps:
 
         def reset(*args: Any) -> Any:
             params, rest, anchor, skipped, backups = drop_leading_axis(args)
-            params, rest, bad = reset_if_nonfinite(params, rest, anchor, backups)
-            return add_leading_axis((params, rest, skipped + bad))
+            params, rest, was_reset = reset_if_nonfinite(params, rest, anchor, backups)
+            return add_leading_axis((params, rest, skipped + was_reset))
 
         # Over the other axes it sees global arrays, so that all devices of a worker decide alike.
         per_worker = PartitionSpec(self.axis_name)

@@ -184,16 +184,17 @@ class GossipStep:
             sharded = [x for x, sharding in zip(values, program.shardings, strict=True) if sharding.spec]
             check_same_batch(sharded, manager.ops.mesh)
         gossip = manager.before_step(leaves, gossip, count, starts_round=count % self._local_steps == 0)
-        new, steps, results, kept = program.jitted(*program.arguments(leaves, gossip.steps, values))
-        leaves = [new.get(i, x) for i, x in enumerate(leaves)]  # The program leaves out constant arrays.
+        arguments = program.arguments(leaves, gossip.steps, values)
+        changed, steps, results, pooled_terms = program.jitted(*arguments)
+        leaves = [changed.get(i, x) for i, x in enumerate(leaves)]  # The program leaves out constant arrays.
         gossip = gossip._replace(steps=steps)
         if (count + 1) % self._local_steps == 0:
             leaves, gossip = manager.exchange(leaves, gossip)
         manager.remember(leaves, gossip, count + 1)
         # Other hosts' terms are fetched only if `all_reduce` asks for them.
-        of_all = functools.cache(lambda: jax.block_until_ready(program.pool_all(kept)))
-        pooled = program.pooled if kept else ()
-        results = self._statistics.remember(results, program.how, pooled, of_all)
+        pool_all = functools.cache(lambda: jax.block_until_ready(program.pool_all(pooled_terms)))
+        pooled = program.pooled if pooled_terms else ()
+        results = self._statistics.remember(results, program.how, pooled, pool_all)
         return assemble_result(results, manager.write_back(args[: manager.count], structure, leaves, gossip))
 
     def all_reduce(self, results: PyTree) -> Any:
@@ -228,7 +229,8 @@ class GossipStep:
         Raises:
           ValueError: an array of it has no axis of workers.
         """
-        manager, (structure, leaves) = self._require_manager(), state_args.split([part], range(sys.maxsize))
+        manager = self._require_manager()
+        structure, leaves = state_args.split([part], numbers=range(sys.maxsize))  # All numbers are static.
         for i, x in enumerate(leaves):
             if np.shape(x)[:1] != (manager.ops.num_workers,):
                 raise ValueError(
@@ -276,11 +278,13 @@ class GossipStep:
         except AmbiguousStep:
             # Once a program has run, the order is settled.
             orders = [] if self._programs else other_orders(step.structure, manager.like, manager.holder)
-            traced = [(order, *trace(dataclasses.replace(step, order=order))) for order in orders]
+            traced = {order: trace(dataclasses.replace(step, order=order)) for order in orders}
             # In the right order, more arrays are computed from their own old values.
-            if not (better := [x for x in traced if x[2].carried > roles.carried]):
+            carried = {order: new_roles.carried for order, (_, new_roles) in traced.items()}
+            if max(carried.values(), default=0) <= roles.carried:
                 raise
-            order, program, roles = max(better, key=lambda x: x[2].carried)
+            order = max(carried, key=carried.__getitem__)
+            program, roles = traced[order]
             manager.add_program(roles, has_flags)
             self._order = order
         if not self._programs:

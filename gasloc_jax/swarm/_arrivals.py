@@ -94,9 +94,8 @@ class Arrivals:
                 x.ready_at = now
                 secs = deadline_secs(self._waits.get(x.request.peer.id, ()), longest_secs)  # type: ignore[arg-type]
                 x.request.done.wait(max(0.0, now + max(secs, least_secs) - time.monotonic()))
-        newest = max(
-            [self._newest_round, *(x.request.round for x in self._expected if x.request.is_complete)]
-        )
+        complete_rounds = [x.request.round for x in self._expected if x.request.is_complete]
+        newest = max([self._newest_round, *complete_rounds])
         for x in self._expected:
             # Wait again for proposals that are about to expire, unless a newer one came. Otherwise a slow link never mixes.
             if not x.is_given_up and newest <= x.request.round <= round - self._max_age:
@@ -119,43 +118,44 @@ class Arrivals:
 
     def _pop_arrived_and_missed(self, round: int) -> tuple[list[Arrival], list[str]]:
         """Returns the new proposals, and the names of the peers whose proposals failed or became too old."""
-        arrivals, missed, still_open = [], [], []
-        closed = []
-        for x in self._expected:
-            request = x.request
+        arrivals, missed = [], []
+        closed, still_open = [], []
+        for expected in self._expected:
+            request = expected.request
             is_done = request.done.is_set()
-            message = request.message() if is_done and not x.is_given_up else None
+            message = request.message() if is_done and not expected.is_given_up else None
             if message is not None:
-                arrivals.append(Arrival(request.peer, x.weight, message))
+                arrivals.append(Arrival(request.peer, expected.weight, message))
                 self._newest_round = max(self._newest_round, request.round)
-            elif not x.is_given_up and (is_done or request.round <= round - self._max_age):
-                x.is_given_up = True
+            elif not expected.is_given_up and (is_done or request.round <= round - self._max_age):
+                expected.is_given_up = True
                 missed.append(request.peer.name)
             # A transfer that has begun stays open even if it is too late, so that its duration is measured.
-            if is_done or (x.is_given_up and request.begun_at is None):
-                closed.append(x)
+            if is_done or (expected.is_given_up and request.begun_at is None):
+                closed.append(expected)
             else:
-                still_open.append(x)
-        for x in sorted(closed, key=lambda x: x.request.last_at):
-            self._close_and_record_timing(x)
+                still_open.append(expected)
+        for expected in sorted(closed, key=lambda expected: expected.request.last_at):
+            self._close_and_record_timing(expected)
         self._expected = still_open
         return arrivals, missed
 
-    def _close_and_record_timing(self, x: _PendingProposal) -> None:
+    def _close_and_record_timing(self, pending: _PendingProposal) -> None:
         """Ends a request. If it is complete, it records the transfer time and how long this member waited for it."""
-        request = x.request
+        request = pending.request
         self._settle(request)
         if not request.is_complete:
             return
         if request.begun_at is not None:
             # With samples, the peer can send only once this member's own proposal is ready.
-            begun_at = max(request.begun_at, x.ready_at or 0.0) if self._sends_samples else request.begun_at
+            ready_at = pending.ready_at or 0.0
+            begun_at = max(request.begun_at, ready_at) if self._sends_samples else request.begun_at
             # Time in which two proposals shared the link counts once.
             self._link_secs.append(max(0.0, request.last_at - max(begun_at, self._busy_until)))
             self._busy_until = max(self._busy_until, request.last_at)
-        if x.ready_at is not None:
+        if pending.ready_at is not None:
             # The peer is entered anew at the end, so that those met longest ago are forgotten first.
             waits = self._waits.pop(request.peer.id, collections.deque(maxlen=_RECENT))
-            waits.append(max(0.0, request.last_at - x.ready_at))
+            waits.append(max(0.0, request.last_at - pending.ready_at))
             self._waits[request.peer.id] = waits
             self._waits = dict(list(self._waits.items())[-_REMEMBERED_PEERS:])

@@ -140,11 +140,11 @@ class Codec:
     def _bucket_corrections(self, own: Params, messages: list[Any], weights: jax.Array) -> list[jax.Array]:
         """Returns, for each bucket, the weighted sum of the peers' differences from this member's proposal."""
         payload, buckets = self._payload, []
-        for mine, *theirs in zip(own, *messages, strict=True):
+        for local, *received in zip(own, *messages, strict=True):
             if isinstance(payload, Sparse):
-                buckets.append(payload.mean_of_senders(mine, 1.0 - weights.sum(), theirs, weights) - mine)
+                buckets.append(payload.mean_of_senders(local, 1.0 - weights.sum(), received, weights) - local)
             else:
-                q = payload.decode(mine)
-                terms = (w * (payload.decode(m) - q) for w, m in zip(weights, theirs, strict=True))
-                buckets.append(sum(terms, jnp.zeros_like(q)))
+                decoded = payload.decode(local)
+                terms = (w * (payload.decode(x) - decoded) for w, x in zip(weights, received, strict=True))
+                buckets.append(sum(terms, jnp.zeros_like(decoded)))
         return buckets

@@ -31,7 +31,7 @@ def candidate_weights(inner: Any) -> list[jax.Array]:
 def frozen_checksums(
     local_step: LocalStep, params: Params, inner: InnerState, batches: Batch
 ) -> list[jax.Array]:
-    """Returns a uint32 (1,) for each frozen array of one worker, inside `shard_map`. The step is traced, not run."""
+    """Returns a uint32 (1,) checksum of each array that the local step leaves unchanged. The step is traced, not run."""
     params, inner, batch = drop_leading_axis((params, inner, drop_leading_axis(batches)))
 
     def before_and_after(inner: InnerState) -> list[jax.Array]:
@@ -46,7 +46,7 @@ def frozen_checksums(
 
 
 def _source_inputs(jaxpr: Jaxpr) -> list[int | None]:
-    """Returns for each result the index of the input that it is but for its shape, or None if it is computed."""
+    """Returns for each output the index of the input that it merely reshapes, or None if it is computed."""
     sources: dict[Any, int | None] = {x: i for i, x in enumerate(jaxpr.invars)}
     source_of = lambda x: sources.get(x) if isinstance(x, Var) else None  # noqa: E731
     for eqn in jaxpr.eqns:

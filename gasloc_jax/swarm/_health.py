@@ -137,9 +137,9 @@ class Health:
         return self._failures[-1][1] if self._failures and len(self._rounds) < _RECENT else ""
 
     def _warn_rate_limited(self, round: int, topic: tuple[str, str], text: str) -> None:
-        self._warned_at = {
-            key: last for key, last in self._warned_at.items() if round - last < _WARN_AGAIN_AFTER
-        }
+        """Notes `text`, unless there was a warning on this topic in the last rounds."""
+        recent = round - _WARN_AGAIN_AFTER
+        self._warned_at = {key: last for key, last in self._warned_at.items() if last > recent}
         if topic not in self._warned_at:
             self._warned_at[topic] = round
             self._note(text)

@@ -65,12 +65,10 @@ class Leader:
     def _broadcast_and_apply(self, rule: Callable, tree: PyTree, new: Params) -> Any:
         """Broadcasts rank 0's `new` to the member's processes, and maps rule(leaf, new leaf) over the tree."""
         if self._is_multi_process:
-            zeros = lambda x: np.zeros(x.shape, x.dtype)  # noqa: E731
-            new = new if self.is_first else jax.tree.map(zeros, mean_structs(tree))
-            new = jax.tree.map(
-                lambda x: place_host_array(np.asarray(x), self._replicated),
-                multihost_utils.broadcast_one_to_all(new),
-            )
+            if not self.is_first:
+                new = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), mean_structs(tree))
+            new = multihost_utils.broadcast_one_to_all(new)
+            new = jax.tree.map(lambda x: place_host_array(np.asarray(x), self._replicated), new)
         else:
             new = jax.device_put(new, self._replicated)
         shardings = jax.tree.map(lambda x: x.sharding, tree)
@@ -106,12 +104,12 @@ def global_norm(tree: PyTree) -> jax.Array:
 
 def _drift_statistics(before: Params, after: Params) -> jax.Array:
     """Returns the norms of the pseudo-gradient and of the new parameters, and the fraction by which leaves shrank."""
-    xs, ys = (jax.tree.leaves(_mean_over_workers(tree)) for tree in (before, after))
-    old_norms, new_norms = (jnp.stack([global_norm(x) for x in leaves]) for leaves in (xs, ys))
+    old, new = (jax.tree.leaves(_mean_over_workers(tree)) for tree in (before, after))
+    old_norms, new_norms = (jnp.stack([global_norm(x) for x in leaves]) for leaves in (old, new))
     # Weighted by size, not by norm: norm scales have few entries, but a larger norm than all matrices together.
-    shares = np.array([x.size for x in xs], np.float32)
+    shares = np.array([x.size for x in old], np.float32)
     shrunk = jnp.where(new_norms < old_norms, 1 - new_norms / old_norms, 0.0) @ (shares / shares.sum())
-    moved = global_norm(list(map(jnp.subtract, ys, xs, strict=True)))
+    moved = global_norm(list(map(jnp.subtract, new, old, strict=True)))
     return jnp.nan_to_num(jnp.stack([moved, global_norm(new_norms), shrunk]), nan=1e30)
 
 

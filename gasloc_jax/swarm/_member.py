@@ -39,19 +39,21 @@ class Member:
       peers_weight: of all its peers in the graph of the round that has begun.
     """
 
-    def __init__(self, swarm: Swarm, here: Membership, codec: Codec | ModuloCodec, needs: Sequence[int]):
-        self._swarm, self.membership, self._form, self._needs = swarm, here, codec.form, needs
+    def __init__(
+        self, swarm: Swarm, membership: Membership, codec: Codec | ModuloCodec, needs: Sequence[int]
+    ):
+        self._swarm, self.membership, self._form, self._needs = swarm, membership, codec.form, needs
         self._sends_samples = codec.sample_form is not None
         if codec.sample_form is not None:
-            ask = functools.partial(here.ask_for_sample, codec.sample_form)
-            here.server.quantizer = Quantizer(ask, here.settle, quantize_on_host, codec.form.size)
+            ask = functools.partial(membership.ask_for_sample, codec.sample_form)
+            membership.server.quantizer = Quantizer(ask, membership.settle, quantize_on_host, codec.form.size)
         self._lead = swarm.max_age + 1  # a status may be a round old
-        self._arrivals = Arrivals(swarm.max_age, here.settle, self._sends_samples)
+        self._arrivals = Arrivals(swarm.max_age, membership.settle, self._sends_samples)
         self._health = Health(lambda text: swarm.note(text), self._lead)
         self._pace, self.peers_weight = Pace(swarm, codec.exchange_bytes), 0.0
         self._peers: dict[int, set[str]] = {}  # ids, by round
-        self._needs_model, self._last_origin = False, here.me.id
-        self._pretrained_origin = here.first_origin if swarm.pretrained and swarm.round == 0 else None
+        self._needs_model, self._last_origin = False, membership.me.id
+        self._pretrained_origin = membership.first_origin if swarm.pretrained and swarm.round == 0 else None
         self._missing: collections.Counter[int] = collections.Counter()  # of `needs`, while it is a guest
         self._fetches, self._ended_at = 0, time.monotonic()
 
@@ -187,10 +189,10 @@ class Member:
         self.membership.update_status(origin="", work=0, phase="joining", trouble=self._health.trouble)
 
     def meet(self, message: Sequence[np.ndarray], distance: Callable[[Message], float]) -> list[Arrival]:
-        """Offers this round's proposal; returns those of the peers that are there and count, also of earlier rounds.
+        """Offers this round's proposal, and returns the peers' accepted proposals, including late ones of earlier rounds.
 
-        message: its arrays. In int4 the first is the sample, which a guest offers too.
-        distance: of a proposal from this member's own of the same round.
+        message: the proposal's arrays. In int4 the first is the sample, which a guest offers too.
+        distance: returns how far a peer's proposal is from this member's of the same round.
         """
         swarm, me, began = self._swarm, self.membership.me, time.monotonic()
         round = me.round
@@ -248,11 +250,10 @@ class Member:
         rate = self._pace.steps / max(now - self._ended_at, 1e-9)
         self._ended_at = now
         fields: dict[str, Any] = {"steps_per_sec": rate, "tokens_per_sec": rate * self._swarm.tokens_per_step}
+        fields["link_secs"] = self._arrivals.link_secs
         if arrivals:
             fields |= {"peers": tuple(dict.fromkeys(x.peer.name for x in arrivals)), "met_at": now}
-        self.membership.me = dataclasses.replace(
-            self.membership.me, **fields, link_secs=self._arrivals.link_secs
-        )
+        self.membership.me = dataclasses.replace(self.membership.me, **fields)
 
     def _weigh_arrival(self, arrival: Arrival, distance: float) -> Arrival:
         """Sets the share by which a proposal counts, which the outlier checks may lower."""
@@ -320,7 +321,7 @@ class Member:
         return round
 
     def finish(self, round: int, own: Message, form: MessageSpec) -> list[Message]:
-        """Offers this member's last parameters. Returns those of all that finish, its own too unless it is joining."""
+        """Offers this member's final parameters, and returns those to average: its partners', and its own unless joining."""
         self._arrivals.forget()
         self.membership.server.offer(round, None, self._lead + 1)
         self._check_peer_objections()
@@ -334,9 +335,8 @@ class Member:
         models = [(x.peer, reply) for x in requests if (reply := self._await_reply(x)) is not None]
         # Stay until the others have fetched this member's parameters, or their mean would lack them.
         self.membership.update_status(phase="leaving")
-        self._wait_for_receivers(
-            {peer.id for peer, _ in models} | (self._joining_ids() if is_healthy else set())
-        )
+        receivers = {peer.id for peer, _ in models}
+        self._wait_for_receivers(receivers | self._joining_ids() if is_healthy else receivers)
         if is_healthy or not models:
             models.append((self.membership.me, own))
         models.sort(key=lambda x: x[0].seniority)  # all add in the same order

@@ -341,13 +341,14 @@ class Network:
 
     def _remember_addresses(self) -> None:
         """Keeps the peers' most recent addresses, for reconnecting if those of `join` stop answering."""
-        far = any(not address.is_loopback for address in (*self.join, *filter(None, [self._own_address])))
+        configured = filter(None, [*self.join, self._own_address])
+        spans_machines = any(not address.is_loopback for address in configured)
         for status in self.others():
             for text in status.addresses:
                 with contextlib.suppress(ValueError):  # unprotected, or no address
                     address = self._access.address(text, "address")
                     # The loopback of another machine is not ours, and a swarm on loopback stays there.
-                    if address.is_loopback != far and address != self._own_address:
+                    if address.is_loopback != spans_machines and address != self._own_address:
                         self._known.pop(address, None)
                         self._known[address] = None
         self._known = dict.fromkeys(list(self._known)[-_KNOWN_ADDRESSES:])

@@ -94,9 +94,9 @@ class Onlooker(Closing):
                 "parameters with the swarm's structure and shapes."
             )
         members = in_sync_peers(healthy[0], healthy, int(terms["max_age"]) + 1)
-        form = MessageSpec(tuple((tuple(x.shape), np.dtype(np.float32)) for x in leaves))
+        spec = MessageSpec(tuple((tuple(x.shape), np.dtype(np.float32)) for x in leaves))
         sums, senders = [np.zeros(x.shape, np.float32) for x in leaves], []
-        for request in [self._query_member(member, "params", form) for member in members]:
+        for request in [self._query_member(member, "params", spec) for member in members]:
             if (reply := request.after_rounds(2)) is not None:
                 sums = list(map(np.add, sums, reply.arrays, strict=True))
                 senders.append(request.peer)

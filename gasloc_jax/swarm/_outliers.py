@@ -78,11 +78,13 @@ def describe_harm(own: Drift, others: Sequence[Drift]) -> str:
     """Describes how a round harmed the model, or returns "" if it did not."""
     if not others or own.rise is None or own.rise < _HARM:
         return ""
-    score, words = outlier_score(own, others)
+    score, description = outlier_score(own, others)
     is_clear = own.rise > _WORSE or all(is_worse(own.loss, x.loss, _HARM) for x in others)
     if score <= 1 or not is_clear:
         return ""
-    return f"{words} and raised the loss " + (f"by {own.rise:.0%}" if own.rise < 9 else "more than tenfold")
+    return f"{description} and raised the loss " + (
+        f"by {own.rise:.0%}" if own.rise < 9 else "more than tenfold"
+    )
 
 
 def is_stalled(own: Drift, others: Sequence[Drift]) -> bool:
@@ -104,13 +106,13 @@ def weigh_proposal(peer: Drift | None, loss: float | None, distance: float, own:
     """
     share, reason, is_inflated = 1.0, "", False
     is_harmless = peer is not None and peer.rise is not None and peer.rise < _NOISE
-    score, words = (0.0, "") if peer is None else outlier_score(peer, own)
+    score, description = (0.0, "") if peer is None else outlier_score(peer, own)
     if peer is not None and score > 1:
         is_inflated = _is_inflated(peer, own[-1])
         is_harmless = is_harmless and not is_inflated
         # A round s times over the limit gets the weight 1 / s if it did not raise its own loss, and otherwise 1 / s^2.
         share = (1 / score) ** (1 if is_harmless else 2)
-        reason = f"its round {words}"
+        reason = f"its round {description}"
     # A proposal may pull this member by at most `limit`: some rounds of normal movement, plus the quantization error.
     limit = _FAR * _max_expected_movement(own, 0 if peer is None else peer.steps) + _ROUNDING * own[-1].size
     is_far = 0 < limit < share * distance

@@ -28,29 +28,30 @@ class Pace:
         self._most, self._relay_secs, self._due_at = 1, 0.0, 0.0
         self._reported_secs, self._reported_load = 0.0, 1
 
-    def begin(self, me: Status, level: Sequence[Status], most: int, now: float) -> tuple[int, float]:
+    def begin(self, me: Status, in_sync: Sequence[Status], most: int, now: float) -> tuple[int, float]:
         """Returns how many local steps to take, at most `most`, and the seconds of a full round.
 
-        `level` are the peers that are in sync. It also sets the time until which `record_steps` sleeps.
+        `in_sync` are this member's peers. It also sets the time until which `record_steps` sleeps.
         """
         swarm, self._most = self._swarm, most
         if not self._step_secs:  # no step has been timed yet
             return most, 0.0
-        own_secs = max(most * statistics.median(self._step_secs), swarm.round_secs)
-        self._warn_of_relay_load(me, level, own_secs)
+        local_secs = max(most * statistics.median(self._step_secs), swarm.round_secs)
+        self._warn_of_relay_load(me, in_sync, local_secs)
         if not swarm.adapt:
-            return most, own_secs
+            return most, local_secs
         # A member that relays for others needs this long a round. Sleep until then, but not past the first peer's proposal.
-        self._relay_secs = _roster.relay_secs([me, *level])
-        self._due_at = now + min(self._relay_secs, _roster.secs_until_first(me, level, now))
-        if self._relay_secs > _WARNING_RATIO * max(own_secs, self._reported_secs, 1.0):
+        self._relay_secs = _roster.relay_secs([me, *in_sync])
+        self._due_at = now + min(self._relay_secs, _roster.secs_until_first(me, in_sync, now))
+        if self._relay_secs > _WARNING_RATIO * max(local_secs, self._reported_secs, 1.0):
             self._reported_secs = self._relay_secs
             swarm.note(
-                f"rounds now last {self._relay_secs:.0f} s, of which the steps take {own_secs:.2g} s: the link that passes "
-                f"the proposals on needs that long. Let more members listen, send smaller proposals, or take "
-                f"{math.ceil(most * self._relay_secs / own_secs)} local steps a round"
+                f"rounds now last {self._relay_secs:.0f} s, of which the steps take {local_secs:.2g} s: the link that "
+                f"passes the proposals on needs that long. Let more members listen, send smaller proposals, or take "
+                f"{math.ceil(most * self._relay_secs / local_secs)} local steps a round"
             )
-        return _roster.steps_in_time(me, level, most, own_secs / most, now), max(own_secs, self._relay_secs)
+        steps = _roster.steps_in_time(me, in_sync, most, local_secs / most, now)
+        return steps, max(local_secs, self._relay_secs)
 
     def record_steps(self, steps: int, secs: float, was_compiled: bool) -> None:
         """Records the steps' time, and sleeps until `round_secs` or the time that a shared link needs has passed."""

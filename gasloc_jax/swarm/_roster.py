@@ -76,7 +76,7 @@ def peers(
     return [(other, float(w)) for other, w in zip(order, weights, strict=True) if w and other is not me]
 
 
-def secs_until_first(me: Status, level: Sequence[Status], now: float) -> float:
+def secs_until_first(me: Status, in_sync: Sequence[Status], now: float) -> float:
     """Returns the seconds until the first peer proposes, with some slack, or infinity if none has timed a round."""
 
     def secs_left(other: Status) -> float:
@@ -85,7 +85,7 @@ def secs_until_first(me: Status, level: Sequence[Status], now: float) -> float:
         # It proposes one round after `began_at`, and that much earlier for each round that it is ahead of this member.
         return other.began_at - now + (1 + _SLACK - (other.round - me.round)) * other.full_secs
 
-    return min((secs_left(x) for x in level if x.full_secs > 0 and x.phase == "training"), default=math.inf)
+    return min((secs_left(x) for x in in_sync if x.full_secs > 0 and x.phase == "training"), default=math.inf)
 
 
 def steps_in_time(me: Status, level: Sequence[Status], most: int, step_secs: float, now: float) -> int:

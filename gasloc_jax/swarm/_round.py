@@ -91,7 +91,8 @@ class SwarmRound(Round):
         (params, _, _), round = self._leader.mean((_transferable_state(state), state.round))
         swarm = self.swarm
         swarm.close()
-        swarm.round, self._residuals, self._own_by_round, self._has_met = int(round), {}, {}, False
+        swarm.round = int(round)
+        self._residuals, self._own_by_round, self._has_met = {}, {}, False
         self._codec = make_codec(mean_structs(state.params), self._outer.mixer.payload, self.worker.fragments)
         self._frozen = PENDING if candidate_weights(state.inner) else ""
 
@@ -100,9 +101,8 @@ class SwarmRound(Round):
             origin = hashlib.blake2b(digest_size=8)
             for leaf in jax.tree.leaves(params):
                 origin.update(np.ascontiguousarray(leaf).reshape(-1).view(np.uint8).data)
-            terms = swarm.terms | shared_settings(
-                self.worker, mean_structs(_transferable_state(state)), swarm.max_age
-            )
+            shapes = mean_structs(_transferable_state(state))
+            terms = swarm.terms | shared_settings(self.worker, shapes, swarm.max_age)
             needs = [self._codec.messages_per_fragment] * self._fragments
             # A resumed member keeps its origin and work. A new model is identified by the hash of its parameters.
             lineage = (swarm.round and swarm.lineage) or {"origin": origin.hexdigest(), "work": 0}
@@ -156,9 +156,8 @@ class SwarmRound(Round):
         leaves, treedef = jax.tree.flatten(self._publish_model(state, keep=True))
         mean = None
         if self._leader.is_first:
-            models = self._member.finish(
-                self.swarm.round, Message(leaves, self.swarm.round), MessageSpec.of(leaves)
-            )
+            local = Message(leaves, self.swarm.round)
+            models = self._member.finish(self.swarm.round, local, MessageSpec.of(leaves))
             per_leaf = zip(*(message.arrays for message in models), strict=True)
             mean = treedef.unflatten([sum(arrays) / np.float32(len(arrays)) for arrays in per_leaf])
             del models, per_leaf
@@ -180,12 +179,13 @@ class SwarmRound(Round):
         wanted = resolve_local_steps(
             local_steps, num_workers=self.num_workers, held=batch_steps, delay=0, wanted=None
         )
-        swarm, most = self.swarm, max(wanted)
+        swarm, max_steps = self.swarm, max(wanted)
         if self._frozen == PENDING:
             self._publish_frozen_digest(state, batches)
 
         def begin() -> tuple[int, int]:
-            return self._member.begin(swarm.round, most, self._current_graph), self._member.membership.me.slot
+            steps = self._member.begin(swarm.round, max_steps, self._current_graph)
+            return steps, self._member.membership.me.slot
 
         steps, swarm.slot = self._leader.broadcast_result(begin)
         self.steps_allowed = steps
@@ -233,10 +233,9 @@ class SwarmRound(Round):
             state = state._replace(params=leader.add_to_workers(state.params, pulls.pop("now", None)))
         state = jax.block_until_ready(super().exchange(state))
         if "late" in pull_kinds:
-            anchor = None if state.anchor is None else leader.add_to_workers(state.anchor, pulls.get("late"))
-            state = state._replace(
-                params=leader.add_to_workers(state.params, pulls.get("late")), anchor=anchor
-            )
+            late = pulls.get("late")
+            anchor = None if state.anchor is None else leader.add_to_workers(state.anchor, late)
+            state = state._replace(params=leader.add_to_workers(state.params, late), anchor=anchor)
         self.swarm.round += 1
         if is_model_wanted:
             self._publish_model(state)
@@ -322,10 +321,9 @@ class SwarmRound(Round):
         """Sends the model to the joining members and onlookers that have requested it, and returns the parameters."""
         learned, round = jax.device_get(self._leader.mean((_transferable_state(state), state.round)))
         if self._leader.is_first:
-            messages = {"state": learned, "params": learned[0]}
-            self._member.membership.server.put(
-                keep, **{k: Message(jax.tree.leaves(x), int(round)) for k, x in messages.items()}
-            )
+            trees = {"state": learned, "params": learned[0]}
+            messages = {kind: Message(jax.tree.leaves(tree), int(round)) for kind, tree in trees.items()}
+            self._member.membership.server.put(keep, **messages)
         return learned[0]
 
 

@@ -192,9 +192,8 @@ class MessageServer:
         try:
             # zenoh raises an exception of its own once the session is closed.
             with contextlib.suppress(Exception):
-                query.reply(
-                    query.key_expr, json.dumps(header | {"terms": self._terms, "drift": message.drift})
-                )
+                header |= {"terms": self._terms, "drift": message.drift}
+                query.reply(query.key_expr, json.dumps(header))
                 began, sent = time.monotonic(), 0
                 for array in self._pieces(pending, message):
                     if not sent:  # The wait for a sample says nothing about the link.
