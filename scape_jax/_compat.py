@@ -102,10 +102,10 @@ def program_results(ctx: Any) -> list[tuple[Any, str]]:
         main = next(f for f in functions if str(f.attributes["sym_name"]) == '"main"')
         results = []
         for result_type, attributes in zip(main.type.results, main.attributes["res_attrs"], strict=True):
-            sharding = str(attributes["sdy.sharding"]) if "sdy.sharding" in attributes else None
-            results.append(
-                (result_type, "?" if sharding is None else "".join(re.findall(r"\{.*?\}", sharding)))
-            )
+            axes = "?"
+            if "sdy.sharding" in attributes:
+                axes = "".join(re.findall(r"\{.*?\}", str(attributes["sdy.sharding"])))
+            results.append((result_type, axes))
         return results
     except AttributeError, KeyError, StopIteration:
         return []

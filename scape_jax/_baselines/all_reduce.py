@@ -69,9 +69,8 @@ def all_reduce_gradients(
         means, control = gradients.float32, gradients.control
         # An overlapped step calls this twice. Once it only predicts the update from the local gradient, and sends nothing.
         if not gradients.overlap.predicts:
-            means, control = all_reduce_mean(
-                means, control, axis_name, payload_dtype, until=gradients.overlap.end
-            )
+            until = gradients.overlap.end
+            means, control = all_reduce_mean(means, control, axis_name, payload_dtype, until=until)
         means, stats, _ = exchange.clip_average(means, control, state.stats, gradients.parts)
         return gradients.updates(means, params), AllReduceState(stats)
 

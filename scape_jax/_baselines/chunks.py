@@ -165,17 +165,18 @@ class ChunkExchange:
         order.
         """
 
-        def add_worker(rows, message):
-            per_leaf = zip(self.chunks, *rows, *(self.split_by_leaf(x) for x in message), strict=True)
-            sums, senders = [], []
-            for c, total, count, columns, sent in per_leaf:
-                columns, sent = columns.reshape(-1, c.keep), sent.reshape(-1, c.keep)
-                sums.append(_scatter_add(total, columns, sent))
-                senders.append(_scatter_add(count, columns, jnp.ones_like(sent)))
+        def add_worker(totals, message):
+            sums, senders = map(list, totals)
+            worker_indices, worker_values = map(self.split_by_leaf, message)
+            for i, chunk in enumerate(self.chunks):
+                columns = worker_indices[i].reshape(-1, chunk.keep)
+                sent = worker_values[i].reshape(-1, chunk.keep)
+                sums[i] = _scatter_add(sums[i], columns, sent)
+                senders[i] = _scatter_add(senders[i], columns, jnp.ones_like(sent))
             return (sums, senders), None
 
         zeros = [jnp.zeros((c.num_rows, math.prod(c.sides)), jnp.float32) for c in self.chunks]
-        sums, senders = lax.scan(add_worker, (zeros, zeros), (indices, values))[0]
+        (sums, senders), _ = lax.scan(add_worker, (zeros, zeros), (indices, values))
         return [total / jnp.maximum(count, 1.0) for total, count in zip(sums, senders, strict=True)]
 
 
@@ -190,10 +191,8 @@ def _all_gather_bit_fields(fields: list[BitField], axis_name: AxisName) -> list[
     words = [pack(_integers_to_bits(x, bits)) for x, bits in fields]
     gathered = collectives.all_gather(jnp.concatenate(words), axis_name)
     parts = jnp.split(gathered, np.cumsum([w.size for w in words])[:-1], axis=1)
-    return [
-        _bits_to_integers(unpack(part, x.size * bits), bits)
-        for part, (x, bits) in zip(parts, fields, strict=True)
-    ]
+    pairs = zip(parts, fields, strict=True)
+    return [_bits_to_integers(unpack(part, x.size * bits), bits) for part, (x, bits) in pairs]
 
 
 def _integers_to_bits(x: jax.Array, bits: int) -> jax.Array:
@@ -219,8 +218,7 @@ def make_chunked_rule(
 
     def step_in_chunks(grads, *others):
         chunks, treedef = leaf_chunks(grads, density, block_size), jax.tree.structure(grads)
-        return step(
-            grads, *others, ChunkExchange(chunks, treedef, index_bits(block_size), exchange.axis_name)
-        )
+        chunked = ChunkExchange(chunks, treedef, index_bits(block_size), exchange.axis_name)
+        return step(grads, *others, chunked)
 
     return make_local_rule(state_type, step_in_chunks, exchange)

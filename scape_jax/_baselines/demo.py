@@ -68,9 +68,8 @@ def _dct(rows: list[jax.Array], exchange: ChunkExchange, *, inverse: bool = Fals
     transformed = []
     for x, chunks in zip(rows, exchange.chunks, strict=True):
         left, right = (dct_basis(n).T if inverse else dct_basis(n) for n in chunks.sides)
-        result = jnp.einsum(
-            "rhw,kh,lw->rkl", x.reshape(-1, *chunks.sides), left, right, precision=lax.Precision.HIGHEST
-        )
+        matrices = x.reshape(-1, *chunks.sides)
+        result = jnp.einsum("rhw,kh,lw->rkl", matrices, left, right, precision=lax.Precision.HIGHEST)
         transformed.append(result.reshape(x.shape))
     return transformed
 

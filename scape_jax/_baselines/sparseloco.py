@@ -80,10 +80,8 @@ def _two_bit_codec(exchange: ChunkExchange) -> Codec:
 
     def encode(values):
         codes, levels = zip(*(_quantize(v.reshape(-1)) for v in values), strict=True)
-        return [
-            (jnp.concatenate(codes), 2),
-            (lax.bitcast_convert_type(jnp.concatenate(levels), jnp.uint32), 32),
-        ]
+        level_bits = lax.bitcast_convert_type(jnp.concatenate(levels), jnp.uint32)
+        return [(jnp.concatenate(codes), 2), (level_bits, 32)]  # each with its width in bits
 
     def decode(numbers):
         all_codes, level_bits = numbers

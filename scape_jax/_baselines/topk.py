@@ -118,27 +118,24 @@ def topk_gradients(
 
 
 def _all_gather_and_densify(
-    total: list[jax.Array], at: list[jax.Array], sent: list[jax.Array], axis_name: AxisName
+    like: list[jax.Array], indices: list[jax.Array], values: list[jax.Array], axis_name: AxisName
 ) -> list[jax.Array]:
-    """All-gathers the sparse values and indices in one collective, and returns each leaf's dense sum.
-
-    Each leaf has its values in `sent` and their flat indices in `at`. `total` only gives the shapes of the sums.
-    """
-    if not total:
+    """All-gathers each leaf's values and flat indices in one collective, and returns dense sums shaped as `like`."""
+    if not like:
         return []
-    words = jnp.concatenate([lax.bitcast_convert_type(x, jnp.uint32) for x in [*sent, *at]])
-    words = collectives.all_gather(words, axis_name)
-    leaf_ends = list(itertools.accumulate(i.size for i in at))[:-1]
+    words = jnp.concatenate([lax.bitcast_convert_type(x, jnp.uint32) for x in [*values, *indices]])
+    messages = collectives.all_gather(words, axis_name)
+    leaf_ends = list(itertools.accumulate(i.size for i in indices))[:-1]
 
     def add_worker(sums: list[jax.Array], message: jax.Array) -> tuple[list[jax.Array], None]:
         value_words, index_words = jnp.split(message, 2)
-        values = jnp.split(lax.bitcast_convert_type(value_words, jnp.float32), leaf_ends)
-        indices = jnp.split(lax.bitcast_convert_type(index_words, jnp.int32), leaf_ends)
-        leaves = zip(sums, indices, values, strict=True)
+        sent_values = jnp.split(lax.bitcast_convert_type(value_words, jnp.float32), leaf_ends)
+        sent_indices = jnp.split(lax.bitcast_convert_type(index_words, jnp.int32), leaf_ends)
+        leaves = zip(sums, sent_indices, sent_values, strict=True)
         return [x.at[i].add(v, unique_indices=True, mode="promise_in_bounds") for x, i, v in leaves], None
 
     # Worker after worker: on a GPU a scatter that meets an entry twice adds in any order, and the replicas would drift.
-    return lax.scan(add_worker, [jnp.zeros(x.shape, x.dtype) for x in total], words)[0]
+    return lax.scan(add_worker, [jnp.zeros(x.shape, x.dtype) for x in like], messages)[0]
 
 
 def topk(

@@ -114,9 +114,9 @@ def reduce_factors(received: PyTree) -> tuple[Any, Any]:
         error = total - num_workers * dequantize_factor(mean)
 
         shapes = [x.codes.shape[1:-1] for x in alike.values()]
-        pieces = [_split_rows(x, shapes) for x in materialize_on_cpu((*mean, error))]
-        for i, *own_mean, own_error in zip(alike, *pieces, strict=True):
-            means[i], errors[i] = Factor(*own_mean), own_error
+        fields = [_split_rows(x, shapes) for x in materialize_on_cpu((*mean, error))]
+        for i, *leaf_mean, leaf_error in zip(alike, *fields, strict=True):
+            means[i], errors[i] = Factor(*leaf_mean), leaf_error
     order = range(len(factors))
     return treedef.unflatten([means[i] for i in order]), treedef.unflatten([errors[i] for i in order])
 
@@ -170,9 +170,8 @@ class Codec:
         received = jax.tree.map(lambda x: x.reshape(workers, len(x) // workers, *x.shape[1:]), received)
         # A worker owns the same rows of A and of the remainder, so the remainder can correct A again.
         matrix_of_block = (self.worker * blocks.num_owned + jnp.arange(blocks.num_owned)) // blocks.per_matrix
-        correction = blocks.product(
-            error_a, jnp.take(self.v.vectors * self.v.scales, matrix_of_block, axis=0, mode="clip")
-        )
+        bases = jnp.take(self.v.vectors * self.v.scales, matrix_of_block, axis=0, mode="clip")
+        correction = blocks.product(error_a, bases)
         is_other = (jnp.arange(workers) != self.worker)[:, None, None, None]
         others = received._replace(row_scales=jnp.where(is_other, received.row_scales, 0))
         mean = _sum_over_workers(blocks.dequantize, others, local.owned + correction) / workers

@@ -171,7 +171,8 @@ def sent_bytes(
     stacks = [group.stack for group in group_by_shape(leaf_stacks(params))]
     quantized_bytes = sum(x.shard_bytes(x.blocks(num_workers, bits)) for x in stacks)
     # Each row and column has two bits: whether it is active, and whether it is not finite.
-    flag_bytes = shard_size(-(-sum(2 * x.count * (x.long + x.short) for x in stacks) // 8))
+    num_flags = sum(2 * x.count * (x.long + x.short) for x in stacks)
+    flag_bytes = shard_size(math.ceil(num_flags / 8))
     uncompressed = num_entries(params) - sum(x.entries for x in stacks)
     float_bytes = 4 * shard_size(uncompressed) + 4 + CONTROL_BYTES  # with the squared norm
     message_bytes = quantized_bytes + flag_bytes + float_bytes

@@ -38,10 +38,10 @@ class Series(NamedTuple):
     def map(
         self, fn: Callable[..., tuple[Any, Any]], large: Sequence[PyTree], *small: PyTree
     ) -> tuple[Any, Any]:
-        """Calls fn(large, *small) for each group, and collects the (large, small) results."""
+        """Calls fn(large, *small) for each group. `large` has a tree for each, and `small` a leading axis of groups."""
         if len(self.groups) == 1:
-            result, small = fn(large[0], *jax.tree.map(lambda x: lax.squeeze(x, (0,)), small))
-            return [result], jax.tree.map(lambda x: lax.expand_dims(x, (0,)), small)
+            large_result, small_result = fn(large[0], *jax.tree.map(lambda x: lax.squeeze(x, (0,)), small))
+            return [large_result], jax.tree.map(lambda x: lax.expand_dims(x, (0,)), small_result)
 
         @jax.jit
         def call(index: jax.Array, large: PyTree, small: PyTree) -> tuple[Any, Any]:
@@ -51,9 +51,10 @@ class Series(NamedTuple):
 
         # XLA would build offsets that it can see into the kernels, which would then differ for each group.
         indices = materialize([*map(jnp.uint32, range(len(large)))])
-        large, small = zip(*(call(i, x, small) for i, x in zip(indices, large, strict=True)), strict=True)
-        small = materialize(jax.tree.map(lambda x: lax.expand_dims(x, (0,)), small))
-        return large, jax.tree.map(lambda *x: lax.concatenate(x, 0), *small)
+        results = [call(i, x, small) for i, x in zip(indices, large, strict=True)]
+        large_results, small_results = zip(*results, strict=True)
+        rows = materialize(jax.tree.map(lambda x: lax.expand_dims(x, (0,)), small_results))
+        return large_results, jax.tree.map(lambda *x: lax.concatenate(x, 0), *rows)
 
 
 def find_series(groups: list[Group]) -> list[Series]:

@@ -56,14 +56,16 @@ def exchange_leaves(
     # Each worker encodes its gradients plus its residuals.
     messages, local_flags, local_parts = [], [], []
     squares = sum_of_squares([grads[i] for i in exact], [copies[i] for i in exact])
-    for x, codec in zip(series, codecs, strict=True):
-        matrices = [[group.stack_matrices(grads), group.stack_matrices(old.residuals)] for group in x.groups]
-        local, (message, flags, squared_norms) = x.map(_encode, matrices, codec)
+    for one_series, codec in zip(series, codecs, strict=True):
+        matrices = [
+            [group.stack_matrices(grads), group.stack_matrices(old.residuals)] for group in one_series.groups
+        ]
+        local, (message, flags, squared_norms) = one_series.map(_encode, matrices, codec)
         messages.append(_by_owner(message, workers))
         local_flags.append(flags)
         local_parts.append(local)
-        replicas = np.array([copies[i] for i in x.joint_group.members], np.float32)
-        squares += jnp.sum(squared_norms.reshape(-1) / np.repeat(replicas, x.joint_group.counts))
+        replicas = np.array([copies[i] for i in one_series.joint_group.members], np.float32)
+        squares += jnp.sum(squared_norms.reshape(-1) / np.repeat(replicas, one_series.joint_group.counts))
     squares, control = reduce_within_worker(squares, gradients.control, gradients.parts)
 
     # The owner of each shard averages it, and quantizes the mean for all.
@@ -84,14 +86,16 @@ def exchange_leaves(
     residuals, memories = {i: jnp.zeros_like(old.residuals[i]) for i in exact}, dict(old.memories)
     keep, line_flags = materialize_on_cpu((keep, [x.to_bytes(all_nan) for x in result.flags]))
     decode = functools.partial(_decode, keep, subspace.is_refresh_step(count))
-    for n, x in enumerate(series):
-        message, own_sketches = _by_group(result.quantized[n]), x.split(sketches[n])
-        decoded, refreshed = x.map(decode, local_parts[n], codecs[n], message, line_flags[n], own_sketches)
-        for group, (mean, residual) in zip(x.groups, decoded, strict=True):
+    for n, one_series in enumerate(series):
+        message, local_sketches = _by_group(result.quantized[n]), one_series.split(sketches[n])
+        decoded, refreshed = one_series.map(
+            decode, local_parts[n], codecs[n], message, line_flags[n], local_sketches
+        )
+        for group, (mean, residual) in zip(one_series.groups, decoded, strict=True):
             means |= group.unstack_matrices(mean, grads)
             residuals |= group.unstack_matrices(residual, grads)
-        packed = subspace.pack_sketches([lax.collapse(y, 0, 2) for y in refreshed], x.stack)
-        memories |= x.joint_group.unstack_memories(packed)
+        packed = subspace.pack_sketches([lax.collapse(x, 0, 2) for x in refreshed], one_series.stack)
+        memories |= one_series.joint_group.unstack_memories(packed)
     return means, Buffers(residuals, memories, peak_norm), result.control
 
 
@@ -101,11 +105,10 @@ def _make_codecs(
     """Returns the codec of each series, whose two bases are its orthonormalized sketches."""
     bases = subspace.orthonormalize(jax.tree.leaves(sketches), implementation)
     workers, worker, codecs = collectives.axis_size(axis_name), collectives.worker_index(axis_name), []
-    for x, short, long in zip(series, bases[::2], bases[1::2], strict=True):
-        v, u = x.split((short, long))
-        codecs.append(
-            Codec(x.stack.blocks(workers, bits), v, u, jnp.full(len(x.groups), worker), implementation)
-        )
+    for one_series, short, long in zip(series, bases[::2], bases[1::2], strict=True):
+        v, u = one_series.split((short, long))
+        blocks, owner = one_series.stack.blocks(workers, bits), jnp.full(len(one_series.groups), worker)
+        codecs.append(Codec(blocks, v, u, owner, implementation))
     return codecs
 
 
@@ -115,10 +118,11 @@ def _reduce_owned(
     """Returns for each series the message with the mean of this worker's shard, and its updated local part."""
     factors, errors = reduce_factors([(x.a, x.b) for x in received])
     messages, updated = [], []
-    for n, x in enumerate(series):
-        local, mean = x.map(_reduce, local_parts[n], codecs[n], _by_group(received[n].remainder), errors[n])
+    for n, one_series in enumerate(series):
+        remainders = _by_group(received[n].remainder)
+        local, mean_remainder = one_series.map(_reduce, local_parts[n], codecs[n], remainders, errors[n])
         a, b = factors[n]
-        messages.append(Message(a, b, mean))
+        messages.append(Message(a, b, mean_remainder))
         updated.append(local)
     return messages, updated
 

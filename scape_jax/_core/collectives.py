@@ -62,9 +62,8 @@ def _psum(tree: PyTree, axis_name: str | tuple[str, ...]) -> Any:
     if all(x.dtype != jnp.bfloat16 for x in jax.tree.leaves(tree)):
         return low_latency.psum(tree, axis_name)
     psum = functools.partial(lax.psum, axis_name=axis_name)
-    return lax.platform_dependent(
-        tree, cpu=functools.partial(_psum_keeping_bfloat16, axis_name=axis_name), default=psum
-    )
+    cpu_psum = functools.partial(_psum_keeping_bfloat16, axis_name=axis_name)
+    return lax.platform_dependent(tree, cpu=cpu_psum, default=psum)
 
 
 def _psum_keeping_bfloat16(tree: PyTree, *, axis_name: str | tuple[str, ...]) -> Any:
@@ -76,24 +75,22 @@ def _psum_keeping_bfloat16(tree: PyTree, *, axis_name: str | tuple[str, ...]) ->
     leaves, treedef = jax.tree.flatten(tree)
     bfloat16_leaves = [i for i, x in enumerate(leaves) if x.dtype == jnp.bfloat16]
     flat = jnp.concatenate([leaves[i].reshape(-1) for i in bfloat16_leaves])
-    shards = jnp.pad(flat, (0, -flat.size % num_workers)).reshape(num_workers, -1)
-    # As integers, which no backend widens.
-    shards = lax.bitcast_convert_type(shards, jnp.uint16)
-    # gloo's faster form takes one axis of real devices, and cannot be typed under check_vma.
+    padded = jnp.pad(flat, (0, -flat.size % num_workers)).reshape(num_workers, -1)
+    shards = lax.bitcast_convert_type(padded, jnp.uint16)  # No backend widens integers.
+    # gloo's faster all-to-all takes one axis of real devices, and cannot be typed under check_vma.
     checks_vma = jax.typeof(lax.axis_index(axis_name)).manual_axis_type.varying
     if checks_vma or not isinstance(axis_name, str) or axis.is_simulated(axis_name):
-        shards = lax.all_to_all(shards, axis_name, 0, 0)
+        received = lax.all_to_all(shards, axis_name, 0, 0)
     else:
-        shards = gloo.all_to_all(shards, axis_name, num_workers)
-    shard = low_latency.sum_in_order(lax.bitcast_convert_type(shards, jnp.bfloat16).astype(jnp.float32))
-    bits = lax.bitcast_convert_type(shard.astype(jnp.bfloat16), jnp.uint16)
+        received = gloo.all_to_all(shards, axis_name, num_workers)
+    shard_sum = low_latency.sum_in_order(lax.bitcast_convert_type(received, jnp.bfloat16).astype(jnp.float32))
+    bits = lax.bitcast_convert_type(shard_sum.astype(jnp.bfloat16), jnp.uint16)
     total = lax.bitcast_convert_type(all_gather(bits, axis_name), jnp.bfloat16).reshape(-1)
     sums = low_latency.psum([x for i, x in enumerate(leaves) if i not in bfloat16_leaves], axis_name)
     start = 0
     for i in bfloat16_leaves:
-        x = leaves[i]
-        sums.insert(i, total[start : start + x.size].reshape(x.shape))
-        start += x.size
+        sums.insert(i, total[start : start + leaves[i].size].reshape(leaves[i].shape))
+        start += leaves[i].size
     return treedef.unflatten(sums)
 
 
@@ -155,18 +152,17 @@ def reduce_scatter(x: jax.Array, axis_name: AxisName) -> jax.Array:
         return x[0].astype(jnp.float32)
 
     def reduce_by_all_to_all(x: jax.Array) -> jax.Array:
-        is_bf16 = x.dtype == jnp.bfloat16
-        shards = lax.all_to_all(lax.bitcast_convert_type(x, jnp.uint16) if is_bf16 else x, axis_name, 0, 0)
-        upcast = lax.bitcast_convert_type(shards, jnp.bfloat16).astype(jnp.float32) if is_bf16 else shards
-        return low_latency.sum_in_order(upcast)
+        if x.dtype != jnp.bfloat16:
+            return low_latency.sum_in_order(lax.all_to_all(x, axis_name, 0, 0))
+        bits = lax.all_to_all(lax.bitcast_convert_type(x, jnp.uint16), axis_name, 0, 0)
+        return low_latency.sum_in_order(lax.bitcast_convert_type(bits, jnp.bfloat16).astype(jnp.float32))
 
     if x.dtype == jnp.bfloat16:
         return send_shards(reduce_by_all_to_all, x, 1)
     # On CPUs an all-to-all sends as many bytes, and gives the sum one order, whichever workers share a process.
     psum_scatter = functools.partial(lax.psum_scatter, axis_name=axis_name, scatter_dimension=0, tiled=False)
-    return send_shards(
-        lambda x: lax.platform_dependent(x, cpu=reduce_by_all_to_all, default=psum_scatter), x, 1
-    )
+    reduce = functools.partial(lax.platform_dependent, cpu=reduce_by_all_to_all, default=psum_scatter)
+    return send_shards(reduce, x, 1)
 
 
 def scatter_to_owners(

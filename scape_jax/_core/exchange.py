@@ -203,9 +203,8 @@ class Exchange:
         """
         squares, (num_nonfinite, loss) = reduce_within_worker(squares, control, parts)
         norm = jnp.sqrt(squares)
-        ok = is_finite = (
-            (num_nonfinite == 0) & jnp.isfinite(norm) if self.skip_nonfinite else jnp.ones((), bool)
-        )
+        is_finite = (num_nonfinite == 0) & jnp.isfinite(norm) if self.skip_nonfinite else jnp.ones((), bool)
+        ok = is_finite
         loss_ema = old.usual_loss
         if loss_ema is not None:
             # Written so that a loss of NaN is not a spike: whether that stops the step is up to skip_nonfinite.
@@ -307,8 +306,9 @@ def all_reduce_mean[AnyControl: tuple[Any, ...]](
     else:
         vector, scalars = collectives.all_reduce_sum((_bundle(sent), scalars), axis_name, until)
         sent = _unbundle(vector, sent)
-    scale = 1.0 / num_workers
-    means = [x.astype(jnp.float32) * scale if num_workers > 1 else x.astype(jnp.float32) for x in sent]
+    means = [x.astype(jnp.float32) for x in sent]
+    if num_workers > 1:
+        means = [x * (1.0 / num_workers) for x in means]
     return means, unpack_control(control, scalars, num_workers)
 
 

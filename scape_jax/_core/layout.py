@@ -53,14 +53,11 @@ def goes_by_name(tree: PyTree) -> bool:
 
 def warn_if_dense_by_name(method: str, params: PyTree, dense: Callable[[str], bool] | None = None) -> None:
     """Warns of the matrices that a method treats as norms only because it goes by their path."""
-    names = [
-        name
-        for name, x in named_leaves(params)
-        if has_norm_in_path(name)
-        and not is_norm_or_bias(name, jnp.shape(x))
-        and jnp.ndim(x) > 1
-        and not (dense and dense(name))
-    ]
+    names = []
+    for name, x in named_leaves(params):
+        is_misnamed = has_norm_in_path(name) and not is_norm_or_bias(name, jnp.shape(x)) and jnp.ndim(x) > 1
+        if is_misnamed and not (dense and dense(name)):
+            names.append(name)
     if names:
         warn(
             f"{method} treats {len(names)} matrices like norm scales, such as {names[0]!r}, since a part of their path is "

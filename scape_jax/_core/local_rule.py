@@ -63,9 +63,9 @@ def make_local_rule(
                 f"the method's step returned other structures or shapes than it got: {mismatch}. Return a tree like the "
                 f"gradients, and keep the types of the fields {names}."
             )
-        write = depend_on(steps, is_valid)
+        may_write = depend_on(steps, is_valid)
         new = jax.tree.map(
-            lambda x, before: jnp.where(write, x, before).astype(before.dtype), add_worker_axis(new), old
+            lambda x, before: jnp.where(may_write, x, before).astype(before.dtype), add_worker_axis(new), old
         )
         if not exchange.skip_nonfinite:  # propagate NaN, so that nobody mistakes the step for a valid one
             steps = jax.tree.map(lambda u: jnp.where(jnp.isfinite(stats.grad_norm), u, jnp.nan), steps)

@@ -41,24 +41,22 @@ def all_reduce(
     which come back with a leading axis of workers, and a second result that is passed on to the caller.
     """
     workers = collectives.axis_size(axis_name)
-    floats = shard_rows(_concatenate_flat(local.exact, jnp.float32), workers)
-    floats = jnp.concatenate([floats, jnp.tile(local.control[None], (workers, 1))], axis=1)
+    exact_shards = shard_rows(_concatenate_flat(local.exact, jnp.float32), workers)
+    floats = jnp.concatenate([exact_shards, jnp.tile(local.control[None], (workers, 1))], axis=1)
     message = _float32_to_bytes(floats), local.quantized
     flags = shard_rows(jnp.packbits(_concatenate_flat(local.flags, bool)), workers)
 
     words, flags = scatter_to_owners(_pack_message(message, workers), flags, axis_name, overlap.halfway)
-    floats, received = _unpack_message(words, jax.tree.map(lambda x: x[0], message))
+    received_floats, received = _unpack_message(words, jax.tree.map(lambda x: x[0], message))
     reduced, aux = reduce(received)
-    shard = _float32_to_bytes(_bytes_to_float32(floats).mean(0)), reduced
+    shard = _float32_to_bytes(_bytes_to_float32(received_floats).mean(0)), reduced
 
     words, flags = gather_from_owners(_pack_message(shard, 1)[0], flags, axis_name, overlap.end)
-    floats, quantized = _unpack_message(words, shard)
-    # Each consumer would otherwise repeat these conversions in its kernel.
-    floats, flags = materialize_on_cpu(
-        (_bytes_to_float32(floats), jnp.unpackbits(flags.reshape(-1)).astype(bool))
-    )
-    floats, controls = jnp.split(floats, [floats.shape[1] - local.control.size], axis=1)
-    exact = materialize_on_cpu(_split_like(floats.reshape(-1), local.exact))
+    mean_bytes, quantized = _unpack_message(words, shard)
+    means, flags = _bytes_to_float32(mean_bytes), jnp.unpackbits(flags.reshape(-1)).astype(bool)
+    means, flags = materialize_on_cpu((means, flags))  # or each consumer would repeat these conversions
+    exact_means, controls = jnp.split(means, [means.shape[1] - local.control.size], axis=1)
+    exact = materialize_on_cpu(_split_like(exact_means.reshape(-1), local.exact))
     return Payload(quantized, exact, _split_like(flags, local.flags), controls[0]), aux
 
 

@@ -34,9 +34,8 @@ class StateLayout:
         self.like, self.specs, self._num_workers = like, specs, num_workers
         self._signature = tree_signature(like)
         # For each leaf whether it has the axis of workers.
-        self._per_worker = [
-            bool(set(axes_in(spec)) & set(workers)) for spec in jax.tree.leaves(specs, is_leaf=is_spec)
-        ]
+        leaf_specs = jax.tree.leaves(specs, is_leaf=is_spec)
+        self._per_worker = [bool(set(axes_in(spec)) & set(workers)) for spec in leaf_specs]
 
     def migrate_and_check(self, state: OptState) -> OptState:
         """Returns the checked state, converted from other settings if need be. A current one is flattened once."""

@@ -63,7 +63,7 @@ def _for_workers(points: list[Any], count: int) -> list[Any]:
 def _split_loss(
     call: LossCall, model: Any, batch: list[Any], workers: dict[str, int], mesh: AbstractMesh | None
 ) -> SplitLoss:
-    """Traces the loss for the workers, which `batch` holds all of if there is a `mesh`, and else one of."""
+    """Traces the loss for the workers. `batch` is the global one if there is a `mesh`, and else one worker's."""
     split = Split(workers, call.loss.accumulate)
     rows = len(batch[0]) * (split.num_workers if mesh is None else 1)
     if not rows or rows % split.parts:
@@ -104,9 +104,12 @@ def _on_all_workers(
 
     def on_one(inputs: list[Any], points: list[Any], batch: list[Any]) -> Any:
         loss, grads, results = _on_worker(split, inputs, points, batch)
-        pairs = list(enumerate(zip(results, split.row_axes, strict=True)))
-        replicated = {i: x for i, (x, axis) in pairs if axis is None}
-        rows = {i: jnp.moveaxis(x, axis, 0) for i, (x, axis) in pairs if axis is not None}
+        replicated, rows = {}, {}
+        for i, (x, row_axis) in enumerate(zip(results, split.row_axes, strict=True)):
+            if row_axis is None:
+                replicated[i] = x
+            else:
+                rows[i] = jnp.moveaxis(x, row_axis, 0)
         return (loss, replicated), ([g[None] for g in grads], rows)
 
     local_specs = jax.tree.map(lambda x: prepend_worker_axes(typed_spec(x), axes), (points, batch))

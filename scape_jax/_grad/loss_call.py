@@ -147,9 +147,11 @@ class LossCall:
             x = x if typed_spec(x) == typed_spec(before) else jax.reshard(x, typed_spec(before))
             return jnp.where(is_finite, x if is_key(x) else x.astype(before.dtype), before)
 
-        for path, x in nnx().to_flat_state(changed) if changed else ():
-            is_kept = path in old and tree_signature(x) == tree_signature(old[path])
-            new[path] = jax.tree.map(choose, x, old[path]) if is_kept else x
+        if not changed:
+            return
+        for path, x in nnx().to_flat_state(changed):
+            has_same_type = path in old and tree_signature(x) == tree_signature(old[path])
+            new[path] = jax.tree.map(choose, x, old[path]) if has_same_type else x
         if new:
             nnx().update(objects, nnx().from_flat_state(new))
 
@@ -157,9 +159,8 @@ class LossCall:
         """Returns the loss function's `batch_weight` for this batch, or None if it has none."""
         if (weight_fn := getattr(self.loss.fn, "batch_weight", None)) is None:
             return None
-        args, kwargs = self._to_args_and_kwargs(
-            self._structure.trees(self._in_leaf_order(self.arrays._replace(batch=batch)))
-        )
+        leaves = self._in_leaf_order(self.arrays._replace(batch=batch))
+        args, kwargs = self._to_args_and_kwargs(self._structure.trees(leaves))
         signature, model = inspect.signature(weight_fn), args[self.loss.at]
         by_name = dict(zip(inspect.signature(self.loss.fn).parameters, args, strict=False)) | kwargs
         if all(name in by_name and by_name[name] is not model for name in signature.parameters):

@@ -116,7 +116,7 @@ def value_and_grad(
 
 
 def find_points(optimizer: Any, call: LossCall) -> list[Any]:
-    """Returns the workers' points (W, *shape) for each trained array of the call, or None where they do not look ahead.
+    """Returns for each trained array the workers' look-ahead values (W, *shape), or None if they use the array as it is.
 
     Raises:
       ValueError: the state is a constant of a jitted step, so it would never be the current one.

@@ -175,9 +175,8 @@ class ShardMapDispatcher:
             warn_if_link_wasted(self.optimizer, shapes, self.workers, placement)
         if placement is None:
             return self._call_in_worker(method, updates, state, params, extra)
-        return self._call_on_mesh(
-            placement, method, is_per_worker, treedef.unflatten(values), state, params, extra
-        )
+        grads = treedef.unflatten(values)
+        return self._call_on_mesh(placement, method, is_per_worker, grads, state, params, extra)
 
     @property
     def _saves_bytes(self) -> bool:

@@ -67,9 +67,9 @@ def mark_exchange(grads: Grads, results: Grads, returns_mean: bool, skips_alone:
 def check_before_exchange(
     grads: Grads, params: Params, axis_name: AxisName, returns_mean: bool, *, is_local: bool
 ) -> None:
-    """Raises ValueError if a gradient that `is_local` to one of several workers went through a non-linear operation.
+    """Raises ValueError if local (per-worker) gradients went through a non-linear operation before the exchange.
 
-    Warns if it is the mean already, from `compress`.
+    Warns if `compress` has averaged them already.
     """
     leaves, advice = jax.tree.leaves(grads), _COMPRESS_ADVICE if returns_mean else _OPTIMIZER_ADVICE
     if not leaves or not (readers := trace_readers(leaves[0])):

@@ -108,9 +108,8 @@ def refuse_if_state_replicated(state: OptState, workers: tuple[str, ...], specs:
 
 def refuse_if_state_unmapped(state: OptState, workers: tuple[str, ...]) -> Any:
     """Tags the optimizer state, so that lowering fails if pmap or shard_map returns per-worker buffers as replicated."""
-    per_worker = [
-        getattr(x, name) for x in communicating_states(state) for name in getattr(x, "per_worker", ())
-    ]
+    states = communicating_states(state)
+    per_worker = [getattr(x, name) for x in states for name in getattr(x, "per_worker", ())]
     largest = max(jax.tree.leaves(per_worker), key=lambda x: x.nbytes, default=None)
     if largest is None or not workers or is_simulated(workers) or jax.lax.axis_size(workers) == 1:
         return state
@@ -241,9 +240,8 @@ def warn_if_updates_underflow(params: Params, learning_rate: optax.ScalarOrSched
 
     learning_rate: the size of a step, a number or a schedule; anything else if it is not known.
     """
-    half_precision = [
-        (name, x) for name, x in named_leaves(params) if jnp.result_type(x) in (jnp.bfloat16, jnp.float16)
-    ]
+    half_dtypes = (jnp.bfloat16, jnp.float16)
+    half_precision = [(name, x) for name, x in named_leaves(params) if jnp.result_type(x) in half_dtypes]
     if not half_precision:
         return
     rate = _peak_rate(learning_rate)

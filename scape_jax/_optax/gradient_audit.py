@@ -33,7 +33,7 @@ def _is_exchange(eqn: JaxprEqn) -> bool:
 
 
 def _describe_misuse(flow: GradientFlow) -> str | None:
-    """Returns the error for the first line of the user's that misreads a per-worker gradient, if there is one."""
+    """Returns an error message for the user's first line that treats a per-worker gradient as the mean, or None."""
     checks = [] if flow.combines_flags else flow.finite_checks
     lines = [line for eqn in flow.misuses + checks if (line := _compat.user_line(eqn))]
     if not lines:

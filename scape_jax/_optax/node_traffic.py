@@ -26,7 +26,7 @@ def node_bytes(wire: WireBytes, workers: int, nodes: int) -> float:
 
 
 def flat_mesh_factor(tx: Optimizer, params: Params, workers: int, nodes: int) -> float | None:
-    """Returns a node's bytes over those with one worker per node, or None if they grow no more than a dense ring's."""
+    """Returns how many times more a node sends than with one worker per node, or None if a dense ring grows as much."""
     # Sharded master weights need many workers to save memory.
     if not 1 < nodes < workers or tx.sharded or not tx.wire:
         return None

@@ -83,13 +83,16 @@ def _spec_with_auto_axes(
     shape: tuple[int, ...], typed: tuple[Any, ...], auto: list[str], mesh: AbstractMesh
 ) -> PartitionSpec:
     """Adds each Auto axis to the first dimension that it divides, unless a shard would be smaller than a block."""
-    entries = [axes_in(PartitionSpec(entry)) for entry in typed]
-    sizes = [n // math.prod(mesh.shape[a] for a in names) for n, names in zip(shape, entries, strict=True)]
+    axes_of_dim = [axes_in(PartitionSpec(entry)) for entry in typed]
+    shard_shape = [
+        n // math.prod(mesh.shape[a] for a in names) for n, names in zip(shape, axes_of_dim, strict=True)
+    ]
     for axis in auto:
-        dim = next((i for i, n in enumerate(sizes) if n % mesh.shape[axis] == 0), None)
-        if dim is not None and math.prod(sizes) // mesh.shape[axis] >= BLOCK_SIZE:
-            entries[dim], sizes[dim] = (*entries[dim], axis), sizes[dim] // mesh.shape[axis]
-    return PartitionSpec(*(names or None for names in entries))
+        dim = next((i for i, n in enumerate(shard_shape) if n % mesh.shape[axis] == 0), None)
+        if dim is not None and math.prod(shard_shape) // mesh.shape[axis] >= BLOCK_SIZE:
+            axes_of_dim[dim] += (axis,)
+            shard_shape[dim] //= mesh.shape[axis]
+    return PartitionSpec(*(names or None for names in axes_of_dim))
 
 
 def known_spec(x: Shaped) -> PartitionSpec:

@@ -51,7 +51,7 @@ class Checksum(NamedTuple):
 
 
 def compute_checksum(buffers: list[tuple[jax.Array, Any]], density: float, axis_name: AxisName) -> Checksum:
-    """Hashes the moments in pairs of a leaf's buffer h, and of the packed mask on which it holds the moment or None."""
+    """Returns a checksum of the moments' signs. Each buffer is (h, the packed mask of where h holds the moment, or None)."""
     base = collectives.axis_size(axis_name) + 1
     place_values = np.array([base**i for i in range(1, 24) if base ** (i + 1) <= _EXACT_SUM], np.uint32)
     # Vectors are dense with any settings. The first axis of h is that of the workers.

@@ -99,8 +99,8 @@ def _template(new: Any, rule: StoredRule) -> Any:
         fields |= {"master": jax.tree.map(lambda _: None, new.h), "scale": scale}
     if rule == "replay_adam":
         fields["second"] = jax.tree.map(lambda h, x: h if x is None else x, new.h, fields["moment"])
-    kind: Any = ShardedCompensatedState if rule == "compensated" else ShardedScapeState
-    return kind(*(fields[name] for name in kind._fields))
+    state_type: Any = ShardedCompensatedState if rule == "compensated" else ShardedScapeState
+    return state_type(*(fields[name] for name in state_type._fields))
 
 
 def _convert(old: Any, new: Any) -> Any:

@@ -44,11 +44,9 @@ def resize_scape_state(state: OptState, num_workers: int, block_size: int | None
         return reshard_flat(shards, owned_rows * (block_size // unit), num_workers)
 
     h = [resize_buffer(*pair) for pair in zip(leaves, last_sent(state), strict=True)]
-    units = {"next_mask": 32, "moment": 1, "master": 1}
+    units = {"next_mask": 32, "moment": 1, "master": 1}  # entries per element
     shards = {
-        name: reshard_tree(getattr(state, name), unit)
-        for name, unit in units.items()
-        if name in state._fields
+        name: reshard_tree(getattr(state, name), units[name]) for name in units if name in state._fields
     }
     return state._replace(h=treedef.unflatten(h), **shards)
 

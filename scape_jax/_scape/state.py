@@ -156,7 +156,7 @@ def init(opts: ScapeOptions, params: Params) -> Any:
         "stats": opts.init_stats,
         "rotation": lambda: jnp.zeros((), jnp.int32),
     }
-    kind: Any = ShardedScapeState if opts.sharded else ScaleByScapeState
+    state_type: Any = ShardedScapeState if opts.sharded else ScaleByScapeState
     if opts.compensates:
-        kind = CompensatedMasterState if opts.sharded else CompensatedState
-    return kind(*(makers[name]() for name in kind._fields))
+        state_type = CompensatedMasterState if opts.sharded else CompensatedState
+    return state_type(*(makers[name]() for name in state_type._fields))

@@ -62,9 +62,8 @@ def telemetry(
             continue
         if (mesh := find_mesh(workers, state)) is None:
             raise missing_mesh_error(axis_name)
-        sums |= _sums_on_mesh(
-            Placement.from_leaves(mesh, workers, jax.tree.leaves(state.h), 1), axis_name, state
-        )
+        placement = Placement.from_leaves(mesh, workers, jax.tree.leaves(state.h), 1)
+        sums |= _sums_on_mesh(placement, axis_name, state)
     if per_leaf:
         return {name: _to_metrics([x]) for name, x in sums.items()}
     return _to_metrics(list(sums.values())) if sums else {}
@@ -106,9 +105,10 @@ def _sums_by_leaf(axis_name: AxisName, parts: Parts | None, state: Any) -> dict[
 
 
 def _local_sums(axis_name: AxisName, h: jax.Array, is_sent: Any, buffers: dict[str, Any]) -> dict[str, Any]:
-    """Returns a leaf's counts and squares on this worker. Those of its own shard count once for each worker."""
+    """Returns a leaf's counts and sums of squares on this worker. Sums over its shard are multiplied by W."""
     sent = jnp.sum(jnp.broadcast_to(is_sent, h.shape))
-    kept_squares, in_both, selected = jnp.sum(jnp.where(is_sent, jnp.square(h), 0.0)), 0, 0
+    kept_squares = jnp.sum(jnp.where(is_sent, jnp.square(h), 0.0))
+    in_both = selected = 0  # entries of both of two consecutive masks, and of the later one
     if buffers.get("age") is not None:
         # An age of 1 marks an entry of the last mask but one that the last one lacks.
         in_both, selected = jnp.maximum(sent - jnp.sum(buffers["age"] == 1), 0), sent

@@ -185,9 +185,8 @@ class StepLayout:
         if self._tx.exchanges_over == self.axis_name:
             return state  # the check would trace it once more, which takes up to a third of a restart
         extra = {"level": self.tx.final_level or None, "parts": self.parts}
-        update = functools.partial(
-            self.update, **{name: value for name, value in extra.items() if value is not None}
-        )
+        extra = {name: value for name, value in extra.items() if value is not None}
+        update = functools.partial(self.update, **extra)
         if self.has_other_transformations:  # those of scape_jax freeze nothing by themselves
             mapped_update = self.shard_map_for_tracing(
                 update, (param_specs, state.specs, param_specs), (param_specs, state.specs)

@@ -243,11 +243,8 @@ def _find_fused_apply(
 ) -> Callable[..., Any] | None:
     """Returns a fused `apply` if the wrappers only call one of our optimizers and at most one preprocessor."""
     *preprocessors, last = calls
-    if (
-        last.tx.apply is None
-        or len(preprocessors) > 1
-        or not all(call.tx.preprocesses for call in preprocessors)
-    ):
+    has_plain_chain = len(preprocessors) <= 1 and all(call.tx.preprocesses for call in preprocessors)
+    if last.tx.apply is None or not has_plain_chain:
         return None
     (grads, state, params), (updates, new_state) = given, returned
     states, new_states = tuple(call.state for call in calls), [call.new_state for call in calls]
@@ -279,9 +276,8 @@ def _total_wire_bytes(
     for (tx, _), subtree in zip(formulas, subtrees, strict=True):
         of_worker: Any = on_parts(tx, _replica_of(replica, subtree)) if replica else tx
         wires.append(of_worker.wire(subtree, **options))
-    totals: dict[str, Any] = {
-        f.name: sum(getattr(x, f.name) for x in wires) for f in dataclasses.fields(WireBytes)
-    }
+    names = [field.name for field in dataclasses.fields(WireBytes)]
+    totals: dict[str, Any] = {name: sum(getattr(wire, name) for wire in wires) for name in names}
     shares = [num_entries(subtree) / max(1, num_entries(params)) for subtree in subtrees]
     density = sum(x.density * share for x, share in zip(wires, shares, strict=True))
     dense = float32_all_reduce_bytes(params, options["num_workers"])

@@ -98,18 +98,13 @@ class Stages:
             aux, changes = split.unflatten(leaves)
             # Whether the optimizer skips this batch is known only in the next step.
             floats = [x for x in jax.tree.leaves((loss, changes)) if jnp.issubdtype(x.dtype, jnp.floating)]
-            changes = changes_if(jnp.stack([jnp.isfinite(x).all() for x in floats]).all(), changes, rest)
+            is_finite = jnp.stack([jnp.isfinite(x).all() for x in floats]).all()
+            changes = changes_if(is_finite, changes, rest)
             metrics = join_metrics(aux, step_metrics(state.optimizer) | {"loss": loss})
             return OverlapState(state.optimizer, grads, loss, jnp.ones((), bool)), changes, metrics  # type: ignore[call-arg]
 
-        in_specs = (
-            self.layout.param_specs,
-            self.specs,
-            self._local_gradients,
-            self._local,
-            _REPLICATED,
-            self._local,
-        )
+        param_specs, local = self.layout.param_specs, self._local
+        in_specs = (param_specs, self.specs, self._local_gradients, local, _REPLICATED, local)
         mapped = self.layout.map_workers(on_worker, in_specs, (self.specs, _REPLICATED, _REPLICATED))
         return mapped(params, state, grads, results, rest, batch)
 
@@ -119,9 +114,8 @@ class Stages:
         is_timed = is_pending and not isinstance(self.layout.workers, SharedMesh)
         # XLA starts no collective of the outer program inside a loop, so each of the two in `compress` needs its own loop.
         halves = is_timed and any(isinstance(x, CompressState) for x in communicating_states(state))
-        grads, results, times = self.differentiate(
-            *self.predict(params, state, rest, batch), rest, batch, halves=halves
-        )
+        predicted = self.predict(params, state, rest, batch)
+        grads, results, times = self.differentiate(*predicted, rest, batch, halves=halves)
         if is_pending:
             params, state = self.apply(params, state, times if is_timed else Overlap())
             # XLA has one collective in flight at a time, so those of `finish` must not come before the exchange's.

@@ -12,13 +12,13 @@ _SCRATCH_BYTES = 6  # per parameter, for the whitened gradients, as XLA compiles
 
 def whitening_cost(params: Params, has_tensor_cores: bool) -> Cost:
     """Estimates the cost of whitening for the arrays or ShapeDtypeStructs that one device holds."""
-    kinds = [kind for kind in leaf_matrices(params) if kind]
-    squares = [k.count * k.short**2 for k in kinds]  # entries of each leaf's factors, and of their roots
-    lengths = sum(k.count * k.long for k in kinds if not k.is_embedding)
+    matrices = [kind for kind in leaf_matrices(params) if kind]
+    squares = [m.count * m.short**2 for m in matrices]  # entries of each leaf's factors, and of their roots
+    lengths = sum(m.count * m.long for m in matrices if not m.is_embedding)
     state = (4 + 2) * sum(squares) + 4 * lengths  # Roots are in bfloat16, and all else in float32.
     # A product takes 2 operations for each term. A step has two products, and an iteration of a root three.
-    of_products = sum(2 * 2.0 * k.count * k.short**2 * k.long for k in kinds)
-    of_roots = sum(3 * 2.0 * k.count * k.short**3 for k in kinds) * len(newton_schulz_scales()) / EVERY
+    of_products = sum(2 * 2.0 * m.count * m.short**2 * m.long for m in matrices)
+    of_roots = sum(3 * 2.0 * m.count * m.short**3 for m in matrices) * len(newton_schulz_scales()) / EVERY
     # Tensor cores take float32 at half their peak rate, and the roots' full precision at a sixteenth.
     tf32, full_precision = (2, 16) if has_tensor_cores else (1, 1)
     return Cost(
@@ -26,7 +26,7 @@ def whitening_cost(params: Params, has_tensor_cores: bool) -> Cost:
         # A root needs four matrices in float32.
         scratch_bytes=_SCRATCH_BYTES * num_entries(params) + 4 * 4 * max(squares, default=0),
         # A step passes five times over the gradients, and twice over the state.
-        moved_bytes=sum(5 * 4 * k.count * k.short * k.long for k in kinds) + 2 * state,
+        moved_bytes=sum(5 * 4 * m.count * m.short * m.long for m in matrices) + 2 * state,
         operations=tf32 * of_products + full_precision * of_roots,
     )
 

@@ -205,19 +205,21 @@ def _whiten_stack(
     """
     short_axis = 2 if g.shape[1] > g.shape[2] else 1  # of a square matrix by Flax, the side of its inputs
     products, squares = gram(g)
-    total = squares.sum(1)[:, None, None]
-    usable = (total > 0) & jnp.isfinite(total)
-    factor = jnp.where(usable, decay * factor + products / total, factor).astype(jnp.float32)
+    squared_norm = squares.sum(1)[:, None, None]
+    usable = (squared_norm > 0) & jnp.isfinite(squared_norm)
+    factor = jnp.where(usable, decay * factor + products / squared_norm, factor).astype(jnp.float32)
     old_root = varying_like(root, factor)
     root = lax.cond(refresh, lambda: inverse_root(factor, eps).astype(ROOT_DTYPE), lambda: old_root)
     # `onebit` moves only what has a gradient, and the root would spread the other rows into those without.
     has_gradient = jnp.diagonal(products, axis1=1, axis2=2)[:, :, None] > 0
-    scaled = jnp.where(has_gradient, root.astype(jnp.float32) * lax.rsqrt(total), 0.0)
-    x = scaled @ g if short_axis == 1 else g @ scaled.mT
+    scaled = jnp.where(has_gradient, root.astype(jnp.float32) * lax.rsqrt(squared_norm), 0.0)
+    whitened = scaled @ g if short_axis == 1 else g @ scaled.mT
     if columns is not None:
         mean = columns.mean(1, keepdims=True)
-        x *= jnp.expand_dims(lax.rsqrt(jnp.where(mean > 0, columns / mean, 1.0) + COLUMN_EPS), short_axis)
-        columns = jnp.where(usable[:, 0], COLUMN_DECAY * columns + squares / total[:, 0], columns)
+        relative = jnp.where(mean > 0, columns / mean, 1.0)
+        whitened *= jnp.expand_dims(lax.rsqrt(relative + COLUMN_EPS), short_axis)
+        columns = jnp.where(usable[:, 0], COLUMN_DECAY * columns + squares / squared_norm[:, 0], columns)
     # The result gets the gradient's own norm back.
-    norm = jnp.linalg.norm(x, axis=(1, 2), keepdims=True)
-    return jnp.where(usable & (norm > 0), x * (jnp.sqrt(total) / norm), g), factor, root, columns
+    norm = jnp.linalg.norm(whitened, axis=(1, 2), keepdims=True)
+    rescaled = jnp.where(usable & (norm > 0), whitened * (jnp.sqrt(squared_norm) / norm), g)
+    return rescaled, factor, root, columns

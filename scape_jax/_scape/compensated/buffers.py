@@ -48,7 +48,7 @@ def select(
     shard: jax.Array,
     goes_on: jax.Array,
 ) -> jax.Array:
-    """Returns the next offsets in one shard. If the step `goes_on`, they avoid the entries that it has sent."""
+    """Returns the offset of the best-scoring entry in each window of a shard. If the step `goes_on`, sent ones are out."""
     h, g, tau = (windows.take_shard(x, shard) for x in (leaf.h, leaf.g, leaf.tau))
     moment = _local_moment(opts, h, clip_factor * g, tau)
     scores = (opts.score or default_score)(moment, jnp.maximum(tau, 1))

@@ -111,22 +111,22 @@ def sent_bytes(opts: ScapeOptions, params: Params, *, num_workers: int, step: in
     if not sparse:
         return dense_bytes(params, num_workers, payload_dtype=opts.dense_dtype)
     windows = [Windows(lay.size, opts.window, num_workers) for lay in sparse]
-    times = 1 if step is None else int(count_exchanges(opts.window, opts.density_warmup_steps, step - 1))
+    exchanges = 1 if step is None else int(count_exchanges(opts.window, opts.density_warmup_steps, step - 1))
     dense_entries = sum(lay.size for lay in layouts if not lay.sparse)
     # These are the bytes of one message to one other worker.
     blocks = math.ceil(sum(x.slots for x in windows) / codec.BLOCK / num_workers)
-    values = times * blocks * codec.block_bytes(opts.payload_dtype)
-    agreement = times * blocks * codec.AGREEMENT_BYTES
-    offsets = times * 4 * num_words(sum(x.per_shard for x in windows) * offset_bits(opts.window))
+    values = exchanges * blocks * codec.block_bytes(opts.payload_dtype)
+    agreement = exchanges * blocks * codec.AGREEMENT_BYTES
+    offsets = exchanges * 4 * num_words(sum(x.per_shard for x in windows) * offset_bits(opts.window))
     dense = 4 * math.ceil(dense_entries / num_workers) + CONTROL_BYTES + LOCAL_NORM_BYTES
     weights = 0
     if opts.sharded:
         entries = sum(masters.count_owned_windows(lay, opts.window) for lay in sparse)
-        weights = times * entries * jnp.dtype(opts.copy_dtype).itemsize
+        weights = exchanges * entries * jnp.dtype(opts.copy_dtype).itemsize
     return step_bytes(
         params,
         num_workers,
-        dense_entries + sum(min(x.size, times * x.count) for x in windows),
+        dense_entries + sum(min(x.size, exchanges * x.count) for x in windows),
         reduce_scatter_operand=num_workers * (values + dense),
         all_gather_operand=values + agreement + dense + offsets + weights,
         values_bytes=(num_workers - 1) * (2 * values + agreement + weights),

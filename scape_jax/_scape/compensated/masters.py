@@ -37,17 +37,16 @@ def update_weights(
     updates: list[jax.Array],
     old_scale: jax.Array,
 ) -> list[Weights]:
-    """Moves the entries at `positions`, one in each window, against `updates`. Positions beyond a leaf's end are ignored."""
-    stepped = [
-        _step_shard(opts, old_scale, *x) for x in zip(layouts, weights, positions, updates, strict=True)
-    ]
-    messages = [message for _, message in stepped]
+    """Updates the entries at `positions`, one in each window, and all-gathers their new values into the working copies.
+
+    Positions beyond a leaf's end are ignored.
+    """
+    leaves = zip(layouts, weights, positions, updates, strict=True)
+    masters, messages = zip(*(_step_shard(opts, old_scale, *leaf) for leaf in leaves), strict=True)
     gathered = collectives.all_gather(jnp.concatenate(messages), opts.axis_name)
     received = split(gathered, [x.size for x in messages], axis=1)
     results = []
-    for layout, old, at, (master, _), values in zip(
-        layouts, weights, positions, stepped, received, strict=True
-    ):
+    for layout, old, at, master, values in zip(layouts, weights, positions, masters, received, strict=True):
         # A window's new value is in the message of its entry's owner, which begins at that owner's first window.
         owner = jnp.minimum(at, layout.size - 1) // layout.owned_entries
         column = jnp.arange(at.size) - _first_window(layout, opts.window, owner)
@@ -63,7 +62,7 @@ def _first_window(layout: LeafLayout, length: int, owner: Any) -> Any:
 def _step_shard(
     opts: ScapeOptions, old_scale: jax.Array, layout: LeafLayout, old: Weights, at: jax.Array, u: jax.Array
 ) -> tuple[jax.Array, jax.Array]:
-    """Returns this worker's new master weights, and for each window that reaches into them the working copy's value."""
+    """Updates this worker's master shard, and returns it with the new working-copy value of each window that overlaps it."""
     worker, count = collectives.worker_index(opts.axis_name), count_owned_windows(layout, opts.window)
     first = _first_window(layout, opts.window, worker)
     at = lax.dynamic_slice_in_dim(jnp.pad(at, (0, count), constant_values=layout.size), first, count)

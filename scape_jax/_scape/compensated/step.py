@@ -108,16 +108,17 @@ class _Step:
         opts, count = self.opts, self.state.count
         rotation = (self.state.rotation + now.done + 1) % self.num_workers
         selected = self._select(now.leaves, rotation, goes_on=now.done + 1 < total)
-        at, is_due, m_prev, e, g, tau = self._read(now.leaves)
+        at, is_due, m_prev, residual, grad, wait = self._read(now.leaves)
 
-        x = self.clip_factor * g + e / (1 - opts.b1)
-        ghat, z, offsets, averaged = self._exchange(now, jnp.where(is_due, x, 0.0), selected, rotation)
-        s = waits.step_length(opts, tau, z, count)
-        m, u = _adams(opts, count, ghat, m_prev, s)
-        m = m * waits.kept_momentum(opts, tau, count)
+        corrected = self.clip_factor * grad + residual / (1 - opts.b1)
+        sent = jnp.where(is_due, corrected, 0.0)
+        ghat, agreement, offsets, averaged = self._exchange(now, sent, selected, rotation)
+        length = waits.step_length(opts, wait, agreement, count)
+        m, direction = _adams(opts, count, ghat, m_prev, length)
+        m = m * waits.kept_momentum(opts, wait, count)
 
         _, ok, _ = self.decide(averaged)
-        leaves, weights = self._write(now, jnp.where(ok & is_due, at, _NOWHERE), m, u, offsets)
+        leaves, weights = self._write(now, jnp.where(ok & is_due, at, _NOWHERE), m, direction, offsets)
         return _Progress(now.done + 1, ok, leaves, averaged, weights)
 
     def _select(self, leaves: list[Buffers], rotation: jax.Array, goes_on: jax.Array) -> list[jax.Array]:
@@ -125,10 +126,8 @@ class _Step:
         shard = (collectives.worker_index(self.opts.axis_name) + rotation) % self.num_workers
         shard, goes_on = materialize_on_cpu((shard, goes_on))
         select = share_trace(functools.partial(buffers.select, self.opts), share_fusions=True)
-        return [
-            select(windows, leaf, self.clip_factor, shard, goes_on)
-            for windows, leaf in zip(self.windows, leaves, strict=True)
-        ]
+        pairs = zip(self.windows, leaves, strict=True)
+        return [select(windows, leaf, self.clip_factor, shard, goes_on) for windows, leaf in pairs]
 
     def _read(self, leaves: list[Buffers]) -> _Entries:
         by_leaf = map(share_trace(buffers.gather), self.windows, leaves, strict=True)
@@ -151,13 +150,14 @@ class _Step:
     ) -> tuple[list[Buffers], list[masters.Weights] | None]:
         """Writes an exchange's results into the leaves, and into the master weights if there are any."""
         sizes = [windows.slots for windows in self.windows]
-        positions, ms, us = (split(x, sizes) for x in materialize_on_cpu((at, m, u)))
+        positions, moments, directions = (split(x, sizes) for x in materialize_on_cpu((at, m, u)))
         scatter = share_trace(buffers.scatter_elementwise if self.is_steady else buffers.scatter)
-        leaves = list(map(scatter, self.windows, now.leaves, positions, ms, us, offsets, strict=True))
+        per_leaf = zip(self.windows, now.leaves, positions, moments, directions, offsets, strict=True)
+        leaves = [scatter(*arguments) for arguments in per_leaf]
         if now.weights is None:
             return leaves, None
         weights = masters.update_weights(
-            self.opts, self.layouts, now.weights, positions, us, self.state.scale
+            self.opts, self.layouts, now.weights, positions, directions, self.state.scale
         )
         return leaves, weights
 

@@ -220,8 +220,8 @@ def _write_sparse_leaf(
     values = materialize(gathered.reshape(-1)[:num_kept])
     out = kept.put(step.emit.theta[i], values, write)
     holds_m = jnp.zeros((), bool)
-    grown = semi_updated(leaf.h, leaf.g[None], holds_m, opts.b1, 1 - opts.b1, opts.drops_nonfinite)
-    return out, kept.clear(jnp.where(write, grown, leaf.h), write), kept.words
+    residual = semi_updated(leaf.h, leaf.g[None], holds_m, opts.b1, 1 - opts.b1, opts.drops_nonfinite)
+    return out, kept.clear(jnp.where(write, residual, leaf.h), write), kept.words
 
 
 def _update_dense(step: Step, i: int, ghat: jax.Array, verdict: Decision) -> LeafResult:

@@ -76,17 +76,17 @@ def _update_leaves(
 ) -> list[LeafResult]:
     """Updates one leaf after the other from its mean gradient, and returns their outputs and new buffers."""
     # The flag keeps its value, but is made to depend on each leaf's results, so that the next leaf reuses their memory.
-    written, write = [], verdict.may_overwrite
+    results, may_write = [], verdict.may_overwrite
     for i, (leaf, kept, m_prev, ghat) in enumerate(zip(step.leaves, leaf_masks, m_prevs, ghats, strict=True)):
-        kept = delay_mask(write, kept, leaf.layout)
+        kept = delay_mask(may_write, kept, leaf.layout)
         values = ghat, verdict.if_agreed(m_prev), verdict.clip_factor
-        m, u = step.update_kept(*values) if kept.at is None else in_turn(write, step.update_kept, *values)
-        out = step.emit.leaf(i, kept, u, write)
-        h = _next_moment_and_residual(step, leaf, kept, m, write)
-        write = sequence_after(step, write, out, h)
-        mask = None if kept.words is None else jnp.where(write, kept.words, leaf.mask)
-        written.append((out, {"h": h, "mask": mask}))
-    return written
+        m, u = step.update_kept(*values) if kept.at is None else in_turn(may_write, step.update_kept, *values)
+        out = step.emit.leaf(i, kept, u, may_write)
+        h = _next_moment_and_residual(step, leaf, kept, m, may_write)
+        may_write = sequence_after(step, may_write, out, h)
+        mask = None if kept.words is None else jnp.where(may_write, kept.words, leaf.mask)
+        results.append((out, {"h": h, "mask": mask}))
+    return results
 
 
 def update_dense_leaf(step: Step, i: int, ghat: jax.Array, verdict: Decision, ok: jax.Array) -> LeafResult:

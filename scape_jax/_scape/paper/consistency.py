@@ -40,7 +40,7 @@ def with_fitted_masks(step: Step) -> Step:
 def _row_sizes(
     step: Step, layouts: list[LeafLayout], counts: list[int], shard: Any
 ) -> tuple[jax.Array, jax.Array]:
-    """Returns k and the length of each row in shard number `shard`, which has `counts` rows of each leaf; 0 for padding."""
+    """Returns each row's k and length in mask shard `shard`, which has `counts` rows of each leaf. Padding rows get 0."""
 
     def per_row(values: Any) -> np.ndarray:
         return np.repeat(np.array(values, np.int32), counts, axis=-1)

@@ -160,7 +160,7 @@ def _exchange_and_update(
     means, squares, control = passes.exchange()
     control, moments_agree = step.checksum.compare(control)
     stats, ok = step.opts.decide_step(squares, control, step.stats, step.parts)
-    write = sequence_after(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
+    may_write = sequence_after(step, ok, stats.grad_norm, *[x for x in selected if x is not None])
     # These depend on all leaves, and XLA would compute them again in the kernels of each: a quadratic compile time.
-    verdict = materialize(Decision(ok, write, stats.clip_factor, moments_agree))
+    verdict = materialize(Decision(ok, may_write, stats.clip_factor, moments_agree))
     return passes.write(means, verdict), stats, verdict.ok

@@ -33,32 +33,32 @@ def sent_bytes(opts: ScapeOptions, params: Params, *, num_workers: int, step: in
             mask_bytes += local_mask_bytes(layouts, "bitmap", 1.0)
     itemsize = jnp.dtype(opts.payload_dtype).itemsize
     if not opts.sharded:
-        reduced = (kept + dense) * itemsize + CONTROL_BYTES
+        all_reduced = (kept + dense) * itemsize + CONTROL_BYTES
         values = ring_all_reduce_bytes(kept * itemsize, num_workers)
         return step_bytes(
             params,
             num_workers,
             kept + dense,
-            all_reduce_operand=reduced,
+            all_reduce_operand=all_reduced,
             all_gather_operand=mask_bytes,
             values_bytes=values,
             mask_bytes=ring_all_gather_bytes(mask_bytes, num_workers),
-            dense_bytes=ring_all_reduce_bytes(reduced, num_workers) - values,
+            dense_bytes=ring_all_reduce_bytes(all_reduced, num_workers) - values,
         )
     # The kept entries are reduce-scattered, and new values all-gathered. All shards are padded to one size.
     shard_entries = sum(lay.owned_rows * lay.count_kept(density).per_row for lay in sparse)
-    sums = num_workers * shard_entries * itemsize
-    values = shard_entries * jnp.dtype(opts.copy_dtype).itemsize
-    reduced = dense * itemsize + CONTROL_BYTES + 4  # and the squared norm of an owner's rows
+    scattered = num_workers * shard_entries * itemsize
+    gathered = shard_entries * jnp.dtype(opts.copy_dtype).itemsize
+    all_reduced = dense * itemsize + CONTROL_BYTES + 4  # and the squared norm of an owner's rows
+    values = ring_reduce_scatter_bytes(scattered, num_workers) + ring_all_gather_bytes(gathered, num_workers)
     return step_bytes(
         params,
         num_workers,
         kept + dense,
-        all_reduce_operand=reduced,
-        all_gather_operand=mask_bytes + values,
-        values_bytes=ring_reduce_scatter_bytes(sums, num_workers)
-        + ring_all_gather_bytes(values, num_workers),
+        all_reduce_operand=all_reduced,
+        all_gather_operand=mask_bytes + gathered,
+        values_bytes=values,
         mask_bytes=ring_all_gather_bytes(mask_bytes, num_workers),
-        dense_bytes=ring_all_reduce_bytes(reduced, num_workers),
-        reduce_scatter_operand=sums,
+        dense_bytes=ring_all_reduce_bytes(all_reduced, num_workers),
+        reduce_scatter_operand=scattered,
     )
