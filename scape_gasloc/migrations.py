@@ -72,13 +72,13 @@ def migrate_settings(document: Mapping[str, Any], name: object) -> StoredSetting
     return _migrate_values(values, version)._replace(is_run_config=document.keys() >= _FIRST_SECTIONS)
 
 
-def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
-    """Migrates dotted settings that were stored in format `number`."""
+def _migrate_values(stored: Mapping[str, Any], version: int) -> StoredSettings:
+    """Migrates dotted settings that were stored in format `version`."""
     values, migrated, notes = dict(stored), {}, []
-    if number < 2 and values.keys() >= _ALWAYS_IN_FORMAT_1:
+    if version < 2 and values.keys() >= _ALWAYS_IN_FORMAT_1:
         values.setdefault("optimizer.revision", 1)
         migrated = _settings_that_format_1_implied(values)
-    if number < 3:
+    if version < 3:
         revision = values.pop("optimizer.revision", 2)  # Revision 2 is today's rule.
         is_onebit = values.get("optimizer.name") == "onebit"
         if is_onebit and revision == 1:
@@ -87,8 +87,8 @@ def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
             )
         if is_onebit and values.get("optimizer.implementation") == "pallas":
             migrated["optimizer.implementation"] = "auto"  # its kernels are in Triton now
-    if number < 4:
-        was_written_by_run = number > 1 or values.keys() >= _ALWAYS_IN_FORMAT_1
+    if version < 4:
+        was_written_by_run = version > 1 or values.keys() >= _ALWAYS_IN_FORMAT_1
         if was_written_by_run:
             migrated |= _defaults_that_format_3_implied(values)
         mask_every = values.pop("optimizer.mask_every", 1)
@@ -110,9 +110,8 @@ def _migrate_values(stored: Mapping[str, Any], number: int) -> StoredSettings:
 def _defaults_that_format_3_implied(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a run's rule, payload and clipping limit, as they were meant at that time."""
     is_scape = stored.get("optimizer.name") == "scape"
-    implied: dict[str, Any] = {
-        "optimizer.rule": stored.get("optimizer.rule", "paper") if is_scape else "compensated"
-    }
+    rule = stored.get("optimizer.rule", "paper") if is_scape else "compensated"
+    implied: dict[str, Any] = {"optimizer.rule": rule}
     limit, workers = stored.get("optimizer.clip_norm"), stored.get("mesh.data")
     clips_locally = stored.get("optimizer.name") in _CLIPPED_LOCALLY
     if clips_locally and isinstance(limit, int | float) and isinstance(workers, int):  # not checked yet

@@ -25,7 +25,7 @@ def size_of(value: Any) -> int:
 
 
 def growth(name: str, operands: Sequence[Any]) -> int:
-    """Bounds the result of an operator, filter or method that can be many times its operands. Returns 0 for others."""
+    """Returns an upper bound on the size of the result of operator, filter or method `name`, or 0 if it cannot blow up."""
     if len(operands) < 2:
         return 0
     first, second, rest = operands[0], operands[1], operands[1:]

@@ -56,7 +56,7 @@ def find_dropped(
     messages: Sequence[Message],
     source: str,
 ) -> list[DroppedContent]:
-    """Returns the first dropped content of each kind. `values` are the other variables of the template `source`."""
+    """Returns the first content of each kind that the template `source` leaves out. `values` are its other variables."""
     tracer = _Tracer()
     # Reasoning after the last question belongs to the last answer.
     last_question = max((i for i, x in enumerate(messages) if x["role"] == "user"), default=0)
@@ -70,8 +70,10 @@ def find_dropped(
     except ChatRejected:
         # The template checks a text that now has a sentinel, so the texts themselves are looked for.
         text = render(values, messages)
-        escaped = ((x, json.dumps(x, ensure_ascii=False)[1:-1]) for _, x in tracer.expected)
-        seen = {i for i, (plain, in_json) in enumerate(escaped) if plain in text or in_json in text}
+        seen = set()
+        for i, (_, plain) in enumerate(tracer.expected):
+            if plain in text or json.dumps(plain, ensure_ascii=False)[1:-1] in text:
+                seen.add(i)
     dropped = dict[Kind, DroppedContent]()
     for i, (content, _) in enumerate(tracer.expected):
         if i not in seen:

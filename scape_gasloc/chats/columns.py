@@ -57,9 +57,8 @@ def chat_column(record: Mapping[str, Any], column: str) -> str | None:
     if column != DEFAULT_COLUMN:
         return None
     # A column of chats counts only if it holds one, and a question or answer only if it is a chat or a single value.
-    usable = (
-        key
-        for key, x in record.items()
-        if is_chat(x) or (bare_name(key) not in COLUMNS and not isinstance(x, dict | list))
-    )
+    usable = []
+    for key, x in record.items():
+        if is_chat(x) or (bare_name(key) not in COLUMNS and not isinstance(x, dict | list)):
+            usable.append(key)
     return next(iter(chat_columns(usable)), None)

@@ -45,7 +45,7 @@ def _is_formatted(chat: Chat, template: ChatTemplate) -> bool:
 def _encode_with_template(
     chat: Chat, tokenizer: FastTokenizer, template: ChatTemplate, note: Note
 ) -> EncodedChat | None:
-    """Renders and tokenizes a chat. It is refused if the template drops a whole turn, and other losses are noted."""
+    """Renders and tokenizes a chat. Returns None if the template drops a turn or no token counts; `note` hears why."""
     *before, last = chat.messages
     answer = last["content"].rstrip() if chat.is_pair else ""
     if answer.endswith(tokenizer.end):
@@ -72,7 +72,7 @@ def _encode_with_template(
     return EncodedChat(text, ids, np.append(counted, answer_is_last and not ends_in_special_token))
 
 
-def _encode_prompt_and_answer(chat: Chat, tokenizer: Tokenizer, first: NDArray[np.integer]) -> EncodedChat:
+def _encode_prompt_and_answer(chat: Chat, tokenizer: Tokenizer, bos: NDArray[np.integer]) -> EncodedChat:
     """Tokenizes a question and its answer without a template. The loss counts the answer and the end token."""
     question, answer = map(replace_surrogates, chat.as_prompt_and_answer())
     text = question + answer
@@ -81,11 +81,11 @@ def _encode_prompt_and_answer(chat: Chat, tokenizer: Tokenizer, first: NDArray[n
             text = text.rstrip().removesuffix(tokenizer.end)
         ids, counted = tokenizer.encode_spans(text, [(len(question), len(text))])
     else:
-        asked = tokenizer.encode(question)
-        ids = np.concatenate([asked, tokenizer.encode(answer)])
-        counted = np.arange(len(ids)) >= len(asked)
-    if not np.array_equal(ids[: first.size], first):
-        ids, counted = np.concatenate([first, ids]), np.concatenate([np.zeros(first.size, bool), counted])
+        question_ids = tokenizer.encode(question)
+        ids = np.concatenate([question_ids, tokenizer.encode(answer)])
+        counted = np.arange(len(ids)) >= len(question_ids)
+    if not np.array_equal(ids[: bos.size], bos):
+        ids, counted = np.concatenate([bos, ids]), np.concatenate([np.zeros(bos.size, bool), counted])
     return EncodedChat(text, ids, np.append(counted, True))
 
 

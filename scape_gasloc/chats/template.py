@@ -59,10 +59,10 @@ class ChatTemplate:
         if declared and len(declared) == len(turns):
             return text, list(itertools.compress(declared, trained))
         located = self._locate_turns(render, text, messages, turns)
-        spans, done = [], 0  # `done` is the end of the turn before
+        spans, previous_end = [], 0
         for i, is_trained in zip(turns, trained, strict=True):
-            span = self._widen_to_whole_turn(text, located[i], done)
-            done = span[1]
+            span = self._widen_to_whole_turn(text, located[i], previous_end)
+            previous_end = span[1]
             if is_trained:
                 spans += _subtract(text, span, _tool_results(render, messages, i))
         return text, [(start, end) for start, end in spans if start < end]
@@ -135,13 +135,15 @@ class ChatTemplate:
         with contextlib.suppress(ChatRejected):
             return render([x for i, x in enumerate(blank) if i not in calls]), self._removed_turn_span
         # And some want a call before each result. These may repeat its name.
-        other = {"arguments": {_BLANK: _BLANK}}
+        blank_arguments = {"arguments": {_BLANK: _BLANK}}
+
+        def blank_call(call: dict[str, Any]) -> dict[str, Any]:
+            if "function" in call:
+                return call | {"function": call["function"] | blank_arguments}
+            return call | blank_arguments
+
         for i in calls:
-            changed = [
-                x | {"function": x["function"] | other} if "function" in x else x | other
-                for x in messages[i]["tool_calls"]
-            ]
-            blank[i] = {**messages[i], "tool_calls": changed}
+            blank[i] = {**messages[i], "tool_calls": list(map(blank_call, messages[i]["tool_calls"]))}
         return render(blank), self._diff_to_end_of_turn
 
     def _diff_to_end_of_turn(self, text: str, other: str) -> Span:
@@ -155,11 +157,11 @@ class ChatTemplate:
         after_answer = self._render({}, _EXCHANGE).rpartition(_BLANK)[2]
         match = self._end_of_turn.match(after_answer)
         end_token = match[0].strip() if match else ""
-        last = text.rfind(end_token, start, end) if end_token else -1
+        end_token_at = text.rfind(end_token, start, end) if end_token else -1
         # What the span has after its end token is the next turn's, so it moves back by as much.
-        if last >= 0:
-            overshoot = end - (last + len(end_token))
-            start, end = max(0, start - overshoot), last
+        if end_token_at >= 0:
+            overshoot = end - (end_token_at + len(end_token))
+            start, end = max(0, start - overshoot), end_token_at
         header = text.find(self._assistant_header, start, end)
         if header >= 0:
             start = header + len(self._assistant_header)

@@ -64,44 +64,44 @@ def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     """Builds a chat from a record's chat or answer column. Raises InvalidChat."""
     # pandas writes NaN for an empty cell.
     cells = ((key, x) for key, x in record.items() if not (isinstance(x, float) and math.isnan(x)))
-    rest = {bare_name(key): x for key, x in cells if x is not None}
-    value = rest.pop(bare_name(name), None)
+    unused = {bare_name(key): x for key, x in cells if x is not None}
+    value = unused.pop(bare_name(name), None)
     if as_answer:
         _, question_column = qa_columns(record)
-        turns = _qa_to_turns(rest.pop(bare_name(question_column), None), value, rest)
+        turns = _qa_to_turns(unused.pop(bare_name(question_column), None), value, unused)
     else:
         turns = _parse_literal(value, "the chat")
     if isinstance(turns, dict) and chat_columns(turns):  # The string was a whole record.
-        rest |= turns
-        turns = rest.pop(chat_columns(turns)[0])
+        unused |= turns
+        turns = unused.pop(chat_columns(turns)[0])
     if not isinstance(turns, list) or not turns:
         raise InvalidChat("it has no turns")
     messages = [_normalize_turn(turn) for turn in turns]
     for key in ("system", "system_prompt"):
-        if rest.get(key) and messages[0]["role"] != "system":
-            messages.insert(0, _normalize_turn({"role": "system", "content": rest.pop(key)}))
-    tools = _parse_literal(rest.pop("tools", None) or rest.pop("functions", None), "tools") or None
-    variables = _parse_literal(rest.pop("chat_template_kwargs", None), "chat_template_kwargs") or {}
+        if unused.get(key) and messages[0]["role"] != "system":
+            messages.insert(0, _normalize_turn({"role": "system", "content": unused.pop(key)}))
+    tools = _parse_literal(unused.pop("tools", None) or unused.pop("functions", None), "tools") or None
+    variables = _parse_literal(unused.pop("chat_template_kwargs", None), "chat_template_kwargs") or {}
     if not isinstance(variables, dict):
         raise InvalidChat(
             f'chat_template_kwargs is {variables!r:.40}. Remove it, or write an object like {{"enable_thinking": false}}'
         )
-    if isinstance(rest.get("documents"), list):
-        variables["documents"] = rest.pop("documents")
-    unread = {key: x for key, x in rest.items() if x not in ("", [], {}) and not METADATA.fullmatch(key)}
+    if isinstance(unused.get("documents"), list):
+        variables["documents"] = unused.pop("documents")
+    unread = {key: x for key, x in unused.items() if x not in ("", [], {}) and not METADATA.fullmatch(key)}
     roles = [x["role"] for x in messages if x["role"] != "system"]
     is_pair = as_answer and not tools and roles == ["user", "assistant"]
     written = value if isinstance(value, str) and not as_answer and bare_name(name) not in COLUMNS else ""
     return Chat(messages, tools, variables, is_pair, written, unread)
 
 
-def _qa_to_turns(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
-    """Converts an Alpaca or TRL question and answer to turns, popping the other columns that it uses from `left`."""
-    earlier = _parse_literal(left.pop("history", None), "history") or []
-    if not isinstance(earlier, list) or not all(isinstance(x, list) and len(x) == 2 for x in earlier):
+def _qa_to_turns(question: Any, answer: Any, unused: dict[str, Any]) -> list[Any]:
+    """Converts an Alpaca or TRL question and answer to turns, popping the other columns that it uses from `unused`."""
+    history = _parse_literal(unused.pop("history", None), "history") or []
+    if not isinstance(history, list) or not all(isinstance(x, list) and len(x) == 2 for x in history):
         raise InvalidChat("history is no list of questions with their answers")
     turns = []
-    for earlier_question, earlier_answer in earlier:
+    for earlier_question, earlier_answer in history:
         turns += [{"role": "user", "content": earlier_question}]
         turns += [{"role": "assistant", "content": earlier_answer}]
     if answer in (None, ""):
@@ -117,9 +117,9 @@ def _qa_to_turns(question: Any, answer: Any, left: dict[str, Any]) -> list[Any]:
         prompt = map(_normalize_turn, _parse_literal(question, "the prompt"))
         return turns + [x | {"weight": 0} if x["role"] == "assistant" else x for x in prompt] + answers
     asked = "" if question is None else _to_text(question)
-    contexts = [key for key in CONTEXTS if left.get(key) not in (None, "", [])]
+    contexts = [key for key in CONTEXTS if unused.get(key) not in (None, "", [])]
     for key in contexts:
-        context = _to_text(left.pop(key))
+        context = _to_text(unused.pop(key))
         # Some data sets repeat the context in the question. A short one may be there by chance.
         if len(context) < 20 or context not in asked:
             asked = f"{asked}\n\n{context}" if asked else context

@@ -48,7 +48,7 @@ def note_consent(config: Config, folder: Place) -> None:
 
 
 def _outward_settings(config: Config, folder: Place) -> dict[str, list[str]]:
-    """Returns the settings that reach beyond this machine's data and the run's own bucket, each as words of its flag."""
+    """Returns the settings that import code or reach a server other than the run's bucket, each with a list of values."""
     values = dotted(config)
     keys = [key for section in config._sections for key in section.outward_keys()]
     if any(_is_other_bucket(place(source), folder) for source in config.data.sources):

@@ -50,9 +50,9 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     # A Mistral's parameters would fit a Llama, without its window.
     if not is_finetune and model.family is None:
         # Copy these settings, since a mismatch changes the model's output without changing any parameter's shape.
-        own, theirs = base.model.build(), model.build()
-        names = [x for x in ("rope_theta", "norm_eps") if hasattr(own, x) and hasattr(theirs, x)]
-        values = {f"model.{x}": getattr(theirs, x) for x in names if getattr(own, x) != getattr(theirs, x)}
+        current, saved = base.model.build(), model.build()
+        names = [x for x in ("rope_theta", "norm_eps") if hasattr(current, x) and hasattr(saved, x)]
+        values = {f"model.{x}": getattr(saved, x) for x in names if getattr(current, x) != getattr(saved, x)}
         if "rope_theta" in names:
             values["model.rope_scaling"] = model.rope_scaling
         return update(base, values)
@@ -79,12 +79,9 @@ def set_up_data(settings: Resolution, processes: int, gpu: Device | None = None)
         config = tokenize_sources(config, source, must_exist=is_finetune)
     if preflight.lacking_source(config) is None:
         for name in config.data.sources:
-            if name == "stdlib":
-                continue
-            folder = local_tokens_folder(name, config.data.cache)
-            trained.check_tokens(
-                place(source), open_tokens(os.path.join(folder, "train.tokens"), verify=False)
-            )
+            if name != "stdlib":
+                path = os.path.join(local_tokens_folder(name, config.data.cache), "train.tokens")
+                trained.check_tokens(place(source), open_tokens(path, verify=False))
     of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
     settings = settings.set(changes(settings.config, config), "derived")
     if not is_finetune:
@@ -102,9 +99,8 @@ def _fit_preset(settings: Resolution, gpu: Device | None) -> Resolution:
     config, source = settings.config, settings.config.checkpoint.parameters_from
     prompts = (place(x) / f"train{PROMPTS}" for x in config.data.sources if x != "stdlib")
     if not preflight.missing_data(config) and any(path.is_file() for path in prompts):
-        settings = settings.set(
-            {"data.mask_documents": True}, "derived", "chats, which never attend to each other"
-        )
+        reason = "chats, which never attend to each other"
+        settings = settings.set({"data.mask_documents": True}, "derived", reason)
     if "model.remat" not in settings.given and config.model.build().remat and not _on_cpu(gpu):
         # The first process decides, since hosts may differ in free memory.
         fits = from_first(lambda: json.dumps(fits_with_checkpoint(update(config, _KEEP_ACTIVATIONS), gpu)))
@@ -184,7 +180,8 @@ def tokenize_sources(
             continue
         console = console_on(highlight=False)
         # `is_first` would start the devices, before their number is set.
-        console.quiet = (others := peers()) is not None and others.index > 0
+        group = peers()
+        console.quiet = group is not None and group.index > 0
         with ProgressLine(console) as show, announce_if_slow(f"reading {source}", console.print):
             folder, manifest = tokenize_cached(source, str(tokenizer), config.data.cache, show, model, known)
         console.print(f"{source} is prepared in {folder}", soft_wrap=True)

@@ -56,10 +56,10 @@ def _flatten_hint(hint: Any) -> list[Any]:
 
 def _normalize_flag_values(words: list[str], hint: Any) -> list[str]:
     """Returns tyro's spelling of a flag's values. A YAML list for a tuple becomes one word for each item."""
-    parts = _flatten_hint(hint)
-    if all(typing.get_origin(part) is not tuple for part in parts):
+    types = _flatten_hint(hint)
+    if all(typing.get_origin(part) is not tuple for part in types):
         # The flag has one value, and further words are positional arguments.
-        return [_normalize_flag_value(word, parts) for word in words[:1]] + words[1:]
+        return [_normalize_flag_value(word, types) for word in words[:1]] + words[1:]
     text = " ".join(words)
     is_file_name = any(map(os.path.lexists, words))
     if text.startswith("[") and text.endswith("]") and not is_file_name:
@@ -67,20 +67,20 @@ def _normalize_flag_values(words: list[str], hint: Any) -> list[str]:
             root = yaml.compose(text)  # It leaves every value a text.
             if root.id == "sequence" and all(item.id == "scalar" for item in root.value):
                 words = [item.value for item in root.value]
-    return [_normalize_flag_value(word, parts) for word in words]
+    return [_normalize_flag_value(word, types) for word in words]
 
 
-def _normalize_flag_value(word: str, parts: list[Any]) -> str:
-    """Returns tyro's spelling of one value, given the flattened type hints `parts` of its field."""
-    kinds = [x for x in parts if x in (int, float, bool) or typing.get_origin(x) is Literal]
-    if not kinds or str in parts:  # Text stays as it is.
+def _normalize_flag_value(word: str, types: list[Any]) -> str:
+    """Returns tyro's spelling of one value, given the `types` that its field may have."""
+    kinds = [x for x in types if x in (int, float, bool) or typing.get_origin(x) is Literal]
+    if not kinds or str in types:  # Text stays as it is.
         return word
     for value in _candidate_values(word):
         with contextlib.suppress(ValueError):
             parsed, choices = coerce(value, kinds[0], ""), typing.get_args(kinds[0])
             # index raises ValueError for what is no choice, and finds the choice's own spelling, such as 1 for 1.0.
             return str(choices[choices.index(parsed)] if choices else parsed)
-    return "None" if type(None) in parts and word.lower() in _NONE else word
+    return "None" if type(None) in types and word.lower() in _NONE else word
 
 
 def _candidate_values(word: str) -> Iterator[Any]:

@@ -17,7 +17,7 @@ from scape_gasloc.train._memory import _needed_bytes
 def describe_advice(
     search: Search, candidates: Sequence[Candidate], device: str, hosts: Sequence[str]
 ) -> list[str]:
-    """Returns the lines on the fastest candidate, or without any on the user's own run. There are none if nothing fits."""
+    """Returns lines that recommend the fastest candidate, or else the user's run as given. Returns [] if nothing fits."""
     runs = candidates or search.as_configured()
     if not runs:
         return []

@@ -156,13 +156,13 @@ class Search:
         return self._try(label, arguments, resets | changes)
 
     def _try(self, label: str, arguments: list[str], changes: Changes) -> list[Candidate]:
-        """Returns the run with these changes, in micro-batches that fit. If there is none, `left_out` gets the reason."""
-        now = dotted(self.plan.config)
+        """Returns [the run with these changes, in micro-batches that fit], or [] with the reason noted in `left_out`."""
+        current = dotted(self.plan.config)
         # Flags that change nothing would only lengthen the advised command.
-        at_default = {key for key, x in changes.items() if x == now[key] == _DEFAULTS[key]}
+        at_default = {key for key, x in changes.items() if x == current[key] == _DEFAULTS[key]}
         changes = {key: x for key, x in changes.items() if key in _ALWAYS_GIVEN or key not in at_default}
         if self._train_arguments.config == "finetune":
-            picked = {key: now[key] for key in _PICKED}
+            picked = {key: current[key] for key in _PICKED}
             changes = picked | {"model.remat": self.plan.config.model.build().remat} | changes
         replaced = [*changes, "run.tokens"] if "run.steps" in changes else changes
         arguments = [*_without(arguments, replaced), *shlex.split(as_flags(changes))]

@@ -38,12 +38,12 @@ def advice(
 
 def _changes_to_try(config: Config) -> list[Changes]:
     """Lists ways to save memory: the same run, then the methods of docs/choosing.md with less state, then more devices."""
-    optimizer, tries = config.optimizer, list(_SAME_RUN)
-    if optimizer.name in ("adamw", "muon"):
-        tries += (
-            [LITTLE_STATE, LITTLE_STATE | _OFFLOADED] if optimizer.bits else [{"optimizer.name": "adams"}]
-        )
-    tries += [{"mesh.fsdp": config.mesh.fsdp * n} for n in (2, 4, 8)]
+    optimizer, options = config.optimizer, list(_SAME_RUN)
+    if optimizer.name in ("adamw", "muon") and optimizer.bits:
+        options += [LITTLE_STATE, LITTLE_STATE | _OFFLOADED]
+    elif optimizer.name in ("adamw", "muon"):
+        options.append({"optimizer.name": "adams"})
+    options += [{"mesh.fsdp": config.mesh.fsdp * n} for n in (2, 4, 8)]
     if optimizer.overlap:  # It is the first thing to give up if smaller micro-batches are not enough.
-        return [{}, *(x | _NO_OVERLAP for x in tries)]
-    return tries
+        return [{}, *(x | _NO_OVERLAP for x in options)]
+    return options

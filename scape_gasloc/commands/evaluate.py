@@ -231,13 +231,13 @@ def table(results: dict[str, Any]) -> Table:
     for task, scores in columns[0].items():
         main = main_metric(scores)
         # The last model may have failed before this task.
-        of_models = [column.get(task, {}) for column in columns]
-        is_fraction = all(main in x and not x[main] > 1 for x in of_models)  # Some tasks give per cent.
+        by_model = [column.get(task, {}) for column in columns]
+        is_fraction = all(main in x and not x[main] > 1 for x in by_model)  # Some tasks give per cent.
         if main.partition(",")[0] in _ACCURACY_METRICS and is_fraction:
-            accuracies.append([x[main] for x in of_models])
+            accuracies.append([x[main] for x in by_model])
         for metric in _shown_metrics(scores, main):
-            values = (f"{x[metric]:.4f}" if metric in x else "-" for x in of_models)
-            scores_table.add_row(task if metric == main else "", metric, *values)
+            cells = (f"{x[metric]:.4f}" if metric in x else "-" for x in by_model)
+            scores_table.add_row(task if metric == main else "", metric, *cells)
     if len(accuracies) > 1:
         means = [sum(shares) / len(accuracies) for shares in zip(*accuracies, strict=True)]
         scores_table.add_section()

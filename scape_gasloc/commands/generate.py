@@ -125,12 +125,12 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
     printer = TokenPrinter(tokenizer, out)
     printer.add([] if settings.chat else model._encode(prompt, begin=False))
     started, times = time.perf_counter(), []
-    end = ""
+    end_note = ""
     with contextlib.suppress(KeyboardInterrupt):
         for token in generate_tokens(model, context, settings.tokens, sampling, settings.seed):
             times.append(time.perf_counter() - started)
             if token in stops:
-                end = f"the {'answer' if settings.chat else 'document'} ends here; "
+                end_note = f"the {'answer' if settings.chat else 'document'} ends here; "
                 break
             if token < tokenizer.vocab_size:  # a model may have more entries than its tokenizer uses
                 printer.add([token])
@@ -138,7 +138,7 @@ def main(settings: Settings, out: TextIO = sys.stdout) -> str:
     out.write("\n")
     if len(times) > 1:
         rate = (len(times) - 1) / (times[-1] - times[0])  # The first token includes the compilation.
-        _log(f"{end}{len(times)} tokens, the first after {times[0]:.1f} s, then {rate:,.0f} a second")
+        _log(f"{end_note}{len(times)} tokens, the first after {times[0]:.1f} s, then {rate:,.0f} a second")
     return printer.text
 
 

@@ -38,6 +38,7 @@ class Settings:
 
 
 def main(settings: Settings) -> None:
+    """Checks that a Hugging Face model can be imported, and prints its architecture and how to fine-tune it."""
     folder, files = place(settings.folder), trained.local_hf_folder(settings.folder)
     config, params = models.import_hf(files)
     broken = [name for name, x in named_leaves(params) if not np.isfinite(np.asarray(x)).all()]

@@ -262,16 +262,14 @@ def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Change
     config, before = asked.unchecked, settings.dotted(asked.unchecked)
     if not (config.mesh.well_typed and config.data.well_typed):  # the resolver says what is wrong
         return {}, {}
-    base, in_rounds = (
-        _resolver.stack_layers(request._replace(flags={})).unchecked,
-        config.outer.name != "none",
-    )
+    without_flags = _resolver.stack_layers(request._replace(flags={})).unchecked
+    in_rounds = config.outer.name != "none"
     axis, other_axis = ("mesh.worker", "mesh.data") if in_rounds else ("mesh.data", "mesh.worker")
     workers = options.workers or max(before[axis], options.nodes or 1)
     # A plan is for GPUs, also if the preset is for CPUs.
     wanted: Changes = {axis: workers, "mesh.platform": config.mesh.platform.replace("cpu", "auto")}
     # If the flags add rounds to a data-parallel configuration, its mesh.data would become each island's size. Use 1 instead.
-    adds_rounds = in_rounds and base.outer.name == "none"
+    adds_rounds = in_rounds and without_flags.outer.name == "none"
     resets_other_axis = options.workers and adds_rounds and other_axis not in typed
     wanted[other_axis] = 1 if resets_other_axis else before[other_axis]
     # The batch is rounded up to equal shards. These settings are not checked yet, and may be 0.
@@ -282,7 +280,7 @@ def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Change
     if rows_per_shard > 0 and not asked.picks_batch:  # `finetune` picks its batch later
         wanted["data.global_batch"] = rows_per_shard * shards
         if "data.accumulate" not in typed:
-            wanted["data.accumulate"] = largest_divisor(rows_per_shard, base.data.accumulate)
+            wanted["data.accumulate"] = largest_divisor(rows_per_shard, without_flags.data.accumulate)
     return {axis: workers}, {name: value for name, value in wanted.items() if value != before[name]}
 
 
@@ -294,20 +292,21 @@ def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, 
     workers, added = _worker_flags(options, request)
     # Without the workers, `finetune` would count the GPUs of this machine.
     request = request._replace(flags={**request.flags, **workers, **added})
-    now = _resolver.resolve(request)
+    resolution = _resolver.resolve(request)
     # Kernels that the card cannot run are replaced. `train` needs a flag for that only if the user has named one.
-    is_old_gpu, implementation = gpu.capability < MIN_CAPABILITY, now.config.optimizer.implementation
+    is_old_gpu, implementation = gpu.capability < MIN_CAPABILITY, resolution.config.optimizer.implementation
     if is_old_gpu and implementation != "xla":
         if implementation != "auto":
             added["optimizer.implementation"] = "xla"
-        now = now.set({"optimizer.implementation": "xla"}, "derived", "a card on which no kernel runs")
+        reason = "a card on which no kernel runs"
+        resolution = resolution.set({"optimizer.implementation": "xla"}, "derived", reason)
     elif implementation == "pallas" and gpu.capability != MOSAIC_CAPABILITY:
         added["optimizer.implementation"] = "auto"
     if not resumed:
-        now = _finetuning.fit_to_devices(_finetuning.set_up_data(now, 1, gpu), gpu)
+        resolution = _finetuning.fit_to_devices(_finetuning.set_up_data(resolution, 1, gpu), gpu)
     if explains:
-        pretrain._explain(request, now)
-    config = now.config
+        pretrain._explain(request, resolution)
+    config = resolution.config
     if is_old_gpu and config.model.build().dtype != "float32":  # It has no units for bfloat16.
         added["model.dtype"] = "float32"
     return with_paths(options), settings.update(config, added), added

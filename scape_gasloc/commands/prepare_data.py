@@ -155,8 +155,8 @@ def main(settings: Settings) -> int:
     console.print(example(str(settings.out)), soft_wrap=True)
     speed = f", {show.speed} of text" if show.speed else ""
     console.print(f"Ready in {duration(time.monotonic() - started)}{speed}. Train on it:")
-    source, size = quote_path(settings.out), manifest["tokenizer"]["vocab_size"]
-    train = f"scape-gasloc train --config demo --data.source {source} --model.vocab_size {size}"
+    source, vocab_size = quote_path(settings.out), manifest["tokenizer"]["vocab_size"]
+    train = f"scape-gasloc train --config demo --data.source {source} --model.vocab_size {vocab_size}"
     console.print(here(train), soft_wrap=True)
     is_in_model_folder = Path(settings.tokenizer or "byte", "config.json").is_file()
     if is_hub_name(settings.tokenizer) or is_in_model_folder:

@@ -377,9 +377,9 @@ def _request(
         folder = runs.latest() if resume == _NEWEST else trained._run_and_step(resume).run
         stored = stored or _settings_to_resume(folder, arguments.checkpoint_step)
     preset = "" if stored else arguments.config or "demo"
-    reached = runs.saved_config(folder, arguments.checkpoint_step) if folder else None
+    checkpoint_config = runs.saved_config(folder, arguments.checkpoint_step) if folder else None
     with_model = functools.cache(_finetuning.with_model)  # A request is resolved many times.
-    without_flags = _resolver.Request(preset, stored, arguments.file, {}, with_model, reached)
+    without_flags = _resolver.Request(preset, stored, arguments.file, {}, with_model, checkpoint_config)
     flags = _parse_or_show_help(arguments.flags, without_flags)
     if stored and folder:
         _refuse_other_parameters({**arguments.file.values, **flags}, stored, folder)

@@ -70,9 +70,8 @@ def resolve(request: Request) -> Resolution:
     if stored is not None:
         return _keep_density_warmup(_follow_switch(settings, stored), stored)
     # A new run that starts from another's config.json does not inherit what resumes have written into it.
-    settings = settings.set(
-        {key: _DEFAULTS[key] for key in SET_BY_RESUME if key not in settings.typed}, "default"
-    )
+    defaults = {key: _DEFAULTS[key] for key in SET_BY_RESUME if key not in settings.typed}
+    settings = settings.set(defaults, "default")
     # A run's config.json is tuned already, and `finetune` is tuned later, for its text and devices.
     if request.file.is_run_config or settings.preset == "finetune":
         return settings
@@ -168,9 +167,8 @@ def _tune_preset(settings: Resolution) -> Resolution:
         settings = settings.derive(gossip_defaults(settings.config, settings.given), "gossip in the demo")
     # A preset that has a momentum keeps its step.
     if not settings.preset or preset(settings.preset).outer.momentum is None:
-        settings = settings.derive(
-            tuning.outer_step(settings.config, settings.given), "the length and number of the rounds"
-        )
+        outer_step = tuning.outer_step(settings.config, settings.given)
+        settings = settings.derive(outer_step, "the length and number of the rounds")
     whitened = whitened_defaults(settings.config, settings.given) if settings.preset in _UNTUNED else {}
     # The scaling rule is for training from scratch, and yields to any other choice of the rate.
     has_rate = _PEAK in whitened or _PEAK in settings.given
@@ -246,13 +244,12 @@ def _reset_derived_outer_step(settings: Resolution) -> Resolution:
 
 def _with_shape_of(source: str, settings: Resolution, request: Request) -> Resolution:
     """Sets the architecture of the pretrained model that `source` names."""
-    model = update(
-        Config(), {k: x for k, x in settings.values.items() if k.startswith(("model.", "data.length"))}
-    )
-    shape = changes(model, request.with_model(model, source, settings.preset == "finetune"))
-    # A stage with a longer context has positions of its own.
-    own_positions = {key for key in request.file.values if key.startswith("model.rope_")}
-    return settings.set({key: x for key, x in shape.items() if key not in own_positions}, "derived", source)
+    of_model = {key: x for key, x in settings.values.items() if key.startswith(("model.", "data.length"))}
+    base = update(Config(), of_model)
+    shape = changes(base, request.with_model(base, source, settings.preset == "finetune"))
+    # A stage with a longer context keeps the rotary settings of its file.
+    kept = {key for key in request.file.values if key.startswith("model.rope_")}
+    return settings.set({key: x for key, x in shape.items() if key not in kept}, "derived", source)
 
 
 def apply_remedies(settings: Resolution) -> Resolution:
@@ -266,10 +263,10 @@ def apply_remedies(settings: Resolution) -> Resolution:
     for key in _blamed_settings(settings):
         values |= remedies.get(key, {})
     values = {key: x for key, x in values.items() if key not in settings.typed and x != settings.values[key]}
+    if not values:
+        return settings
     # A remedy may bring another problem to light.
-    return (
-        apply_remedies(settings.set(values, "derived", "the settings that you gave")) if values else settings
-    )
+    return apply_remedies(settings.set(values, "derived", "the settings that you gave"))
 
 
 def _remedies(settings: Resolution) -> dict[str, dict[str, Any]]:
@@ -310,7 +307,7 @@ def _settings_at_fault(problem: str) -> list[str]:
 
 
 def _name_cause(problem: str, request: Request, settings: Resolution) -> str:
-    """Puts the user's settings that cause a problem before it, if it begins with others."""
+    """Prefixes a problem with the user's flags that cause it, unless it blames one of them already."""
     blamed = _settings_at_fault(problem)
     if not blamed or settings.typed.intersection(blamed):
         return problem
@@ -321,9 +318,6 @@ def _name_cause(problem: str, request: Request, settings: Resolution) -> str:
     # If no single setting causes it, all are named.
     causes = [key for key in sorted(settings.typed) if is_solved_without(key)]
     flags = as_flags({key: settings.values[key] for key in causes or sorted(settings.typed)})
-    source = (
-        f"--config {settings.preset}"
-        if settings.preset and not request.file.is_run_config
-        else "the stored run"
-    )
+    is_from_preset = settings.preset and not request.file.is_run_config
+    source = f"--config {settings.preset}" if is_from_preset else "the stored run"
     return f"{flags} does not go with the settings of {source}: {problem}" if flags else problem

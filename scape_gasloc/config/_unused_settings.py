@@ -51,7 +51,7 @@ def harmless_settings(config: Config, given: Collection[str]) -> list[str]:
 
 
 def _describe(config: Config, given: Collection[str], rules: list[Rule]) -> list[str]:
-    """Returns a message for each rule that covers given settings, except those that are off, as by default."""
+    """Returns a "has no effect" message for each rule that covers `given` settings. Settings left off are ignored."""
     defaults = dotted(Config())
     by_reason: dict[str, list[str]] = {}
     for key, value in dotted(config).items():

@@ -46,14 +46,17 @@ class Backend:
         return (self._spans_by_prefixes if self.is_compiled else self._spans_by_offsets)(text, spans)
 
     def _spans_by_offsets(self, text: str, spans: Iterable[Span]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+        """Returns the text's ids, and whether each token overlaps one of the character `spans`."""
         beyond_the_end = (len(text) + 1, len(text) + 1)  # so that every token has a next span
-        firsts, lasts = np.array([*sorted(spans), beyond_the_end]).T
+        span_starts, span_ends = np.array([*sorted(spans), beyond_the_end]).T
         ids, inside = [], []
         for window_ids, starts, ends in encode_in_windows(self.tokenizer, text):
-            first = firsts[np.searchsorted(lasts, starts, "right")]  # of the next span that has not ended
+            next_start = span_starts[
+                np.searchsorted(span_ends, starts, "right")
+            ]  # of the first span not ended
             ids.append(window_ids.astype(np.uint32))
             # The offsets of mere blanks may be trimmed to nothing.
-            inside.append((ends > first) | (starts >= first))
+            inside.append((ends > next_start) | (starts >= next_start))
         return np.concatenate(ids), np.concatenate(inside)
 
     def _spans_by_prefixes(self, text: str, spans: Iterable[Span]) -> tuple[NDArray[Any], NDArray[np.bool_]]:

@@ -74,8 +74,9 @@ class FastTokenizer:
         names = json.loads(self._files.get(CONFIG, b"{}")).get(NAME_KEY) or {}
         self.name = str(names.get(checksum) or f"{kind}-{self.vocab_size}-{checksum}")
         self._files.setdefault(CONFIG, config_of(end))
-        # tokenizer_config.json comes last: it overrides the others.
-        settings = {k: v for x in SIDECARS[::-1] for k, v in json.loads(self._files.get(x, b"{}")).items()}
+        settings: dict[str, Any] = {}
+        for sidecar in reversed(SIDECARS):  # tokenizer_config.json comes last, and overrides the others.
+            settings |= json.loads(self._files.get(sidecar, b"{}")).items()
         template = _decode_template(self._files.get(TEMPLATE, b""))
         self._special = SpecialTokens(text, settings, template, end, source)
 
@@ -126,9 +127,9 @@ class FastTokenizer:
         if config.get("add_bos_token") is not None:  # It overrides tokenizer.json.
             id = self._tokenizer.token_to_id(str(token_string(config.get("bos_token"))))
             return (id,) if config["add_bos_token"] and id is not None else ()
-        first, marked = self._backend.encode("a")[:1], self._backend.encode("a", add_special_tokens=True)
+        plain, with_special = self._backend.encode("a"), self._backend.encode("a", add_special_tokens=True)
         # Whatever stands before the first token of a sample text was prepended.
-        return tuple(itertools.takewhile(lambda id: id not in first, marked.tolist()))
+        return tuple(itertools.takewhile(lambda id: id not in plain[:1], with_special.tolist()))
 
     def encode(self, text: str, *, special_tokens: bool = False) -> NDArray[np.unsignedinteger]:
         """Returns the ids of `text`, without an end-of-text token.

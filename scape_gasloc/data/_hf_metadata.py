@@ -104,11 +104,11 @@ def save_tokenizer(tokenizer: Tokenizer, folder: Path) -> None:
     _write_settings(settings, folder)
 
 
-def _save_pretrained_tokenizer(tokenizer: Tokenizer, folder: Path, first: int | None) -> None:
-    """Saves a pretrained model's tokenizer, keeping the tokens that it adds. `first` is the model's bos_token_id."""
+def _save_pretrained_tokenizer(tokenizer: Tokenizer, folder: Path, bos_id: int | None) -> None:
+    """Saves a pretrained model's tokenizer, keeping the tokens that it adds."""
     content, settings = _write_tokenizer_files(tokenizer, folder)
     # The tokenizer's own class may have had these as defaults.
-    ids = {"bos_token": first, "eos_token": tokenizer.end_of_text}
+    ids = {"bos_token": bos_id, "eos_token": tokenizer.end_of_text}
     valid = {key: id for key, id in ids.items() if id is not None and id < tokenizer.vocab_size}
     known = {key: _id_to_token(content, id) for key, id in valid.items()}
     adds_tokens = settings.get("add_bos_token") is not False  # transformers 5 goes by tokenizer.json alone.

@@ -114,12 +114,12 @@ class BatchLoader(Closing, Iterator[Batch]):
         size, padded_rows = identity["global_batch"], np.arange(rows.start, rows.stop)
         # The padded rows are spread evenly over the real ones. Where several fall on one, the last is real, and the
         # others repeat it without weight.
-        own_rows = padded_rows * size // (size + padding)
-        is_real = (padded_rows + 1) * size // (size + padding) > own_rows
+        source_rows = padded_rows * size // (size + padding)
+        is_real = (padded_rows + 1) * size // (size + padding) > source_rows
 
         def read(batch: int) -> Batch:
             files, windows = self._order(batch)
-            files, windows = files[own_rows], windows[own_rows]
+            files, windows = files[source_rows], windows[source_rows]
             tokens = text.read_windows(files, layout.starts(files, windows), length + 1)
             masks = layout(tokens, files, windows)
             if padding:
@@ -315,10 +315,10 @@ class EvalBatches:
         # Each file counts by its share, however many of its tokens are read.
         file_targets = np.bincount(all_files, np.minimum(self.length, sizes[all_files] - 1 - all_starts))
         file_weights = np.asarray(self.text.shares) * file_targets.sum() / file_targets
+        size = self.rows.stop - self.rows.start
         for first in range(0, len(all_starts), self.global_batch):
-            columns = all_files, all_windows, all_starts
-            files, windows, starts = (x[first : first + self.global_batch][self.rows] for x in columns)
-            size = self.rows.stop - self.rows.start
+            batch = slice(first, first + self.global_batch)
+            files, windows, starts = (x[batch][self.rows] for x in (all_files, all_windows, all_starts))
             tokens = np.zeros((size, self.length + 1), np.int32)
             weight = np.zeros((size, self.length), np.float32)
             targets = np.minimum(self.length, sizes[files] - 1 - starts)

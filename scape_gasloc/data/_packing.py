@@ -57,12 +57,10 @@ class RowLayout:
 
     def __init__(self, files: Sequence[TokenFile], length: int, end_of_text: int | None):
         self._files, self._length, self._end_of_text = files, length, end_of_text
-        chats = ((i, file) for i, file in enumerate(files) if has_prompts(file))
-        # For each file of chats, this has the bounds of its rows and of its prompts.
-        self._chats = {
-            i: (_chat_rows(file.path, file.header, length), _open_index(file.path, PROMPTS))
-            for i, file in chats
-        }
+        self._chats = {}  # For each file of chats, the bounds of its rows and of its prompts.
+        for i, file in enumerate(files):
+            if has_prompts(file):
+                self._chats[i] = _chat_rows(file.path, file.header, length), _open_index(file.path, PROMPTS)
         # Chat models often end each turn with the token that ends documents. Only the index knows which of them do.
         self._documents = {i: _open_index(files[i].path, ".documents") for i in self._chats}
         for i, file in enumerate(files):
@@ -92,7 +90,7 @@ class RowLayout:
     def __call__(
         self, tokens: NDArray[np.int32], files: NDArray[np.integer], rows: NDArray[np.integer]
     ) -> dict[str, np.ndarray]:
-        """Returns "weight" and "documents", where needed, for the `tokens` of these rows."""
+        """Returns these rows' loss mask ("weight") and segment ids ("documents"), each only if the data needs it."""
         extras: dict[str, np.ndarray] = {}
         if self._chats:
             extras["weight"] = np.ones(tokens[:, 1:].shape, np.float32)

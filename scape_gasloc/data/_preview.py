@@ -25,9 +25,9 @@ class _Piece(NamedTuple):
 def _first_pieces(file: TokenFile, end: int) -> list[_Piece]:
     """Cuts the tokens before `end` into prompts and learned text, up to a few more pieces than are shown."""
     # The file of prompts lists the positions, from 0 on, at which learned text and prompts take turns.
-    turns = (
-        open_documents(file, file.path.with_suffix(PROMPTS)) if has_prompts(file) else np.zeros(1, np.uint64)
-    )
+    turns = np.zeros(1, np.uint64)
+    if has_prompts(file):
+        turns = open_documents(file, file.path.with_suffix(PROMPTS))
     before_end = turns[: np.searchsorted(turns, end)]
     # A piece may be empty, as the first one is in a document that begins with a prompt.
     borders = [*before_end[: 2 * _PIECES].tolist(), end]

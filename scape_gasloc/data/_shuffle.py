@@ -89,14 +89,15 @@ class Order:
     def _window(self, file: int, number: int) -> int:
         """Returns the `number`th window that is read from a file after its cursor, counted over all epochs."""
         size, (seed, epoch_size, rounds, read) = self._sizes[file], self.cursors[file]
-        epoch, place = divmod(read + number, epoch_size)
+        epoch, position = divmod(read + number, epoch_size)
         if self._near:
             # The remainder that is left out moves on from epoch to epoch.
-            place = (place + epoch * (size - epoch_size)) % size
-            group, place = divmod(place, self._near)
+            position = (position + epoch * (size - epoch_size)) % size
+            group, position = divmod(position, self._near)
             first = group * self._near
-            return first + int(_group_permutation(seed, epoch, group, min(self._near, size - first))[place])
-        return index_shuffle(place, max_index=size - 1, seed=(seed + epoch) % 2**32, rounds=rounds)
+            permutation = _group_permutation(seed, epoch, group, min(self._near, size - first))
+            return first + int(permutation[position])
+        return index_shuffle(position, max_index=size - 1, seed=(seed + epoch) % 2**32, rounds=rounds)
 
 
 @functools.lru_cache(maxsize=64)  # Neighbouring batches fall into the same few groups.

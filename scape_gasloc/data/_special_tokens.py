@@ -32,9 +32,11 @@ class SpecialTokens:
     def __init__(self, file: str, settings: Mapping[str, Any], template: str, end: str, origin: str):
         self._file, self._settings, self._end, self._origin = file, settings, end, origin
         self._template = template or settings.get("chat_template")
-        added = () if settings.get("split_special_tokens") else json.loads(file).get("added_tokens") or ()
+        added = ()
+        if not settings.get("split_special_tokens"):
+            added = json.loads(file).get("added_tokens") or ()
         self._all = {token["content"] for token in added if token["special"]}
-        # It finds the special tokens but the end. Without any, "(?!)" matches nothing.
+        # Matches any special token but the end of text. Without any, "(?!)" matches nothing.
         self._others = re.compile("|".join(map(re.escape, self._all - {end})) or "(?!)")
 
     def tokenizer_for(self, text: str, is_prompt: bool) -> Backend | None:
@@ -56,6 +58,7 @@ class SpecialTokens:
 
     @functools.cached_property
     def template(self) -> ChatTemplate | None:
+        """The chat template, with the special tokens as its variables, or None if the tokenizer has none."""
         source = self._template
         if isinstance(source, list):  # Several templates come with names.
             by_name = {entry["name"]: entry["template"] for entry in source}

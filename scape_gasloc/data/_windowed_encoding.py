@@ -25,15 +25,15 @@ def encode_in_windows(tokenizer: Any, text: str) -> Iterator[NDArray[np.int64]]:
     tokens = encode_range(start, end)
     while end < len(text):
         # The next window begins with this one's last token before the overlap.
-        begin = int(between(tokens, start, end - _OVERLAP)[1].max(initial=start))
+        next_start = int(between(tokens, start, end - _OVERLAP)[1].max(initial=start))
         middle, margin = end - _OVERLAP // 2, _OVERLAP // 4
-        following = encode_range(begin, begin + WINDOW)
+        following = encode_range(next_start, next_start + WINDOW)
         ours, theirs = (between(x, middle - margin, middle + margin) for x in (tokens, following))
-        do_agree = ours.size > 0 and np.array_equal(ours, theirs)
-        gets_further = begin + WINDOW > end + _OVERLAP
-        if do_agree and gets_further:
+        windows_agree = ours.size > 0 and np.array_equal(ours, theirs)
+        gets_further = next_start + WINDOW > end + _OVERLAP
+        if windows_agree and gets_further:
             yield between(tokens, done, middle)
-            start, done, end, tokens = begin, middle, begin + WINDOW, following
+            start, done, end, tokens = next_start, middle, next_start + WINDOW, following
         else:  # There is no safe joint here, so this window doubles.
             end += end - start
             tokens = encode_range(start, end)

@@ -51,22 +51,22 @@ def open_documents(tokens: TokenFile, path: str | os.PathLike[str] | None = None
         raise FileNotFoundError(here(f"no index of documents at {path}. Make one with scape-gasloc prepare."))
     with open(path, "rb") as file:
         block = file.read(HEADER_BYTES)
-    again = "Prepare the data again."
+    remedy = "Prepare the data again."
     if len(block) < HEADER_BYTES or block[: len(_MAGIC)] != _MAGIC:
         raise ValueError(
-            f"an index of documents must start with {_MAGIC!r}, got {block[:8]!r} in {path}. {again}"
+            f"an index of documents must start with {_MAGIC!r}, got {block[:8]!r} in {path}. {remedy}"
         )
     body, (crc,) = block[: -_CRC.size], _CRC.unpack(block[-_CRC.size :])
     _, version, width, count, digest, tokens_digest = _HEADER.unpack_from(body)
     size = path.stat().st_size
     if zlib.crc32(body) != crc or (version, width) != (_VERSION, 8) or size != HEADER_BYTES + 8 * (count + 1):
         raise ValueError(
-            f"the header of {path} is damaged, or its {size} bytes are not those of {count} documents. {again}"
+            f"the header of {path} is damaged, or its {size} bytes are not those of {count} documents. {remedy}"
         )
     if tokens_digest.hex() != tokens.header.checksum:
-        raise ValueError(f"{path} is an index of other tokens than those in {tokens.path}. {again}")
+        raise ValueError(f"{path} is an index of other tokens than those in {tokens.path}. {remedy}")
     starts = np.asarray(np.memmap(path, "<u8", "r", offset=HEADER_BYTES, shape=(count + 1,)))
     checksum = hashlib.blake2b(starts.data, digest_size=16).digest()
     if checksum != digest or starts[0] != 0 or starts[-1] != len(tokens):
-        raise ValueError(f"the numbers of {path} are damaged. {again}")
+        raise ValueError(f"the numbers of {path} are damaged. {remedy}")
     return starts

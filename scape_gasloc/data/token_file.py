@@ -102,7 +102,7 @@ def write_tokens(
       vocab_size: the tokenizer's number of ids. Every id must be below it.
       tokenizer_name: is recorded in the header and has at most 64 bytes.
     """
-    path, stored = pathlib.Path(path), token_dtype(vocab_size)
+    path, dtype = pathlib.Path(path), token_dtype(vocab_size)
     name_bytes = len(tokenizer_name.encode())
     if not 0 < name_bytes <= _NAME_BYTES or "\0" in tokenizer_name:
         raise ValueError(
@@ -120,13 +120,13 @@ def write_tokens(
                     f"{ids.dtype} after {count} tokens. Flatten the ids and give them an integer dtype."
                 )
             check_ids(ids, vocab_size, count, f"tokenizer {tokenizer_name!r}")
-            payload = ids.astype(stored).tobytes()
+            payload = ids.astype(dtype).tobytes()
             digest.update(payload)
             file.write(payload)
             count += ids.size
         if count == 0:
             raise ValueError(f"there are no tokens to write to {path}. Check that the corpus has text.")
-        header = TokenHeader(tokenizer_name, vocab_size, count, stored, digest.hexdigest())
+        header = TokenHeader(tokenizer_name, vocab_size, count, dtype, digest.hexdigest())
         file.seek(0)
         file.write(header.pack())
     return header
@@ -219,25 +219,25 @@ def _parse_header(block: bytes, path: str) -> TokenHeader:
             f"a token file must start with {_MAGIC!r}, got {block[: len(_MAGIC)]!r} in {path}, which is another kind of "
             f"file. {advice}"
         )
-    again = "Write the file again."
+    remedy = "Write the file again."
     if len(block) < TOKENS_OFFSET:
         raise ValueError(
-            f"{path} is truncated: it has {len(block)} bytes, but a token file's header alone has {TOKENS_OFFSET}. {again}"
+            f"{path} is truncated: it has {len(block)} bytes, but a token file's header alone has {TOKENS_OFFSET}. {remedy}"
         )
     body, (crc,) = block[: -_CRC.size], _CRC.unpack(block[-_CRC.size :])
     _, version, item_bytes, vocab_size, count, digest, name = _HEADER.unpack_from(body)
     if version != _VERSION:
-        raise ValueError(f"token file version must be {_VERSION}, got {version} in {path}. {again}")
+        raise ValueError(f"token file version must be {_VERSION}, got {version} in {path}. {remedy}")
     if zlib.crc32(body) != crc:
         raise ValueError(
-            f"the header of {path} is damaged: its CRC-32 is {zlib.crc32(body):#x}, not {crc:#x}. {again}"
+            f"the header of {path} is damaged: its CRC-32 is {zlib.crc32(body):#x}, not {crc:#x}. {remedy}"
         )
     # A faulty program may write a wrong header with a good CRC.
     valid = item_bytes in (2, 4) and count >= 1 and 1 <= vocab_size <= _MAX_VOCAB
     if not valid or item_bytes < token_dtype(vocab_size).itemsize:
         raise ValueError(
             f"the header of {path} is not valid: it lists {count} tokens of {item_bytes} bytes for a vocabulary of "
-            f"{vocab_size} ids. {again}"
+            f"{vocab_size} ids. {remedy}"
         )
     dtype = np.dtype(f"<u{item_bytes}")
     return TokenHeader(name.rstrip(b"\0").decode(errors="replace"), vocab_size, count, dtype, digest.hex())

@@ -73,9 +73,8 @@ def _jit_loss_sums(
         axis_names=set(worker_axes),
         check_vma=False,
     )
-    return jax.jit(
-        lambda *args: tuple(per_worker(*args).sum(axis=0)), out_shardings=_replicated_sharding(mesh)
-    )
+    replicated = _replicated_sharding(mesh)
+    return jax.jit(lambda *args: tuple(per_worker(*args).sum(axis=0)), out_shardings=replicated)
 
 
 def _replicated_sharding(mesh: Workers) -> NamedSharding:

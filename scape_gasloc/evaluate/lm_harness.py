@@ -76,18 +76,17 @@ class Harness(TemplateLM):
         self, requests: Sequence[tuple[Any, list[int], list[int]]], disable_tqdm: bool = False, **kwargs: Any
     ) -> list[tuple[float, bool]]:
         """Returns (log p, whether greedy) for each (key, context, continuation). A long context loses its beginning."""
-        rows, continuation_lengths, owners = [], [], []  # `owners` has the request of each row
-        for number, (_, context, continuation) in enumerate(requests):
+        rows, continuation_lengths, request_of_row = [], [], []
+        for request, (_, context, continuation) in enumerate(requests):
             # What does not fit is scored in pieces, each after at least half a context.
-            size = self.max_length if len(continuation) <= self.max_length else -(-self.max_length // 2)
-            for start in range(0, len(continuation), size):
-                rows.append((context + continuation[: start + size])[-(self.max_length + 1) :])
-                continuation_lengths.append(min(size, len(continuation) - start))
-                owners.append(number)
+            piece = self.max_length if len(continuation) <= self.max_length else -(-self.max_length // 2)
+            for start in range(0, len(continuation), piece):
+                rows.append((context + continuation[: start + piece])[-(self.max_length + 1) :])
+                continuation_lengths.append(min(piece, len(continuation) - start))
+                request_of_row.append(request)
         results: list[tuple[float, bool]] = [(0.0, True)] * len(requests)
-        for chosen, length, size in self._batches(
-            [len(row) for row in rows], "log-likelihoods", disable_tqdm
-        ):
+        row_lengths = [len(row) for row in rows]
+        for chosen, length, size in self._batches(row_lengths, "log-likelihoods", disable_tqdm):
             tokens = np.zeros((size, length + 1), np.int32)
             spans = np.zeros((2, size), np.int32)  # They stay empty for the rows that fill the batch.
             for slot, index in enumerate(chosen):
@@ -98,8 +97,8 @@ class Harness(TemplateLM):
             inputs = (jax.device_put(x, self.sharding) for x in (tokens, *spans))
             log_p, greedy = self.score(self.model.params, *inputs)
             for index, value, is_greedy in zip(chosen, np.asarray(log_p), np.asarray(greedy), strict=False):
-                total, was_greedy = results[owners[index]]
-                results[owners[index]] = total + float(value), was_greedy and bool(is_greedy)
+                total, was_greedy = results[request_of_row[index]]
+                results[request_of_row[index]] = total + float(value), was_greedy and bool(is_greedy)
         for (key, _, _), result in zip(requests, results, strict=True):
             if key is not None:
                 self.cache_hook.add_partial("loglikelihood", key, result)

@@ -67,13 +67,13 @@ def write_tasks(folder: Path, most: int = 200) -> Path:
     }
     for name, task_questions in questions.items():
         random.Random(1).shuffle(task_questions)  # so that the first `most` are a sample, and always the same
-        data = (folder / f"{name}.jsonl").absolute()
-        with replace_atomically(data) as file:
+        data_file = (folder / f"{name}.jsonl").absolute()
+        with replace_atomically(data_file) as file:
             file.writelines(json.dumps(question).encode() + b"\n" for question in task_questions[:most])
         config = {
             "task": name,
             "dataset_path": "json",
-            "dataset_kwargs": {"data_files": {"validation": str(data)}},
+            "dataset_kwargs": {"data_files": {"validation": str(data_file)}},
             "validation_split": "validation",
             "doc_to_text": "prompt",
             "doc_to_target": "answer",

@@ -171,6 +171,7 @@ def _load_run(
     sharding: jax.sharding.Sharding,
     note: Callable[[str], Any],
 ) -> Trained:
+    """Loads the parameters of a run's checkpoint, with its model settings and tokenizer."""
     folder, step = _run_and_step(folder)
     run = run_config(folder)
     text_tokenizer = get_tokenizer(tokenizer) if tokenizer else of_run(run, folder)
@@ -184,10 +185,8 @@ def _load_run(
     )
     with Checkpoints(folder) as checkpoints:
         step = _intact_step(checkpoints, step, note)
-        params, description = (
-            checkpoints.restore_params(like, run, step),
-            checkpoints.describe_params(run, step),
-        )
+        params = checkpoints.restore_params(like, run, step)
+        description = checkpoints.describe_params(run, step)
     config, params = shorten(config, params, trained_length(folder, note))
     return Trained(config, params, text_tokenizer, description=description, origin=origin)
 

@@ -100,7 +100,8 @@ def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSele
     except OSError:
         return BinSelection(folder)
     if is_file:
-        chosen = [name for name in siblings if name == (path.stem + BIN if path.suffix == IDX else path.name)]
+        bin_name = path.stem + BIN if path.suffix == IDX else path.name
+        chosen = [name for name in siblings if name == bin_name]
     else:
         # Megatron's --data-path, its --output-prefix, or llm.c's pattern.
         chosen = [name for name in siblings if name == path.name + BIN]
@@ -157,9 +158,10 @@ def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings
 def _check_one_set(folder: pathlib.Path, names: Sequence[str]) -> None:
     """Raises ValueError for files in several folders, which may have a tokenizer each."""
     # Folders that differ only in numbers, or that are named for a split, belong to one set.
-    sets = {
-        tuple(shard_stem(x) for x in name.split("/")[:-1] if x.lower() not in _PARTS): name for name in names
-    }
+    sets = {}  # with one file of each
+    for name in names:
+        parents = name.split("/")[:-1]
+        sets[tuple(shard_stem(x) for x in parents if x.lower() not in _PARTS)] = name
     if len(sets) > 1:
         raise ValueError(
             f"{folder} has token files in several folders: {list_names(sets.values())}. Name one of those folders, or add "
@@ -202,10 +204,10 @@ def _assign_splits(folder: pathlib.Path, files: dict[str, BinFile]) -> BinSelect
     if with_split_word(_TRAIN):  # Only then do words such as test count anywhere in a name.
         held_out = with_split_word(_HELD_OUT)
     else:
-        uses = _splits.infer_splits(list(files), is_records=lambda _: True, is_code=lambda _: False)
-        held_out = [name for name in files if uses[name] in ("dev", "test")]
-    not_for_tests = [name for name in held_out if _split_word(name) != "test"]
-    validation = with_split_word(_VALIDATION) or not_for_tests or held_out
+        split_of = _splits.infer_splits(list(files), is_records=lambda _: True, is_code=lambda _: False)
+        held_out = [name for name in files if split_of[name] in ("dev", "test")]
+    non_test = [name for name in held_out if _split_word(name) != "test"]
+    validation = with_split_word(_VALIDATION) or non_test or held_out
     train = [name for name in files if name not in validation and name not in held_out]
     if not train:  # Held-out files are all there is, so they are trained on.
         train, validation = validation, []

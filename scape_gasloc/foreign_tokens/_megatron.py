@@ -55,24 +55,27 @@ class Index:
         lengths = FileArray(path, "<i4", _HEADER.size, sequences)
         self._pointers = FileArray(path, "<i8", lengths.end, sequences)
         self._documents = FileArray(path, "<i8", self._pointers.end, documents)
-        size, wanted = path.stat().st_size, self._documents.end
-        if size not in (wanted, wanted + sequences):  # without or with a byte for the mode of each sequence
+        index_bytes, expected_bytes = path.stat().st_size, self._documents.end
+        mode_bytes = (
+            index_bytes - expected_bytes
+        )  # An index may end with a byte for the mode of each sequence.
+        if mode_bytes not in (0, sequences):
             raise ValueError(
-                f"{path} must have {wanted:,} bytes for its {sequences:,} sequences, got {size:,}. {_AGAIN}"
+                f"{path} must have {expected_bytes:,} bytes for its {sequences:,} sequences, got {index_bytes:,}. {_AGAIN}"
             )
-        if any(modes.any() for modes in FileArray(path, "i1", wanted, size - wanted).chunks()):
+        if any(modes.any() for modes in FileArray(path, "i1", expected_bytes, mode_bytes).chunks()):
             raise ValueError(f"{path} is of a multimodal data set, and only text can be converted.")
         count = sum(int(piece.sum(dtype=np.int64)) for piece in lengths.chunks())
-        size = bin_path.stat().st_size
+        bin_bytes = bin_path.stat().st_size
         dtype = np.dtype(_TYPES[code])
         # Versions differ in which code has which width of float, so the file's size decides.
-        if dtype.kind == "f" and size in (4 * count, 8 * count):
-            dtype = np.dtype("<f4" if size == 4 * count else "<f8")
+        if dtype.kind == "f" and bin_bytes in (4 * count, 8 * count):
+            dtype = np.dtype("<f4" if bin_bytes == 4 * count else "<f8")
         self.ids = FileArray(bin_path, dtype, 0, count)
-        if size != self.ids.end:
+        if bin_bytes != self.ids.end:
             raise ValueError(
                 f"{bin_path} must have {self.ids.end:,} bytes for the {count:,} tokens that {path.name} lists, got "
-                f"{size:,}. {_AGAIN}"
+                f"{bin_bytes:,}. {_AGAIN}"
             )
         self._check_order(lengths)
 

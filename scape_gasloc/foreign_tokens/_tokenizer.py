@@ -29,32 +29,32 @@ _META_BYTES = 2**24
 def tokenizer_for(choice: BinSelection, spec: str, is_for_model: bool = False) -> Tokenizer:
     """Returns the tokenizer that `spec` names, or the characters of meta.pkl. Raises ValueError otherwise.
 
-    One that the user named may fit badly, since ids may be of anything. One that came with a model must fit.
+    A tokenizer that came with a model (`is_for_model`) must match the ids. One that the user named is trusted.
     """
     names = list_names(name for files in choice.parts.values() for name in files)
     home = next(iter(choice.parts["train"].values())).path.parent
     samples = _samples(choice)
     characters = read_char_vocab(home / META)
-    if spec:
-        tokenizer = get_tokenizer(spec)
-        has_characters = bool(characters) and _has_char_vocab(tokenizer, characters)
-        if is_for_model and not (has_characters if characters else has_made(tokenizer, samples)):
-            raise ValueError(
-                f"{choice.folder} has token ids in {names}, and the model's tokenizer does not seem to have made them. Give "
-                "the text that they were made of."
-            )
-        if characters and not has_characters:
-            raise ValueError(
-                f"by {home / META} the ids in {names} stand for {len(characters)} characters, and they are not those of "
-                f"tokenizer {spec!r}. Leave --tokenizer out to keep the characters."
-            )
-        return tokenizer
-    if characters:
-        return _char_tokenizer(characters, home / META)
-    raise ValueError(
-        f"{choice.folder} has token ids in {names}, which do not say what made them. Name it by --tokenizer: gpt2 for "
-        f"nanoGPT's and llm.c's own scripts, OWNER/NAME on the hub, or a folder with its {FILE}."
-    )
+    if not spec:
+        if characters:
+            return _char_tokenizer(characters, home / META)
+        raise ValueError(
+            f"{choice.folder} has token ids in {names}, which do not say what made them. Name it by --tokenizer: gpt2 for "
+            f"nanoGPT's and llm.c's own scripts, OWNER/NAME on the hub, or a folder with its {FILE}."
+        )
+    tokenizer = get_tokenizer(spec)
+    has_characters = bool(characters) and _has_char_vocab(tokenizer, characters)
+    if is_for_model and not (has_characters if characters else has_made(tokenizer, samples)):
+        raise ValueError(
+            f"{choice.folder} has token ids in {names}, and the model's tokenizer does not seem to have made them. Give "
+            "the text that they were made of."
+        )
+    if characters and not has_characters:
+        raise ValueError(
+            f"by {home / META} the ids in {names} stand for {len(characters)} characters, and they are not those of "
+            f"tokenizer {spec!r}. Leave --tokenizer out to keep the characters."
+        )
+    return tokenizer
 
 
 def check_ids(ids: NDArray[np.integer], tokenizer: Tokenizer, file: BinFile, start: int) -> None:
@@ -114,12 +114,11 @@ def read_char_vocab(path: pathlib.Path) -> list[str]:
         values = _pickled_constants(path.read_bytes())
     except ValueError:
         return []
-    # itos maps ids to characters, and stoi the reverse, so its pairs are flipped.
-    for key, step in (("itos", 1), ("stoi", -1)):
-        rest = values[values.index(key) + 1 :] if key in values else []
-        pairs = (pair[::step] for pair in zip(rest[::2], rest[1::2], strict=False))
-        entries = itertools.takewhile(lambda x: isinstance(x[0], int) and isinstance(x[1], str), pairs)
-        table = {entry[0]: entry[1] for entry in entries}
+    for key in ("itos", "stoi"):  # id -> character, and character -> id
+        items = values[values.index(key) + 1 :] if key in values else []
+        ids, texts = (items[::2], items[1::2]) if key == "itos" else (items[1::2], items[::2])
+        pairs = zip(ids, texts, strict=False)
+        table = dict(itertools.takewhile(lambda x: isinstance(x[0], int) and isinstance(x[1], str), pairs))
         characters = [str(table.get(id, "")) for id in range(len(table))]
         # It must have one distinct character for each id from 0 on.
         if table and all(len(x) == 1 for x in characters) and len({*characters}) == len(table):

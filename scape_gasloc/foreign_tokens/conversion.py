@@ -66,6 +66,7 @@ class TokenFiles(Converter):
         return _tokenizer.tokenizer_for(self.choice, settings.tokenizer, settings.is_for_model)
 
     def remarks(self, tokenizer: Tokenizer, tokens: int) -> tuple[str, ...]:
+        """Returns sentences that sum up a conversion which wrote this many `tokens`."""
         train, validation = (list_names(self.choice.parts[split]) for split in SPLITS)
         validation = validation or f"the last {100 * self._settings.validation_fraction:g} % of each file"
         added = tokens - sum(span.stop - span.start for span in self._split_spans(tokenizer))
@@ -75,7 +76,8 @@ class TokenFiles(Converter):
 
     def convert_blocks(self, tokenizer: Tokenizer, position: Position) -> Generator[tuple[Block, Encoded]]:
         """Yields the converted blocks after `position`, which is a span's index and a token offset within it."""
-        spans, sizes, end = self._split_spans(tokenizer), TextBytes(tokenizer), tokenizer.end_of_text
+        spans, end_token = self._split_spans(tokenizer), tokenizer.end_of_text
+        byte_counter = TextBytes(tokenizer)
         offsets = list(itertools.accumulate((span.stop - span.start for span in spans), initial=0))
         self.total = offsets[-1]  # which is less than the files have after --max-text-mb
         first, done, _ = position
@@ -90,9 +92,10 @@ class TokenFiles(Converter):
                 if stop == span.stop and not _document_continues(span, spans[number + 1 :]):
                     ends = np.union1d(ends, [len(ids)])
                 # `ends` are the offsets after the documents. An inserted end token shifts its own and all later ones.
-                lacks_end = ids[ends - 1] != end
-                ids, ends = np.insert(ids, ends[lacks_end], end), ends + np.cumsum(lacks_end)
-                text_bytes = int(sizes.of_targets(np.insert(ids, 0, end)).sum())  # with every id as a target
+                lacks_end = ids[ends - 1] != end_token
+                ids, ends = np.insert(ids, ends[lacks_end], end_token), ends + np.cumsum(lacks_end)
+                all_as_targets = np.insert(ids, 0, end_token)
+                text_bytes = int(byte_counter.of_targets(all_as_targets).sum())
                 lengths = np.diff(ends, prepend=0)
                 part = Part(ids.tobytes(), lengths, text_bytes, unfinished=len(ids) - int(lengths.sum()))
                 after = (number, stop - span.start, 0)
@@ -106,8 +109,10 @@ class TokenFiles(Converter):
 
     def _split_spans(self, tokenizer: Tokenizer) -> list[_Span]:
         """Returns the ranges of tokens to convert, those for training first."""
-        parts = self.choice.parts
-        spans = {s: [_Span(s, name, x, 0, x.ids.count) for name, x in parts[s].items()] for s in SPLITS}
+        spans = {}
+        for split in SPLITS:
+            files = self.choice.parts[split]
+            spans[split] = [_Span(split, name, file, 0, file.ids.count) for name, file in files.items()]
         if not spans["validation"]:
             # The end, as nanoGPT and Megatron hold out, but of each file: they may have texts of different kinds.
             cuts = [(span, self._split_point(span.file, tokenizer)) for span in spans["train"]]

@@ -153,10 +153,10 @@ class Cluster(Closing):
         rate = None if bandwidth is None else parse_bandwidth(bandwidth)
         if rate and not self.shaped:
             raise self._cannot_shape()
-        rates = {each: rate for each in (range(self.workers) if worker is None else [worker])}
+        rates = dict.fromkeys(range(self.workers) if worker is None else [worker], rate)
         self._channel.ask(do="rate", rates=rates)
-        for each in rates:
-            self.bandwidths[each] = rate
+        for index in rates:
+            self.bandwidths[index] = rate
 
     def signal(self, number: int) -> None:
         """Sends a signal to every worker and what it started. An exit code of 128 + `number` is then no failure."""
@@ -197,14 +197,14 @@ class Cluster(Closing):
         )
 
     def _describe_links(self, problem: str) -> str:
-        """Returns `note`. `problem` says why there are no namespaces, or is empty."""
+        """Returns a line on the workers' links. `problem` says why there are no namespaces, or is empty."""
         if problem:
             return f"{self.workers} workers on plain loopback: links are not shaped since {problem}"
-        usual = max(set(self.bandwidths), key=self.bandwidths.count)
-        others = [f"worker {i} {format_rate(x)}" for i, x in enumerate(self.bandwidths) if x != usual]
+        most_common = max(set(self.bandwidths), key=self.bandwidths.count)
+        others = [f"worker {i} {format_rate(x)}" for i, x in enumerate(self.bandwidths) if x != most_common]
         latency = f", {self.latency_secs * 1e3:g} ms one way" if self.latency_secs else ""
         exceptions = f" ({', '.join(others)})" if others else ""
-        links = f"{format_rate(usual)}{exceptions}{latency}"
+        links = f"{format_rate(most_common)}{exceptions}{latency}"
         return f"{self.workers} workers, each on a link of its own, {links}"
 
     def _check_worker_indices(self, workers: Sequence[int] | Mapping[int, Any]) -> None:

@@ -77,6 +77,7 @@ relay = _Relay()
 
 
 def _describe_engine() -> _Place:
+    """Returns this engine's host name, reachable address, a free port and its GPUs."""
     # Host names often resolve to nothing or to loopback. The address by which the engine reaches its controller works.
     links = [x.laddr.ip for x in psutil.Process().net_connections("tcp4") if x.raddr]
     host = socket.gethostname()
@@ -107,11 +108,11 @@ class Engines:
             ) from None
         self._owns_client = not isinstance(connection, ipyparallel.Client)
         try:
-            self._client = connection
             if self._owns_client:
-                self._client = ipyparallel.Client(
-                    os.path.expanduser(connection) if connection else connection
-                )
+                connection_file = os.path.expanduser(connection) if connection else connection
+                self._client = ipyparallel.Client(connection_file)
+            else:
+                self._client = connection
         except TimeoutError:
             raise ValueError(
                 f"the controller of {connection or 'the default profile'} has ended, or has another key. "
@@ -212,15 +213,15 @@ class Engines:
     def _find_engines(self) -> dict[int, _Place]:
         """Returns the engines by their ids, in the order of the ranks, which are consecutive on each host."""
         is_restart = bool(self._ids)  # It does not wait for an engine that was lost.
-        least = 1 if is_restart or self._wanted is None else self._wanted
-        if len(self._client.ids) < least:
-            print(f"waiting for engines: {len(self._client.ids)} of {least} are there ...", flush=True)
+        required = 1 if is_restart or self._wanted is None else self._wanted
+        if len(self._client.ids) < required:
+            print(f"waiting for engines: {len(self._client.ids)} of {required} are there ...", flush=True)
         with contextlib.suppress(TimeoutError):
-            self._client.wait_for_engines(least, timeout=_ARRIVAL_SECS, interactive=False)
+            self._client.wait_for_engines(required, timeout=_ARRIVAL_SECS, interactive=False)
         ids = self._client.ids[: self._wanted]
-        if len(ids) < least:
+        if len(ids) < required:
             raise ValueError(
-                f"the cluster has {len(ids)} of {least} engines after {_ARRIVAL_SECS:g} s. See what the others print."
+                f"the cluster has {len(ids)} of {required} engines after {_ARRIVAL_SECS:g} s. See what the others print."
             )
         # By name, so that each engine runs its own installation. The workers then compare them.
         imports = {x: self._client[x].execute(f"from {__name__} import relay as {_NAME}") for x in ids}
@@ -232,4 +233,5 @@ class Engines:
             problem = request.exception() if request.done() else "it is busy, or the controller has ended"
             if problem:
                 raise ValueError(f"engine {number} cannot start a worker: {problem}")
-        return dict(sorted(((x, places[x].result()) for x in ids), key=lambda x: x[1].host))
+        found = {x: request.result() for x, request in places.items()}
+        return dict(sorted(found.items(), key=lambda item: item[1].host))

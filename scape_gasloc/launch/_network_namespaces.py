@@ -116,15 +116,15 @@ class Links:
             os.unshare(os.CLONE_NEWNET)
             self._networks.append(os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC))
         os.setns(self._home_network, os.CLONE_NEWNET)
-        ports = [f"link add bridge0 mtu {MTU_BYTES} type bridge", "link set bridge0 up"]
+        commands = [f"link add bridge0 mtu {MTU_BYTES} type bridge", "link set bridge0 up"]
         self._latency_secs = latency_secs
         self._cables = self._make_tap_pairs() if latency_secs else []
         sizes = f"mtu {MTU_BYTES}" + (f" txqueuelen {_TAP_PACKETS}" if self._cables else "")
         for worker in range(workers):
             if not self._cables:
-                ports.append(f"link add port{worker} type veth peer name net0 netns {self.path(worker)}")
-            ports += [f"link set port{worker} {sizes} master bridge0", f"link set port{worker} up"]
-        self._run_batch(self._ip, ports)
+                commands.append(f"link add port{worker} type veth peer name net0 netns {self.path(worker)}")
+            commands += [f"link set port{worker} {sizes} master bridge0", f"link set port{worker} up"]
+        self._run_batch(self._ip, commands)
         for worker in range(workers):
             with self._in_worker_namespace(worker):
                 add_address = f"address add {address(worker)}/24 dev net0"

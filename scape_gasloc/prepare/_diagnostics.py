@@ -120,7 +120,7 @@ def has_too_many_faults(notes: Notes, documents: dict[Any, int]) -> bool:
 
 
 def loss_error(state: State, *, is_final: bool) -> ValueError | None:
-    """Returns an error if a setting, the tokenizer or its template loses much. Before the end, it takes a large sample."""
+    """Returns an error if a setting, the tokenizer or its template loses much text. Early on, it is too soon to tell."""
     documents, notes = sum(state.documents.values()), state.notes
     if not is_final and documents < _MAX_FAULTS:
         return None

@@ -173,19 +173,20 @@ def _choose_column(record: dict[str, Any], column: str, place: str, notes: Notes
 
 
 def _read_column(
-    record: dict[str, Any], name: str, is_asked: bool, found: Document, notes: Notes
+    record: dict[str, Any], name: str, is_asked: bool, document: Document, notes: Notes
 ) -> Iterator[Document]:
     """Yields the document in a column, with the record's split. A column that --column asks for is read alone."""
     pair = qa_columns(record)  # the answer's column, and the question's
     is_answer = pair[:1] == [name]
     is_whole_chat = is_answer and is_chat(record[name]) and len(record[name]) > 1  # It has the question too.
     if is_asked and name in pair and not is_whole_chat:
-        notes.add(BARE, found.place)
+        notes.add(BARE, document.place)
     use = _splits.parse_split(record.get(find_column(record, _splits.COLUMN) or _splits.COLUMN))
+    document = document._replace(use=use)
     if (is_asked or name == IDS) and is_ids(record[name]):
-        yield found._replace(text=_unpadded_ids(record, name, found.place, notes), use=use)
+        yield document._replace(text=_unpadded_ids(record, name, document.place, notes))
     else:
-        yield from _extract_document(record, name, is_answer and not is_asked, found._replace(use=use), notes)
+        yield from _extract_document(record, name, is_answer and not is_asked, document, notes)
 
 
 def _unpadded_ids(record: dict[str, Any], name: str, place: str, notes: Notes) -> list[int]:
@@ -216,7 +217,7 @@ def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: N
 
 
 def _extract_document(
-    record: dict[str, Any], name: str, is_answer: bool, found: Document, notes: Notes
+    record: dict[str, Any], name: str, is_answer: bool, document: Document, notes: Notes
 ) -> Iterator[Document]:
     """Yields the text or the chat that is in this column, or that this answer belongs to."""
     value, is_chat_column = record[name], bare_name(name) in COLUMNS
@@ -228,15 +229,15 @@ def _extract_document(
         is_text = value is None or value == []  # an empty one
     if not is_answer and not looks_like_chat:
         if is_text:
-            yield found._replace(text=value or "")
+            yield document._replace(text=value or "")
         else:
-            notes.add(NO_TEXT, f"{found.place}: got {type(value).__name__} in {name!r}")
+            notes.add(NO_TEXT, f"{document.place}: got {type(value).__name__} in {name!r}")
         return
     try:
-        yield found._replace(text=parse_chat(name, record, is_answer))
+        yield document._replace(text=parse_chat(name, record, is_answer))
     except InvalidChat as error:
         # Outside a column of chats, a string that does not parse is plain text that happens to begin like one.
         if isinstance(value, str) and not is_answer and not is_chat_column:
-            yield found._replace(text=value)
+            yield document._replace(text=value)
         else:
-            notes.add(BROKEN_CHAT, f"{found.place}: {error}")
+            notes.add(BROKEN_CHAT, f"{document.place}: {error}")

@@ -102,12 +102,12 @@ class Encoder:
         ids: dict[Split, list[bytes]] = {split: [] for split in SPLITS}
         lengths: dict[Split, list[int]] = {split: [] for split in SPLITS}
         prompts: dict[Split, list[NDArray[np.int64]]] = {split: [np.zeros(0, np.int64)] for split in SPLITS}
-        sizes, lost, tokens = (dict.fromkeys(SPLITS, 0) for _ in range(3))
+        text_bytes, lost, tokens = (dict.fromkeys(SPLITS, 0) for _ in range(3))
         for place, split, document in self._encode_documents(block, notes):
             if document.counted is not None:
                 # The loss mask is stored as the (start, stop) positions of the runs of tokens that do not count.
-                changes = np.flatnonzero(np.diff(document.counted, prepend=True, append=True))
-                prompts[split].append(tokens[split] + changes)
+                edges = np.flatnonzero(np.diff(document.counted, prepend=True, append=True))
+                prompts[split].append(tokens[split] + edges)
             if isinstance(tokenizer, FastTokenizer):
                 lost_bytes = tokenizer.lost_bytes(document.text, document.ids)
                 if lost_bytes:
@@ -116,16 +116,16 @@ class Encoder:
             ids[split] += [document.ids.astype(self._dtype, copy=False).tobytes(), self._end]
             lengths[split].append(len(document.ids) + 1)
             tokens[split] += lengths[split][-1]
-            sizes[split] += len(document.text.encode())
+            text_bytes[split] += len(document.text.encode())
         parts = {}
         for s in SPLITS:
-            masked = np.concatenate(prompts[s]).reshape(-1, 2)
-            parts[s] = Part(b"".join(ids[s]), np.asarray(lengths[s], np.int64), sizes[s], masked, lost[s])
+            masked, counts = np.concatenate(prompts[s]).reshape(-1, 2), np.asarray(lengths[s], np.int64)
+            parts[s] = Part(b"".join(ids[s]), counts, text_bytes[s], masked, lost[s])
         return Encoded(parts, notes)
 
     def _usable_documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split | None, Content]]:
         """Yields (location, explicit split or None, document) for each document that is not in the test split."""
-        has_template, size = getattr(self.tokenizer, "template", None), self.tokenizer.vocab_size
+        has_template, vocab_size = getattr(self.tokenizer, "template", None), self.tokenizer.vocab_size
         for place, text, _, use in documents(block, *self._format, notes):
             # Without a template, a text that only looked like a chat is read as it was written.
             if isinstance(text, Chat) and text.written and not has_template:
@@ -134,7 +134,7 @@ class Encoder:
                 notes.add(_documents.HELD_OUT, place)
             elif isinstance(text, Chat) and not text.is_pair and not has_template:
                 notes.add(NO_TEMPLATE, place)
-            elif isinstance(text, list) and (min(text) < 0 or max(text) >= size):
+            elif isinstance(text, list) and (min(text) < 0 or max(text) >= vocab_size):
                 notes.add(_documents.WRONG_IDS, place)
             else:
                 is_held_out = self._by_names and use in ("validation", "dev")
@@ -144,7 +144,7 @@ class Encoder:
         """Yields (location, split, tokens) for each usable document. A long text yields one part for each split."""
         fraction = self._validation_fraction
         samples: dict[str, NDArray[np.integer]] = {}  # of ready ids, to check that this tokenizer made them
-        for place, named, content in self._usable_documents(block, notes):
+        for place, named_split, content in self._usable_documents(block, notes):
             if isinstance(content, Chat):
                 document = self._encode_chat(content, place, notes)
             elif isinstance(content, list):
@@ -153,14 +153,14 @@ class Encoder:
                     samples[place] = np.array(content[:SAMPLE_TOKENS])
             else:
                 text = self._strip_eos(content, place, notes)
-                if named is None and 0 < self._long_bytes < len(text):
+                if named_split is None and 0 < self._long_bytes < len(text):
                     cut = _line_before(text, int((1 - fraction) * len(text)))
                     yield place, "train", self._encode_text(text[:cut])
                     yield place, "validation", self._encode_text(text[cut:])
                     continue
                 document = self._encode_text(text) if text else None
             if document:
-                yield place, named or split_of_text(document.text.encode(), fraction), document
+                yield place, named_split or split_of_text(document.text.encode(), fraction), document
         if samples and not has_made(self.tokenizer, [*samples.values()]):
             notes.add(_documents.MISFIT, next(iter(samples)))
 

@@ -68,11 +68,10 @@ def check_same(before: dict[str, Any], now: dict[str, Any], out: pathlib.Path) -
     """Raises ValueError if the settings or the source differ from those of an earlier call."""
     changed = []
     for part in ("settings", "source"):
-        old, values = before.get(part) or {}, now[part]
-        for name in sorted(old.keys() | values.keys()):
-            if old.get(name) != values.get(name):
-                was, is_ = (f"{value!r}"[:80] for value in (old.get(name), values.get(name)))
-                changed.append(f"{name} was {was}, is {is_}")
+        old, new = before.get(part) or {}, now[part]
+        for name in sorted(old.keys() | new.keys()):
+            if old.get(name) != new.get(name):
+                changed.append(f"{name} was {old.get(name)!r:.80}, is {new.get(name)!r:.80}")
     if changed:
         raise ValueError(
             f"{out} already has data from another text or other settings: {'; '.join(changed)}. Use another --out, or "

@@ -48,11 +48,11 @@ def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Sour
     remarks: list[str] = []
     if isinstance(source, Files) and path.is_dir():
         remarks += _describe_choice(source, settings)
-    named = path.absolute().name.partition(".")[0] if path.exists() else settings.split
-    is_held_out = _splits.parse_split(named) not in (None, "train")
-    if is_held_out and (not path.is_dir() or named.isalpha()):  # A folder such as test_1 may mean anything.
+    source_name = path.absolute().name.partition(".")[0] if path.exists() else settings.split
+    is_held_out = _splits.parse_split(source_name) not in (None, "train")
+    if is_held_out and (not path.is_dir() or source_name.isalpha()):  # A folder test_1 may mean anything.
         remarks.append(
-            f"WARNING: {named} is named as held out, but it is all that was given, so it is trained on."
+            f"WARNING: {source_name} is named as held out, but it is all that was given, so it is trained on."
         )
     return source, tuple(remarks)
 
@@ -88,14 +88,14 @@ def _splits_of_files(folder: pathlib.Path, settings: Settings) -> dict[str, _spl
 
 def _choose_files(folder: pathlib.Path, settings: Settings) -> tuple[list[str], list[str]]:
     """Returns a folder's files for training and those for validation."""
-    uses = _splits_of_files(folder, settings)
+    split_of = _splits_of_files(folder, settings)
 
     def choose(use: _splits.Use) -> list[str]:
-        names = [name for name in uses if uses[name] == use]
+        names = [name for name in split_of if split_of[name] == use]
         return names if settings.files else select_files(folder, names, settings.column, settings.encoding)
 
     train = choose("train")
-    held_out = [name for name in uses if uses[name] != "train"]
+    held_out = [name for name in split_of if split_of[name] != "train"]
     # One or two scripts or readmes beside held-out records are not what the user wants to train on.
     is_no_corpus = all(is_auxiliary(x) and not is_records(x) for x in train) and len(train) < 3
     if held_out and (not train or (is_no_corpus and any(map(is_records, held_out)))):
@@ -104,9 +104,9 @@ def _choose_files(folder: pathlib.Path, settings: Settings) -> tuple[list[str], 
             f"{held_out[0]}. To read them all the same, add --split {_splits.ALL}."
         )
     if not train:
-        missing = (
-            f"a file {settings.files}" if settings.files else "parquet, JSON, text or a table with the column"
-        )
+        missing = "parquet, JSON, text or a table with the column"
+        if settings.files:
+            missing = f"a file {settings.files}"
         raise ValueError(
             f"no text was found in {folder}, which is without {missing} (it has "
             f"{count_suffixes(all_names(folder)) or 'no file'}). Choose files by --files '*.log'."
@@ -125,8 +125,8 @@ def _describe_choice(source: Files, settings: Settings) -> Iterator[str]:
         yield f"Read {len(read)} of {len(read) + len(others)} files ({first}). Passed over: {count_suffixes(others)}."
     if source.validation:
         yield f"For validation, by their names: {list_names(source.validation)}."
-    uses = _splits_of_files(source.folder, settings)
-    if unread := [name for name in others if uses.get(name, "train") != "train"]:
+    split_of = _splits_of_files(source.folder, settings)
+    if unread := [name for name in others if split_of.get(name, "train") != "train"]:
         yield f"Held out by their names, and not read: {list_names(unread)}. --split all reads them."
 
 

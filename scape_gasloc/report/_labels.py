@@ -48,20 +48,21 @@ def names(runs: Sequence[RunResults]) -> list[str]:
 def descriptions(runs: Sequence[RunResults]) -> list[str]:
     """Returns each run's method, and the settings that set it apart."""
     settings = [_settings(run) for run in runs]
-    differing, texts = _differing(settings), []
+    differing = _differing(settings)
     share_optimizer = len(runs) > 1 and len({run._inner for run in runs}) == 1
+    labels = []
     for run, values in zip(runs, settings, strict=True):
         words = [(run._outer or run._inner) if share_optimizer else run._method]
-        for key, (form, default) in _MAIN.items():
+        for key, (template, default) in _MAIN.items():
             if key in differing and values.get(key, default) != default:
-                words.append(form.format(values[key]))
-        texts.append(", ".join(words))
-    # Runs whose texts are still equal get all the settings in which they differ from each other.
-    result = []
-    for text, values in zip(texts, settings, strict=True):
-        keys = _differing([x for x, other in zip(settings, texts, strict=True) if other == text])
-        result.append(", ".join([text, *(f"{key}={x}" for key, x in values.items() if key in keys)]))
-    return result
+                words.append(template.format(values[key]))
+        labels.append(", ".join(words))
+    # Runs whose labels are still equal get all the settings in which they differ from each other.
+    unique_labels = []
+    for label, values in zip(labels, settings, strict=True):
+        keys = _differing([x for x, other in zip(settings, labels, strict=True) if other == label])
+        unique_labels.append(", ".join([label, *(f"{key}={x}" for key, x in values.items() if key in keys)]))
+    return unique_labels
 
 
 def _differing(settings: Sequence[dict[str, Any]]) -> set[str]:

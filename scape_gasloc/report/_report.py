@@ -100,8 +100,8 @@ def read_run(
         raise ValueError(
             f"there is no run in {folder}: it has no {CONFIG_FILE}. Name the folder that the run printed at its start."
         )
-    records, path = read_records(folder), folder / SUMMARY_FILE
-    summary = _json.loads(path.read_bytes()) if path.is_file() else {}
+    records, summary_file = read_records(folder), folder / SUMMARY_FILE
+    summary = _json.loads(summary_file.read_bytes()) if summary_file.is_file() else {}
     summary = migrate_summary(summary, records[-1]["step"] if records else 0)
     return RunResults(folder, json.loads(config.read_bytes()), records, summary)
 

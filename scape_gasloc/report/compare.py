@@ -107,10 +107,10 @@ def _table_row(run: RunResults) -> tuple[str, ...]:
 def _unfinished_run_row(run: RunResults) -> tuple[str, ...]:
     steps, losses = metrics.series(run.records, "loss_mean")
     last: dict[str, Any] = next((r for r in reversed(run.records) if "tokens_per_sec" in r), {})
-    validation = _validation_loss(run)
+    last_step, validation = steps[-1] if steps else 0, _validation_loss(run)
     return (
-        f"{steps[-1] if steps else 0} of {run.config['run']['steps']}",
-        *_tokens_and_epochs(run, steps[-1] if steps else 0),
+        f"{last_step} of {run.config['run']['steps']}",
+        *_tokens_and_epochs(run, last_step),
         f"{losses[-1]:.4f}" if losses else "-",
         f"{validation:.4f}" if validation != math.inf else "-",
         quantity(last.get("tokens_per_sec", 0)),

@@ -116,18 +116,18 @@ def _plot_scaling(
     title: str,
 ) -> Figure:
     """Plots each method's strong scaling (fixed global batch) and weak scaling (fixed batch per worker)."""
-    drawing = Figure(figsize=(12, 5.4), layout="constrained")
-    left, right = drawing.subplots(1, 2)
-    first = next(iter(strong.values()))
-    counts = [row.workers for row in first]
-    alone = [tokens_per_step / (row.compute_secs + row.update_secs) for row in first]
-    left.plot(counts, alone, color="0.6", ls=":", label="without communication")
+    figure = Figure(figsize=(12, 5.4), layout="constrained")
+    left, right = figure.subplots(1, 2)
+    first_curve = next(iter(strong.values()))
+    counts = [row.workers for row in first_curve]
+    ideal = [tokens_per_step / (row.compute_secs + row.update_secs) for row in first_curve]
+    left.plot(counts, ideal, color="0.6", ls=":", label="without communication")
     for number, (name, rows) in enumerate(strong.items()):
         style = {"color": f"C{number}", "marker": "o", "ms": 3}
-        at = [row.workers for row in rows]
-        left.plot(at, [tokens_per_step / row.step_secs for row in rows], label=name, **style)
-        useful = [(row.compute_secs + row.update_secs) / row.step_secs for row in weak[name]]
-        right.plot([row.workers for row in weak[name]], useful, **style)
+        tokens_per_sec = [tokens_per_step / row.step_secs for row in rows]
+        left.plot([row.workers for row in rows], tokens_per_sec, label=name, **style)
+        efficiency = [(row.compute_secs + row.update_secs) / row.step_secs for row in weak[name]]
+        right.plot([row.workers for row in weak[name]], efficiency, **style)
     left.set(xscale="log", yscale="log", xlabel="workers", ylabel="tokens/s, all workers")
     left.set_title(f"strong scaling: {tokens_per_step:,} tokens a step of all")
     left.yaxis.set_major_formatter(EngFormatter())
@@ -139,6 +139,6 @@ def _plot_scaling(
         axes.xaxis.set_major_locator(FixedLocator(counts))
         axes.xaxis.set_minor_locator(NullLocator())
         axes.xaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
-    drawing.suptitle(title)
-    drawing.legend(loc="outside lower center", ncols=4)
-    return drawing
+    figure.suptitle(title)
+    figure.legend(loc="outside lower center", ncols=4)
+    return figure

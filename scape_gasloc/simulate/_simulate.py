@@ -174,9 +174,8 @@ def compare(cells: Iterable[Mapping[str, Any]], params: Params, workers: int) ->
     rows = []
     for cell in map(_check_cell, cells):
         method, bandwidth = resolve_method(str(cell["method"])), float(cell["bandwidth"])
-        steps = _steps_per_exchange(
-            method, exchange_of(method, params, workers).sent_bytes, cell["bytes_per_step"]
-        )
+        sent_bytes = exchange_of(method, params, workers).sent_bytes
+        steps = _steps_per_exchange(method, sent_bytes, cell["bytes_per_step"])
         network = Network(upload_bits=bandwidth, payload_fraction=tcp_share(MTU_BYTES))
         # The update is the difference of two measurements: noise may make a short one negative.
         compute, update = float(cell["compute_secs"]), float(cell["update_secs"])

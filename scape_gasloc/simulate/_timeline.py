@@ -109,17 +109,17 @@ def run_steps(links: Links, machine: Machine, exchange: Exchange, steps: int, *,
         timeline.add_segments("forward", now, now + forward)
         computed_at = now + forward + backward
         timeline.add_segments("backward", now + forward, computed_at)
-        ready = np.maximum(gathered_at, computed_at)
-        timeline.add_exposed(computed_at, ready)
-        scattered = ready
+        ready_at = np.maximum(gathered_at, computed_at)
+        timeline.add_exposed(computed_at, ready_at)
+        scattered_at = ready_at
         if exchange.scattered_bytes:
-            scattered = collectives.ring_reduce_scatter(links, ready, exchange.scattered_bytes)
-        reduced = collectives.ring_all_reduce(links, scattered, exchange.reduced_bytes)
+            scattered_at = collectives.ring_reduce_scatter(links, ready_at, exchange.scattered_bytes)
+        reduced_at = collectives.ring_all_reduce(links, scattered_at, exchange.reduced_bytes)
         if exchange.late_bytes:
-            reduced = collectives.ring_all_gather(links, reduced, exchange.late_bytes)
-        timeline.add_exposed(ready, reduced)
-        now = reduced + update
-        timeline.add_segments("update", reduced, now)
+            reduced_at = collectives.ring_all_gather(links, reduced_at, exchange.late_bytes)
+        timeline.add_exposed(ready_at, reduced_at)
+        now = reduced_at + update
+        timeline.add_segments("update", reduced_at, now)
         ends.append(now)
     return timeline.to_run(ends, steps * (forward + backward), steps * update)
 

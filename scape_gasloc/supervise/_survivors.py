@@ -15,12 +15,10 @@ def for_members(config: Config, members: Sequence[bool]) -> Config:
     per_host = config.linked_workers // len(members)
     workers = [x for x in range(config.linked_workers) if members[x // per_host]]
     values: dict[str, Any] = {_worker_axis(config): len(workers)}
-    for key, of_each in (
-        ("outer.local_steps", config.outer.local_steps),
-        ("link.bandwidth", config.link.rates),
-    ):
-        if not isinstance(of_each, int) and len(of_each) > 1:  # one value for each worker
-            values[key] = tuple(of_each[x] for x in workers)
+    per_worker = {"outer.local_steps": config.outer.local_steps, "link.bandwidth": config.link.rates}
+    for key, setting in per_worker.items():
+        if not isinstance(setting, int) and len(setting) > 1:  # one value for each worker
+            values[key] = tuple(setting[x] for x in workers)
     shards_left = config.mesh.batch_parts // len(members) * sum(members)
     return update(config, values | spread_batch(config, shards_left))
 

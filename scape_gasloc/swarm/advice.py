@@ -25,10 +25,12 @@ _HOME_BITS = 1e9  # a second, up to which links may be those of homes
 def swarm_commands(config: Config, arguments: Sequence[str], group: Group, picks_batch: bool) -> str:
     """Formats the commands for an error message. `arguments` are the flags that produced `config`."""
     assert group.coordinator is not None
-    changes, now = _member_settings(config, group.count), dotted(config)
+    changes, current = _member_settings(config, group.count), dotted(config)
     if picks_batch:  # Each member picks its own.
         del changes["data.global_batch"]
-    flags = [word for key, value in changes.items() if value != now[key] for word in (f"--{key}", str(value))]
+    flags = [
+        word for key, value in changes.items() if value != current[key] for word in (f"--{key}", str(value))
+    ]
     if group.source != "flags":  # or the members would form a cluster again
         flags += ["--processes", "1"]
     command = f"{here('scape-gasloc train')} {shlex.join([*arguments, *flags])}"

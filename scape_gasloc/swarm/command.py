@@ -58,6 +58,7 @@ class Settings:
 
 
 def main(settings: Settings) -> None:
+    """Runs a relay, exports the swarm's mean model, or shows a table of its members."""
     jax.config.update("jax_platforms", "cpu")  # a member on this machine may hold all memory of its GPU
     if settings.relay:
         return be_relay(settings)

@@ -53,11 +53,11 @@ class HubSource:
         return {"name": self.name, "subset": self.subset, "split": self.split, "revision": self.revision}
 
     def blocks(self, position: Position = START) -> Iterator[Block]:
-        """Yields the blocks after a position: the number of a file, the rows read from it, and from all files."""
-        first, done_in_file, row = position
-        files = self._data.num_shards
-        for index in range(first, files):
-            shard = self._data.shard(num_shards=files, index=index)
+        """Yields the blocks after `position`, which is (file number, rows read from that file, rows read in all)."""
+        first_file, done_in_file, row = position
+        num_files = self._data.num_shards
+        for index in range(first_file, num_files):
+            shard = self._data.shard(num_shards=num_files, index=index)
             items = batch_items(shard.skip(done_in_file).iter(BATCH_ROWS), self.name, row)
             rows_before_file = row - done_in_file
             positioned = ((x, (index, n - rows_before_file, n), n) for n, x in enumerate(items, row + 1))

@@ -17,7 +17,7 @@ _BETWEEN_VALUES = re.compile(r"[\s,\ufeff]*")
 
 
 def first_value(head: str, is_cut: bool) -> str:
-    """Returns the JSON with which a text begins, or "" if it is invalid or prose follows. The text goes on if `is_cut`."""
+    """Returns the JSON value at the start of `head`, or "" if it is invalid or prose follows. `is_cut`: the file goes on."""
     head = head.lstrip()
     try:
         end = JSON.raw_decode(head)[1]
@@ -72,23 +72,23 @@ def read_json(file: TextIO, name: str, column: str) -> Iterator[Item]:
 
 
 def _parse_values(file: TextIO, name: str) -> Iterator[tuple[str, Any, bool]]:
-    """Yields the text and the value of all that stands at the top, or in an array there, and which of the two it is."""
-    text, at, lines_before, is_in_array = "", 0, 0, False
+    """Yields (text, value, whether it is an array's element) for each top-level JSON value or element of such an array."""
+    text, position, lines_before, is_in_array = "", 0, 0, False
     while True:
-        at = _BETWEEN_VALUES.match(text, at).end()  # type: ignore[union-attr]
-        if text.startswith("]" if is_in_array else "[", at):
-            at, is_in_array = at + 1, not is_in_array
+        position = _BETWEEN_VALUES.match(text, position).end()  # type: ignore[union-attr]
+        if text.startswith("]" if is_in_array else "[", position):
+            position, is_in_array = position + 1, not is_in_array
             continue
         try:
-            value, end = JSON.raw_decode(text, at)
+            value, end = JSON.raw_decode(text, position)
         except json.JSONDecodeError as error:  # The value may go on in text that is not read yet.
-            reads_on = _may_go_on(error) and len(text) - at <= _MAX_VALUE_CHARACTERS
-            more = file.read(max(_files.CHUNK_CHARACTERS, len(text) - at)) if reads_on else ""
+            reads_on = _may_go_on(error) and len(text) - position <= _MAX_VALUE_CHARACTERS
+            more = file.read(max(_files.CHUNK_CHARACTERS, len(text) - position)) if reads_on else ""
             if more:
-                lines_before += text.count("\n", 0, at)
-                text, at = text[at:] + more, 0
+                lines_before += text.count("\n", 0, position)
+                text, position = text[position:] + more, 0
                 continue
-            if at == len(text) and not is_in_array:  # the regular end of the file
+            if position == len(text) and not is_in_array:  # the regular end of the file
                 return
             raise Unreadable(
                 f"{name} is not valid JSON in line {lines_before + error.lineno} ({error.msg}), or has an object of "
@@ -97,8 +97,8 @@ def _parse_values(file: TextIO, name: str) -> Iterator[tuple[str, Any, bool]]:
         except ValueError, RecursionError:
             problem = "is nested too deeply, or has a number that is too long"
             raise Unreadable(f"{name} {problem}. Save it with one record on each line.") from None
-        yield text[at:end], value, is_in_array
-        at = end
+        yield text[position:end], value, is_in_array
+        position = end
 
 
 def find_records(value: Any, column: str) -> list[Any]:

@@ -128,11 +128,12 @@ class Files:
         yield from to_blocks(others, "train" if held_out else None, repairs)
 
     def _read_files(self, start: int, end: int, position: Position) -> Iterator[tuple[Item, Position, int]]:
-        """Yields the documents of files `start` to `end` after a position, as `to_blocks` takes them."""
-        start = max(start, position[0])
+        """Yields (document, position after it, bytes read) for files `start` to `end`, resuming at `position`."""
+        resumed_file, resumed_documents, _ = position
+        start = max(start, resumed_file)
         bytes_before = sum(self.sizes[:start])
         for index in range(start, end):
-            done = position[1] if index == position[0] else 0
+            done = resumed_documents if index == resumed_file else 0
             unread = itertools.islice(self._read_file(index), done, None)
             for count, (item, read) in enumerate(unread, done + 1):
                 yield item, (index, count, 0), bytes_before + read

@@ -90,7 +90,7 @@ def rows_fit(head: str, header: Header) -> list[bool]:
 
 
 def _choose_quoting(open_file: Callable[[], Any], header: Header, limit: int) -> dict[str, Any]:
-    """Returns the use of quotes that the fewest rows contradict. All rows count, since the first quote may come anywhere."""
+    """Returns the `csv` quoting options that the fewest rows contradict. It reads all rows, since quotes may begin late."""
     d = re.escape(header.dialect["delimiter"])
     # Tables with tabs or bars often have no quoting, and then `"Hello."` is speech. A writer quotes for a reason.
     is_tsv = header.dialect["delimiter"] in "\t|" and not header.is_quoted
@@ -165,7 +165,7 @@ def _parse_rows(file: TextIO, header: Header, quoting: dict[str, Any], limit: in
 
 
 def _cut_lines(file: TextIO, limit: int) -> Iterator[str]:
-    """Yields the lines. Of one over `limit` characters only so many are kept, and a quote if the rest has an odd number."""
+    """Yields the lines, truncated after `limit` characters. A quote is appended if an odd number of them was cut off."""
     while line := file.readline(limit + 1):
         rest, dropped_quotes = line, 0
         while rest and not rest.endswith("\n"):

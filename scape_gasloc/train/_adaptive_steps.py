@@ -92,8 +92,8 @@ class Pace:
         outer = self._outer
         step_secs = np.median(secs[:, :, 0], axis=1).tolist()
         link_secs = self.link_secs(rounds, secs[:, :, 1]).tolist()
-        most = outer.steps_per_round
-        adapt = gasloc_jax.AdaptiveLocalSteps(most, outer.fewest_steps, most)
+        max_steps = outer.steps_per_round
+        adapt = gasloc_jax.AdaptiveLocalSteps(max_steps, outer.fewest_steps, max_steps)
         self._step_secs, self._link_secs = step_secs, link_secs
         target_secs, before = adapt.common_target(step_secs, link_secs), self.local_steps
         self.local_steps = [

@@ -237,12 +237,11 @@ def _pick_outer_step(config: Config, inputs: _Inputs) -> dict[str, Any]:
 def _pick_accumulation(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks the fewest micro-batches that fit in memory, with rematerialization only if no number does."""
     rows = config.data.global_batch // config.mesh.batch_parts
-    splits = [{}, *({"data.accumulate": n} for n in range(2, rows + 1) if rows % n == 0)]
-    options = [
-        {key: value for key, value in (split | more).items() if key not in inputs.chosen}
-        for more in ({}, {"model.remat": True})
-        for split in splits
-    ]
+    accumulations = [{}, *({"data.accumulate": n} for n in range(2, rows + 1) if rows % n == 0)]
+    options = []
+    for remat in ({}, {"model.remat": True}):
+        for accumulation in accumulations:
+            options.append({key: x for key, x in (accumulation | remat).items() if key not in inputs.chosen})
     for values in options:
         if fits_with_checkpoint(update(config, values), inputs.gpu):
             return values

@@ -86,8 +86,8 @@ class CommunicationShare:
         # During a warm-up the share is higher than it will be.
         warms_up = config.optimizer.has_density and record["step"] <= config._density_warmup_end
         warms_up |= config.optimizer.overlap and record["step"] <= overlap_start(config)
-        notable = _SATURATED_SHARE if config.optimizer.overlap and EXPOSED not in record else _NOTABLE_SHARE
-        self._notable_lines = self._notable_lines + 1 if share >= notable and not warms_up else 0
+        threshold = _SATURATED_SHARE if config.optimizer.overlap and EXPOSED not in record else _NOTABLE_SHARE
+        self._notable_lines = self._notable_lines + 1 if share >= threshold and not warms_up else 0
         if self._has_advised or self._notable_lines < _LINES_BEFORE_ADVICE:
             return None
         self._has_advised = True

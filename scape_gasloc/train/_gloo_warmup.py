@@ -102,7 +102,8 @@ def partitions(shape: Mapping[str, int], pairs: Mapping[str, Iterable[Partition]
         # A matching is repeated in each row of devices along its axis.
         rows = np.moveaxis(device_ids, names.index(name), -1).reshape(-1, shape[name])
         for matching in sorted(matchings):
-            unique[tuple(tuple(row[list(group)].tolist()) for row in rows for group in matching)] = None
+            groups = [tuple(row[list(group)].tolist()) for row in rows for group in matching]
+            unique[tuple(groups)] = None
     return list(unique)
 
 
@@ -117,8 +118,8 @@ def _jit_warmup(devices: Sequence[jax.Device], groups: Sequence[Partition]) -> t
             number = lax.psum(number % 7 + 1, "all", axis_index_groups=[list(group) for group in partition])
         return number
 
-    places = np.arange(len(devices), dtype=np.int32)
-    numbers = jax.make_array_from_callback(places.shape, NamedSharding(mesh, spec), lambda i: places[i])
+    indices = np.arange(len(devices), dtype=np.int32)
+    numbers = jax.make_array_from_callback(indices.shape, NamedSharding(mesh, spec), lambda i: indices[i])
     mapped = jax.shard_map(exchange, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=False)
     return jax.jit(mapped).lower(numbers).compile(), numbers
 

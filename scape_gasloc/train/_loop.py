@@ -34,14 +34,15 @@ class Loop:
     def __init__(
         self, run: Run, state: State, checkpoints: Checkpoints, writer: MetricsWriter | NoWriter, began: float
     ):
-        self._run, self._config, self._state, self._method = run, run.setup.config, state, state.method
+        self._run, self._config = run, run.setup.config
+        self._state, self._method = state, state.method
         self._checkpoints, self._writer = checkpoints, writer
         self._began = began - state.totals["secs"]  # so that the time of earlier attempts counts
         self._first_step = state.step
-        self._replica_checker = ReplicaChecker(run.setup.mesh)
+        mesh = run.setup.mesh
+        self._replica_checker = ReplicaChecker(mesh)
         self._report = LiveReport(run.locked.files) if run.locked.disks.is_primary else None
         self._log_mirror = LogMirror(run.locked.files, run.locked.disks)
-        mesh = run.setup.mesh
         kind = mesh.devices.flat[0].device_kind
         self._log = RunLog(
             writer,

@@ -68,9 +68,11 @@ def estimate_memory(
     """
     on_gpu = jax.default_backend() != "cpu" if on_gpu is None else on_gpu
     parameters, memory = _local_size(config), _estimate_one_worker(config, on_gpu)
-    sharing = math.ceil(config.mesh.devices / (devices or devices_for(config, config.mesh.devices)))
-    if sharing > 1:  # this many workers share a device
-        memory = _scale_to_workers(config, memory, sharing, parameters, vmaps_workers(config, on_gpu))
+    devices = devices or devices_for(config, config.mesh.devices)
+    workers_per_device = math.ceil(config.mesh.devices / devices)
+    if workers_per_device > 1:
+        is_vmapped = vmaps_workers(config, on_gpu)
+        memory = _scale_to_workers(config, memory, workers_per_device, parameters, is_vmapped)
     else:  # The update works in the memory that all but the final gradients have left.
         freed = memory.activations_bytes + memory.gradients_bytes - _F32 * parameters
         unreused_models = 0
@@ -87,7 +89,7 @@ def estimate_memory(
         peers_bytes=models_of_peers * _F32 * models.num_params(config.model.build()),
         other_bytes=int(gaps + _WORKSPACE_BYTES) if on_gpu else 0,
         # The predicted parameters, and the exchange's buffers beside the activations.
-        overlap_bytes=_OVERLAP_BYTES * sharing * parameters if config.optimizer.overlap else 0,
+        overlap_bytes=_OVERLAP_BYTES * workers_per_device * parameters if config.optimizer.overlap else 0,
     )
 
 
@@ -256,25 +258,25 @@ def _has_fused_update(config: Config) -> bool:
 
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the peak scratch memory of the update and its collectives, excluding the gradients."""
-    kind = config.optimizer._method
+    method = config.optimizer._method
     # The bytes per parameter are fitted to XLA's compiled programs by tests/gpu_compile/compile_memory.py. The first case
     # that applies counts alone.
     if not on_gpu:
         per_parameter: float = _F32
-    elif kind.scratch_bytes is not None:
-        per_parameter = kind.scratch_bytes
-    elif kind.compresses and not _has_fused_update(config):
+    elif method.scratch_bytes is not None:
+        per_parameter = method.scratch_bytes
+    elif method.compresses and not _has_fused_update(config):
         per_parameter = 8
     elif config.outer.name != "none":  # the parameters that a round receives
         per_parameter = _F32
     else:
         per_parameter = 1
-    further = sum(cost.scratch_bytes for cost in _stage_costs(config))
-    if kind.needs_whole_matrices:  # Muon iterates on all matrices at once, each with three Gram matrices
+    extra_bytes = sum(cost.scratch_bytes for cost in _stage_costs(config))
+    if method.needs_whole_matrices:  # Muon iterates on all matrices at once, each with three Gram matrices
         stacks = [x.shape for x in jax.tree.leaves(_local_params(config)["layers"]) if x.ndim == 3]
-        further = max(further, 5 * _local_size(config))
-        further += 3 * _F32 * sum(layers * min(sides) ** 2 for layers, *sides in stacks)
-    return further + int(per_parameter * _local_size(config))
+        extra_bytes = max(extra_bytes, 5 * _local_size(config))
+        extra_bytes += 3 * _F32 * sum(layers * min(sides) ** 2 for layers, *sides in stacks)
+    return extra_bytes + int(per_parameter * _local_size(config))
 
 
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
@@ -388,14 +390,14 @@ def what_fits(config: Config, available: float, gpu: Device | None = None) -> di
     """
     axis = "mesh.worker" if config.mesh.data == 1 else "mesh.data"  # that of the workers which may be halved
     batch, has_remat = config.data.global_batch, config.model.build().remat
-    now = dotted(config) | {"model.remat": has_remat}
+    current = dotted(config) | {"model.remat": has_remat}
     remat_choices = [True] if has_remat else [False, True]
-    for workers, remat in itertools.product(_worker_counts(config, now[axis], gpu), remat_choices):
-        shards = workers * config.mesh.batch_parts // now[axis]  # of the batch, with that many workers
+    for workers, remat in itertools.product(_worker_counts(config, current[axis], gpu), remat_choices):
+        shards = workers * config.mesh.batch_parts // current[axis]  # of the batch, with that many workers
         for accumulate in range(config.data.accumulate, batch // shards + 1):
             wanted = {axis: workers, "data.accumulate": accumulate, "model.remat": remat}
             if batch % (shards * accumulate) == 0 and _needed_bytes(update(config, wanted), gpu) <= available:
-                return {key: value for key, value in wanted.items() if value != now[key]}
+                return {key: value for key, value in wanted.items() if value != current[key]}
     return None
 
 

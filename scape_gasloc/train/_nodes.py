@@ -74,8 +74,8 @@ def _lay_out(settings: Resolution, nodes: int, processes: int, available: int) -
         accumulate = data.accumulate
         if "data.accumulate" not in settings.given and not picks_batch:
             # Take the fewest micro-batches that are no larger than the configured ones, which are known to fit in memory.
-            rows, most = max(batch // devices, 1), batch // (config.mesh.devices * accumulate)
-            accumulate = rows // largest_divisor(rows, most)
+            rows, max_rows = max(batch // devices, 1), batch // (config.mesh.devices * accumulate)
+            accumulate = rows // largest_divisor(rows, max_rows)
         if devices % processes == 0 and batch % (devices * accumulate) == 0:
             layout = node_layout(nodes, devices // nodes, config.outer.name != "none")
             return layout | {"data.global_batch": batch, "data.accumulate": accumulate}

@@ -71,16 +71,16 @@ class ReplicaChecker:
             self._program = jax.jit(mapped)
         digests = np.asarray(self._program(list(leaves.values())))
         digests = digests.reshape(*self._mesh.devices.shape, len(leaves))
-        found = {}
+        descriptions = {}
         for number, (path, spec) in enumerate(specs.items()):
             # A leaf is replicated along the mesh axes over which it is not sharded. The majority counts as right.
-            equal_along = tuple(i for i, name in enumerate(axes) if name not in axes_in(spec))
-            of_leaf = digests[..., number]
-            others = np.argwhere(of_leaf != _most_common(of_leaf, equal_along))
-            if len(others):
-                places = [" ".join(f"{a} {i}" for a, i in zip(axes, x, strict=True)) for x in others.tolist()]
-                found[path] = f"{path} differs on {list_names(places, 4)}"
-        return found
+            replicated_axes = tuple(i for i, name in enumerate(axes) if name not in axes_in(spec))
+            by_device = digests[..., number]
+            outliers = np.argwhere(by_device != _most_common(by_device, replicated_axes)).tolist()
+            if outliers:
+                devices = [" ".join(f"{a} {i}" for a, i in zip(axes, x, strict=True)) for x in outliers]
+                descriptions[path] = f"{path} differs on {list_names(devices, 4)}"
+        return descriptions
 
 
 @functools.cache
@@ -89,14 +89,14 @@ def _make_broadcast(mesh: Mesh, spec: PartitionSpec) -> Callable[[jax.Array], tu
     axes = tuple(name for name in mesh.axis_names if name not in axes_in(spec))
 
     def broadcast(x: jax.Array) -> tuple[jax.Array, jax.Array]:
-        own = x.astype(jnp.float32)
-        first = lax.psum(jnp.where(lax.axis_index(axes) == 0, own, 0), axes)  # The others add zeros.
-        sizes = jnp.where(jnp.isfinite(first), jnp.abs(first), 0)
-        scale = jnp.maximum(sizes.max(), jnp.finfo(jnp.float32).tiny)  # so that no square underflows
-        is_equal = (own == first) | (jnp.isnan(own) & jnp.isnan(first))
-        gaps = jnp.where(is_equal, 0, jnp.abs(own - first) / scale)
+        local = x.astype(jnp.float32)
+        first = lax.psum(jnp.where(lax.axis_index(axes) == 0, local, 0), axes)  # The others add zeros.
+        magnitudes = jnp.where(jnp.isfinite(first), jnp.abs(first), 0)
+        scale = jnp.maximum(magnitudes.max(), jnp.finfo(jnp.float32).tiny)  # so that no square underflows
+        is_equal = (local == first) | (jnp.isnan(local) & jnp.isnan(first))
+        gaps = jnp.where(is_equal, 0, jnp.abs(local - first) / scale)
         gaps = jnp.where(jnp.isnan(gaps), jnp.inf, gaps)  # a maximum over devices need not propagate NaN
-        euclidean = jnp.sqrt(jnp.sum(gaps**2) / jnp.maximum(jnp.sum((sizes / scale) ** 2), 1))
+        euclidean = jnp.sqrt(jnp.sum(gaps**2) / jnp.maximum(jnp.sum((magnitudes / scale) ** 2), 1))
         return first.astype(x.dtype), lax.pmax(jnp.stack([euclidean, gaps.max()]), mesh.axis_names)
 
     mapped = jax.shard_map(

@@ -199,15 +199,15 @@ def _seek_data(setup: Setup, loader: BatchLoader, saved: Restored, folder: Place
             f"{saved.step}. To skip {now.skip_batches} more, give {before.skip_batches + now.skip_batches}."
         )
     may_change = ["global_batch", "shares"]
-    known = str(saved.data_state.get("data", {}).get("checksum")).split()
+    known_checksums = str(saved.data_state.get("data", {}).get("checksum")).split()
     files = dict(zip(now.sources, setup.data.train.files, strict=True))
     # Other tokens under an old name are an accident, such as a text that was prepared again. But the built-in text changes
     # with Python, which must not end a run.
     kept_names = (set(before.sources) & files.keys()) - {"stdlib"}
-    if all(files[name].header.checksum in known for name in kept_names):
+    if all(files[name].header.checksum in known_checksums for name in kept_names):
         may_change += ["checksum", "count"]
         for file in files.values():
-            if file.header.checksum not in known:  # New tokens must be from the run's tokenizer.
+            if file.header.checksum not in known_checksums:  # New tokens must be from the run's tokenizer.
                 trained.check_tokens(folder, file)
     loader._go_on_from(saved.data_state, may_change, skip)
 

@@ -141,7 +141,7 @@ class RunLog:
         self._paused_secs += time.perf_counter() - began
 
     def _timestamp_completed(self, *, oldest: bool = False) -> None:
-        """Notes the time of the steps that are found complete. Several at once share the time since the one before.
+        """Records the finish time of newly completed steps. If there are several, their times are spread evenly.
 
         With `oldest`, the oldest step in flight is known to be complete.
         """
@@ -200,7 +200,7 @@ class RunLog:
             self._window = []
 
     def _receive(self, lead: int) -> None:
-        """Takes in the windows that have arrived, and waits for those that are `lead` advances old."""
+        """Processes the metric windows that have arrived, and blocks for those sent at least `lead` advances ago."""
         due, windows = self._advances - lead, self._arriving
         while windows and (windows[0].advances <= due or windows[0].metrics.has_arrived()):
             window, health = windows.popleft(), self._newest_health

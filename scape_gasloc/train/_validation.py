@@ -53,12 +53,12 @@ def validate_sources(
         return {}
     params = state.method.model(state.params, state.opt_state)
     names = [Path(x).name for x in setup.config.data.sources]
+    mesh, axes = setup.step.workers, setup.batch_axes
+    process, processes = jax.process_index(), jax.process_count()
     for i, (name, file, share) in enumerate(zip(names, text.files, text.shares, strict=True)):
-        alone = dataclasses.replace(setup, data=dataclasses.replace(setup.data, validation=mixture([file])))
-        rows = _validation_batches(
-            alone, math.ceil(share * batches), jax.process_index(), jax.process_count()
-        )
-        mesh, axes = setup.step.workers, setup.batch_axes
+        data = dataclasses.replace(setup.data, validation=mixture([file]))
+        one_source = dataclasses.replace(setup, data=data)
+        rows = _validation_batches(one_source, math.ceil(share * batches), process, processes)
         result = evaluate(
             setup.model, params, rows, mesh, axes, division=setup.division, should_stop=should_stop
         )

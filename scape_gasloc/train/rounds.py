@@ -136,21 +136,21 @@ class Rounds(Method):
         self._counts = [min(count, steps) for count in self._pace.steps_of_next_round()]
         if steps != self._outer.steps_per_round and self._step + steps == self._config.run.steps:
             self._note(f"the last round takes the {steps} steps that are left")
-        most = max(self._counts)
-        max_steps, local = self._outer.steps_per_round, self._local_workers
-        batches = self._next_batches(loader, most)
-        rows = len(batches[0]["tokens"]) // local  # of a worker in a step, in this process
+        longest = max(self._counts)
+        max_steps, local_workers = self._outer.steps_per_round, self._local_workers
+        batches = self._next_batches(loader, longest)
+        rows = len(batches[0]["tokens"]) // local_workers  # of one worker in one step
         if self._is_clocked:
             clocks = spread_steps(self._step, steps, self._counts)[:, self._local_slice].astype(np.int32)
             batches = [x | {CLOCK: np.repeat(now, rows)} for x, now in zip(batches, clocks, strict=True)]
-        steps_left_out = self._workers * most - sum(self._counts)
+        steps_left_out = self._workers * longest - sum(self._counts)
         self._left_out += steps_left_out * self._config.data.global_batch // self._workers
         sharding = sharding_of_batches(self._round)
         placed = {}
         for name, like in batches[0].items():
-            of_round = np.zeros((local, max_steps, rows, *like.shape[1:]), like.dtype)
+            of_round = np.zeros((local_workers, max_steps, rows, *like.shape[1:]), like.dtype)
             for i, batch in enumerate(batches):
-                of_round[:, i] = batch[name].reshape(local, rows, *like.shape[1:])
+                of_round[:, i] = batch[name].reshape(local_workers, rows, *like.shape[1:])
             placed[name] = jax.make_array_from_process_local_data(sharding, of_round)
         return placed
 

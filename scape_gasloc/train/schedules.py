@@ -28,10 +28,10 @@ def decay_steps(config: ScheduleConfig, steps: int) -> int:
 def make_schedule(config: ScheduleConfig, steps: int) -> Schedule:
     """Returns count -> learning rate (float32) for a run of `steps` optimizer steps."""
     peak, end = config.learning_rate, config.end_learning_rate
-    first = config.start_step
+    start_step = config.start_step
     # A schedule that starts in the middle of a run begins at the rate of the one before.
-    low = end if first else config.warmup_from * peak
-    steps = (config.end_step or steps) - first
+    initial_rate = end if start_step else config.warmup_from * peak
+    steps = (config.end_step or steps) - start_step
     warmup = config._warmup_steps(steps)
 
     def after_warmup(update):
@@ -47,10 +47,11 @@ def make_schedule(config: ScheduleConfig, steps: int) -> Schedule:
         return peak + (end - peak) * progress
 
     def planned(count):
-        update = jnp.asarray(count, jnp.float32) + (1 - first)  # counted from 1 at the schedule's start
+        update = jnp.asarray(count, jnp.float32) + (1 - start_step)  # counted from 1 at the schedule's start
         rate = after_warmup(update)
         if warmup:
-            rate = jnp.where(update < warmup, low + (peak - low) * jnp.maximum(update, 0) / warmup, rate)
+            rising = initial_rate + (peak - initial_rate) * jnp.maximum(update, 0) / warmup
+            rate = jnp.where(update < warmup, rising, rate)
         return rate.astype(jnp.float32)
 
     schedule = _resumed(planned, end, *config.resumed) if config.resumed else planned

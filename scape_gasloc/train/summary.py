@@ -161,19 +161,15 @@ def summarise(
     # If the log ends early, another host has been rank 0 since, and has the last steps. A jump also leaves such a gap.
     if last and last["step"] < state.step - config.log.every and not state.method.may_jump:
         last = {}
-    tail = [
-        x for step, x in zip(logged["step"], logged["loss_mean"], strict=True) if step > 0.95 * state.step
-    ]
-    sent = state.method.sent_per_step(state.step)
+    losses = zip(logged["step"], logged["loss_mean"], strict=True)
+    tail = [loss for step, loss in losses if step > 0.95 * state.step]
+    sent, validation = state.method.sent_per_step(state.step), setup.data.validation
     return {
         "steps": state.step,
         "train_loss": statistics.fmean(tail or [last["loss_mean"]]) if last else None,
         **({BEFORE: state.totals[BEFORE]} if BEFORE in state.totals else {}),
         "validation_loss": final.loss,
-        "validation_data": [
-            setup.data.validation.checksum,
-            [round(x, 6) for x in setup.data.validation.shares],
-        ],
+        "validation_data": [validation.checksum, [round(x, 6) for x in validation.shares]],
         "perplexity": final.perplexity,
         "bits_per_byte": final.bits_per_byte,
         "tokens_per_sec": statistics.median(logged["tokens_per_sec"]) if last else None,
