@@ -91,13 +91,12 @@ def _encode_prompt_and_answer(chat: Chat, tokenizer: Tokenizer, bos: NDArray[np.
 
 def end_of_answer(tokenizer: Tokenizer) -> int:
     """Returns the token that ends an assistant's turn."""
-    if isinstance(tokenizer, FastTokenizer) and tokenizer.template is not None:
-        chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]
-        try:
-            ids, counted = tokenizer.encode_spans(*tokenizer.template.render_with_spans(chat))
-        except ChatRejected:
-            return tokenizer.end_of_text
-        # Special tokens decode to nothing.
-        special = [id for id in ids[counted].tolist() if not tokenizer.decode([id])]
-        return special[-1] if special else tokenizer.end_of_text
-    return tokenizer.end_of_text
+    if not isinstance(tokenizer, FastTokenizer) or tokenizer.template is None:
+        return tokenizer.end_of_text
+    chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]
+    try:
+        ids, counted = tokenizer.encode_spans(*tokenizer.template.render_with_spans(chat))
+    except ChatRejected:
+        return tokenizer.end_of_text
+    special = [id for id in ids[counted].tolist() if not tokenizer.decode([id])]  # These decode to nothing.
+    return special[-1] if special else tokenizer.end_of_text

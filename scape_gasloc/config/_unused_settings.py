@@ -31,7 +31,7 @@ def unused_settings(config: Config, given: Collection[str]) -> list[str]:
 
 
 def harmless_settings(config: Config, given: Collection[str]) -> list[str]:
-    """Returns messages on settings that only fail to change the run's speed or log. It trains as its user means."""
+    """Returns warnings on ignored settings that would affect only the run's speed or log, and not its result."""
     outer, rules = config.outer, []
     if not config.eval.every:
         rules.append(("eval.batches", "with eval.every 0. Use --eval.final_batches"))
@@ -40,13 +40,10 @@ def harmless_settings(config: Config, given: Collection[str]) -> list[str]:
     if config.mesh.devices_of_worker > 1:
         why = "on the time with mesh.fsdp or mesh.tensor, whose collectives wait for the exchange"
         rules.append(("optimizer.overlap", why))
-    has_fixed_peers = (
-        outer.name in _ALL_TO_ALL or outer.topology in ("ring", "complete") or config.mesh.worker < 3
-    )
-    if not has_fixed_peers:
-        rules.append(
-            ("outer.delay", "on the time while the peers change. Use --outer.topology ring or complete")
-        )
+    has_fixed_graph = outer.name in _ALL_TO_ALL or outer.topology in ("ring", "complete")
+    if not has_fixed_graph and config.mesh.worker >= 3:
+        why = "on the time while the peers change. Use --outer.topology ring or complete"
+        rules.append(("outer.delay", why))
     return _describe(config, given, rules)
 
 
@@ -80,10 +77,8 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
         for key in ("selection", "codec", "finite_check"):
             yield f"optimizer.{key}", "without optimizer.rule paper"
     if config.mesh.data == 1 and config.outer.name != "none":
-        yield (
-            "optimizer.bits",
-            "in islands of one worker. --outer.payload_dtype int4 shrinks what rounds send",
-        )
+        why = "in islands of one worker. --outer.payload_dtype int4 shrinks what rounds send"
+        yield "optimizer.bits", why
     if config.mesh.data == 1:
         for key in ("optimizer.bits", "optimizer.overlap"):
             yield key, "with a single worker, which sends nothing (mesh.data)"

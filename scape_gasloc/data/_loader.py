@@ -198,7 +198,7 @@ class BatchLoader(Closing, Iterator[Batch]):
         self._seek(step + skip)
 
     def _go_on_after(self, state: dict[str, Any], skip: int) -> None:
-        """Continues after the position of another run, if that has read some of these windows in this order."""
+        """Continues from another run's loader `state`, if that shuffled some of the same files in the same order."""
         saved, now = state["data"], self._identity
         is_same_order = all(saved.get(name) == now.get(name) for name in ("length", "seed", "shuffle_near"))
         if not is_same_order:

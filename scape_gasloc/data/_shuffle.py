@@ -72,10 +72,10 @@ class Order:
         if len(self._sizes) > 1:
             # Turns are regular: without a shuffle, all rows of a worker could come from the same file.
             rows = np.random.default_rng((*(x.seed for x in self.cursors), batch)).permutation(rows)
-        period, place = np.divmod(rows, _PERIOD)
-        files = self._turns[place]
+        period, slot = np.divmod(rows, _PERIOD)
+        files = self._turns[slot]
         # For each row, count the windows that were read from its file before it.
-        numbers = period * self._turns_per_period[files] + self._before[place]
+        numbers = period * self._turns_per_period[files] + self._before[slot]
         windows = map(self._window, files.tolist(), numbers.tolist(), strict=True)
         return files, np.fromiter(windows, np.int64, len(files))
 

@@ -47,6 +47,7 @@ def _try_call(make: Callable[[], str | None], where: str = "") -> tuple[str, Exc
 
 
 def _result_or_raise(reply: str, own_error: Exception | None = None) -> str:
+    """Returns the text of a reply that begins with "+". Raises OSError for one with "!", and else ValueError."""
     kind, text = reply[0], reply[1:]
     if kind == "+":
         return text

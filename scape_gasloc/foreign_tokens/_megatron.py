@@ -125,8 +125,7 @@ class Index:
         first, last = (self._pointers.count_below(position * width + 1) for position in (after, up_to))
         pointers = self._pointers.read(first, last)
         if self._documents.count > 1:  # Else its writer never ended a document, and each sequence is one.
-            sequences = self._documents.read(
-                self._documents.count_below(first), self._documents.count_below(last)
-            )
+            first_document, last_document = map(self._documents.count_below, (first, last))
+            sequences = self._documents.read(first_document, last_document)
             pointers = pointers[sequences - first]
         return np.unique(pointers // width)

@@ -283,6 +283,7 @@ def _bytes_in_pipe(fd: int) -> int:
 
 
 def main() -> NoReturn:
+    """Sets up the links that the JSON in the first argument describes, reports the outcome, and serves requests."""
     setting = json.loads(sys.argv[1])
     # The thread that started this process may have blocked some.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())

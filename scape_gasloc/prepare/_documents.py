@@ -204,15 +204,15 @@ def _unpadded_ids(record: dict[str, Any], name: str, place: str, notes: Notes) -
 
 def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: Notes) -> str:
     """Returns the column to read, of a record that has a text and perhaps also a chat."""
-    other = next((x for x in COLUMNS if is_chat(record.get(x))), None)
-    if other is None:
+    chat_key = next((x for x in COLUMNS if is_chat(record.get(x))), None)
+    if chat_key is None:
         return name
     if not record[name]:
-        return other
+        return chat_key
     # A text that contains the chat's last answer is probably the same chat, rendered.
-    answer = last_content(record[other])
+    answer = last_content(record[chat_key])
     if answer is None or answer.strip() not in str(record[name]):
-        notes.add(UNREAD, f"{place}: {other!r}")
+        notes.add(UNREAD, f"{place}: {chat_key!r}")
     return name
 
 

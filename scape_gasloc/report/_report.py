@@ -77,9 +77,12 @@ class RunResults:
 
     @property
     def _inner(self) -> str:
+        """The inner optimizer's name, with its bits or density."""
         optimizer = self.config["optimizer"]
-        kind = METHODS.get(optimizer["name"])
-        shows_density = kind is None or kind.takes("density")  # An old run may have a method that is gone.
+        method = METHODS.get(optimizer["name"])
+        shows_density = method is None or method.takes(
+            "density"
+        )  # An old run may have a method that is gone.
         density = f" at density {optimizer['density']:g}" if shows_density else ""
         bits = optimizer.get("bits")
         return optimizer["name"] + (f" with {bits}-bit gradients" if bits else density)
