@@ -100,9 +100,8 @@ class Traffic:
 
     def _steady_rows(self, axes: list[str]) -> list[list[str]]:
         """Returns the table's rows for the steady step. Collectives of the same kind, axes and branch share a row."""
-        totals: dict[
-            tuple[str, str, str], np.ndarray
-        ] = {}  # (calls, operand bytes, bytes sent over each axis)
+        # Each total holds the calls, the operand bytes, and the bytes sent over each axis.
+        totals: dict[tuple[str, str, str], np.ndarray] = {}
         for collective, times in self._counted:
             if not collective.steady:
                 continue

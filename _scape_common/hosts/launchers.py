@@ -190,9 +190,8 @@ def _mpirun_host(job: str) -> str | None:
         return match[1]
     if match := re.search(r"tcp6://\[([^]]+)\]", job):
         addresses = match[1].split(",")
-        routable = [
-            a for a in addresses if not a.lower().startswith("fe80:")
-        ]  # A link-local one needs an interface.
+        # A link-local address works only with the number of an interface.
+        routable = [a for a in addresses if not a.lower().startswith("fe80:")]
         return f"[{(routable or addresses)[0]}]"
     return None
 

@@ -101,9 +101,8 @@ class Stacking:
 def pack(tree: PyTree) -> tuple[list[jax.Array], Callable[[list[jax.Array]], Any]]:
     """Concatenates the arrays of each type into as few vectors as possible, and returns these with the inverse."""
     leaves, treedef = jax.tree.flatten(tree)
-    by_type: dict[
-        Any, list[list[int]]
-    ] = {}  # For each type, the indices of the leaves in each of its vectors.
+    # For each type, the indices of the leaves in each of its vectors.
+    by_type: dict[Any, list[list[int]]] = {}
     for i, x in enumerate(leaves):
         of_type = by_type.setdefault((x.dtype, jax.typeof(x).manual_axis_type.varying), [])
         if not of_type or sum(leaves[j].size for j in of_type[-1]) + x.size > _MAX_PACKED:

@@ -51,9 +51,8 @@ class Backend:
         span_starts, span_ends = np.array([*sorted(spans), beyond_the_end]).T
         ids, inside = [], []
         for window_ids, starts, ends in encode_in_windows(self.tokenizer, text):
-            next_start = span_starts[
-                np.searchsorted(span_ends, starts, "right")
-            ]  # of the first span not ended
+            first_not_ended = np.searchsorted(span_ends, starts, "right")
+            next_start = span_starts[first_not_ended]
             ids.append(window_ids.astype(np.uint32))
             # The offsets of mere blanks may be trimmed to nothing.
             inside.append((ends > next_start) | (starts >= next_start))

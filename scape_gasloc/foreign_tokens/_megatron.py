@@ -56,9 +56,8 @@ class Index:
         self._pointers = FileArray(path, "<i8", lengths.end, sequences)
         self._documents = FileArray(path, "<i8", self._pointers.end, documents)
         index_bytes, expected_bytes = path.stat().st_size, self._documents.end
-        mode_bytes = (
-            index_bytes - expected_bytes
-        )  # An index may end with a byte for the mode of each sequence.
+        # An index may end with a byte for the mode of each sequence.
+        mode_bytes = index_bytes - expected_bytes
         if mode_bytes not in (0, sequences):
             raise ValueError(
                 f"{path} must have {expected_bytes:,} bytes for its {sequences:,} sequences, got {index_bytes:,}. {_AGAIN}"

@@ -80,9 +80,8 @@ class RunResults:
         """The inner optimizer's name, with its bits or density."""
         optimizer = self.config["optimizer"]
         method = METHODS.get(optimizer["name"])
-        shows_density = method is None or method.takes(
-            "density"
-        )  # An old run may have a method that is gone.
+        # An old run may have a method that is gone.
+        shows_density = method is None or method.takes("density")
         density = f" at density {optimizer['density']:g}" if shows_density else ""
         bits = optimizer.get("bits")
         return optimizer["name"] + (f" with {bits}-bit gradients" if bits else density)
