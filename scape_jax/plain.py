@@ -110,7 +110,8 @@ def compensated_step(
         m_t = m_t / (1 + phi (1-b1) (tau - 1))          after the update, since early momentum goes stale
         M_t = the largest tau |mt^n| of each window of 1 / d entries, in shard (n + t) mod W of each worker n
 
-    Worker n computes its gradient at `look_ahead(...)[n]`. The library also quantizes the values that it sends to int8.
+    Worker n computes its gradient at `look_ahead(...)[n]`. The library also quantizes the values that it sends to int8,
+    and takes z = 1 if all workers send the same values.
 
     Args:
       tau: for each entry the steps since it was last sent, 1 at first and at most 255.
