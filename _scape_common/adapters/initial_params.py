@@ -75,7 +75,8 @@ def copy_aliased_buffers(donated: PyTree, kept: PyTree) -> Any:
 
 
 def _has_sharding(x: jax.Array, sharding: NamedSharding) -> bool:
-    """Returns whether `x` can be used as it is. Its mesh counts too, since another one would recompile the step."""
+    """Returns whether a step that expects `sharding` can take `x` as it is."""
+    # The mesh is part of an array's type. Without one, a step would compile again for the arrays that it returns.
     if not isinstance(x.sharding, NamedSharding):
         return False
     if not (x.sharding == sharding or x.sharding.is_equivalent_to(sharding, x.ndim)):

@@ -71,7 +71,7 @@ def look_ahead(tx: optax.GradientTransformation, opt_state: OptState, params: Pa
 
 
 def _pending_steps(tx: optax.GradientTransformation, opt_state: OptState, params: Params) -> Params | None:
-    """Returns the update that each entry's residual is about to cause, or None if the probe reached no optimizer."""
+    """Returns how far the chain is about to move each entry for its residual, or None if the probe reached no optimizer."""
 
     def ask(probe: Probe) -> Params:
         update = optax.with_extra_args_support(tx).update

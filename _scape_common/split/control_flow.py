@@ -68,6 +68,8 @@ def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) 
     if over_rows and lengths[0] * graph.sizes.part % graph.sizes.base:
         raise SplitError(f"scans over {lengths[0]} chunks of rows, which do not divide among the workers")
     zeros = [builder.zeros_like(eqn, x) for x in starts] if over_rows else []
+
+    # The body gets a value for each carry and for each slice of the scanned arrays.
     first_inner = len(graph.values)
     body = builder.enter(
         ops=[], is_per_device=builder.is_per_device or over_rows, is_backward=not builder.is_forward(eqn)
@@ -80,6 +82,8 @@ def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) 
     results = body.add_jaxpr(eqn.params["jaxpr"], twin.params["jaxpr"], [*consts, *carries, *slices])
     in_body = graph.values[first_inner:]
     kinds = [_carry_kind(x, y, in_body, results) for x, y in zip(carries, results, strict=False)]
+
+    # The outputs are the last carries, and then the stacked results of all iterations.
     outputs = []
     for carry, result in zip(carries, results, strict=False):
         carry.inputs.append(result)
@@ -90,7 +94,9 @@ def _scan(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) 
     builder.append(
         Scan, eqn, list(outputs), [body.ops], graph.values[first_inner:], carries, kinds, slices, length
     )
-    # A scan over the rows is a map, whose carries may only stay as they are or accumulate.
+
+    # A scan over the rows is a map, whose carries may only stay as they are or accumulate. An accumulated one starts from
+    # zero on each part, and is then reduced over the parts.
     for i, kind in enumerate(kinds if over_rows else ()):
         if kind == "constant":
             outputs[i] = starts[i]

@@ -129,9 +129,11 @@ class Tracing:
         """
         refusal = SplitError("has a kernel that needs the global mesh")
         for trace in self.part_traces(rows):
-            graph = Graph(Sizes(rows, rows, rows, rows), tuple(self._workers), 1)
+            # The part counts as the whole batch of a single worker, so the trace is its own twin and no other is needed.
+            sizes = Sizes(whole=rows, base=rows, twin=rows, part=rows)
+            graph = Graph(sizes, tuple(self._workers), num_workers=1)
             try:
-                return Program(fill_graph(graph, trace.closed, trace.closed, list), trace)
+                return Program(fill_graph(graph, trace.closed, twin=trace.closed, part_traces=list), trace)
             except SplitError as error:
                 refusal = error
         raise refusal

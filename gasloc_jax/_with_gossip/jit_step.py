@@ -102,17 +102,19 @@ class LocalProgram:
             return self._map(local, consts, args, estimates_totals)
         assert isinstance(rows.whole, Program)
         _check_no_outer_references(rows.whole.trace.written)
-        treedef, count = jax.tree.structure(rows.whole.trace.like), len(rows.whole.graph.consts)
+        treedef, num_global = jax.tree.structure(rows.whole.trace.like), len(rows.whole.graph.consts)
 
-        def take(consts: list[Any], *args: Any) -> Any:
-            inputs = jax.tree.leaves((consts[:count], args))
+        def step_with_terms(consts: list[Any], *args: Any) -> Any:
+            """Returns the step's outputs, and this worker's terms of the statistics that are pooled over the workers."""
+            global_consts, local_consts = consts[:num_global], consts[num_global:]
+            inputs = jax.tree.leaves((global_consts, args))
             outputs, terms = totals.run(inputs, lax.axis_index(self._axis_name))
-            own = jax.tree.leaves(local(consts[count:], *args)) if totals.local else []
+            local_outputs = jax.tree.leaves(local(local_consts, *args)) if totals.local else []
             outputs = [0.0 if x is None else x for x in outputs]  # The pooled ones are filled in later.
-            outputs = [own[i] if i in totals.local else x for i, x in enumerate(outputs)]
+            outputs = [local_outputs[i] if i in totals.local else x for i, x in enumerate(outputs)]
             return *treedef.unflatten(outputs), terms
 
-        return self._map(take, rows.whole.consts() + consts, args, estimates_totals, totals)
+        return self._map(step_with_terms, rows.whole.consts() + consts, args, estimates_totals, totals)
 
     def _choose_local(self, rows: Rows, args: Any) -> tuple[Callable[..., Any], list[Any], bool]:
         """Returns one worker's step, its constants, and whether its sums are W times those of its rows.
@@ -123,6 +125,7 @@ class LocalProgram:
         def as_it_is(consts: list[Any], *args: Any) -> Any:
             return self._step(*args)
 
+        # Only tracing the step under the workers' shard_map shows whether it runs there as it is.
         direct = jax.jit(lambda: self._map(as_it_is, [], args), inline=True)
         try:
             _check_annotations(direct.trace().jaxpr, self._axis_name)
@@ -178,7 +181,14 @@ class LocalProgram:
         estimates_totals: bool = False,
         totals: Totals | None = None,
     ) -> Any:
-        """Maps one worker's `take` over all. If it `estimates_totals`, its sums are W times those of its rows."""
+        """Runs one worker's step on all of them, and returns (new state, step counts, results, terms for other hosts).
+
+        Args:
+          take: maps (constants, state arrays, batch arrays) to the new state and the result, and with `totals` also to this
+            worker's terms of the pooled statistics.
+          args: the state arrays and step counts of all workers, and the global batch.
+          estimates_totals: whether the sums of `take` are W times those of its rows.
+        """
         name, traced_once = self._axis_name, jax.jit(take, inline=True)
         per_worker, groups = PartitionSpec(name), workers_by_process(self._mesh, name)
 
@@ -186,6 +196,7 @@ class LocalProgram:
             # A CPU would not update the state in place if these reshapes were fused into the optimizer.
             leaves = materialize_on_cpu(drop_leading_axis(leaves))
             worker = lax.axis_index(name)
+            # Workers get the same arguments where these are not sharded, except that each needs its own random keys.
             values = [
                 x if spec else per_worker_key(x, worker)
                 for x, spec in zip(values, self._value_specs, strict=True)

@@ -104,7 +104,10 @@ class Rows:
         return list(map(kind_of, graph.outputs, classify_results(self.whole), strict=True))[self.num_state :]
 
     def _guess_kinds(self) -> list[Combination | None]:
-        """Returns "sum" for each count among the results, else None. A count is an integer or a sum, of the batch alone."""
+        """Returns "sum" for each of the step's results that is a count, and None for the others.
+
+        A count is a scalar: an integer that depends on the batch, or a sum that depends on the batch and not on the model.
+        """
         assert self.part is not None
         graph, liveness = self.part.graph, Liveness(self.part.graph)
         from_batch = liveness.followers(self._batch(graph), through_rows=True)

@@ -70,9 +70,15 @@ class Slots:
         self.tree = first_model if self.is_first_model else {self.names[i]: i for i in self.indices}
         self.plausible = {i for i in self.indices if not tracked or leaves[i].shape in (*tracked, ())}
         self._flat = (sum(leaves[i].size for i in self.indices),)  # as optax.flatten has it
-        has_flat_moments = any(leaves[i].shape == self._flat for i in self.floats - self.restorable)
+        self.are_all_tracked = self._have_all_moments(tracked)
+
+    def _have_all_moments(self, tracked: collections.Counter) -> bool:
+        """Returns whether an optimizer holds moments for every slot, in one flat vector or in the `tracked` shapes."""
+        moments = self.floats - self.restorable
+        if any(self._leaves[i].shape == self._flat for i in moments):
+            return True
         untracked_shapes = set(self._shapes(self.indices) - tracked) - {()}
-        self.are_all_tracked = has_flat_moments or (bool(tracked) and not untracked_shapes)
+        return bool(tracked) and not untracked_shapes
 
     def _guess_trained(
         self, first_model: set[int], tracked: collections.Counter, num_optimizers: int
@@ -169,7 +175,10 @@ class Slots:
         return tree if len(floats) == len(leaves) else floats  # outer optimizers take floats alone
 
     def _parameters_in(self, tree: PyTree, wrt: Filter) -> PyTree:
-        """Returns the entry `wrt` or "params" of a plain pytree, or else all of it. None if that holds an optimizer."""
+        """Returns the entry of a plain pytree that `wrt` names, and raises ValueError if there is no such entry.
+
+        If `wrt` names none, that is the entry "params" or else the whole tree, or None if it holds an optimizer.
+        """
         entries = {path_name(path): child for path, child in flatten_one_level(tree)[0]}
         is_filter = wrt is None or (not isinstance(wrt, str | int) and find_nodes(tree, is_nnx_variable))
         if is_filter:

@@ -97,13 +97,16 @@ class StateManager:
         return self.ops.broadcast(leaves, self._specs), gossip
 
     def _set_specs(self, specs: Sequence[PartitionSpec]) -> None:
-        """Lays out the state, given how one worker's arrays are sharded."""
+        """Sets the shardings and abstract types of the state, given how one worker's arrays are sharded."""
         mesh, dtypes = self.ops.mesh, self._slots.dtypes()
-        self._specs = [inner_spec(*pair, mesh, self.axes) for pair in zip(self._names, specs, strict=True)]
-        self.shardings = [self.ops.sharding(spec) for spec in self._specs]
+        named_specs = zip(self._names, specs, strict=True)
+        self._specs = [inner_spec(name, spec, mesh, self.axes) for name, spec in named_specs]
+        self.shardings = [self.ops.sharding(spec) for spec in self._specs]  # with the axis of workers
+        # The types of one worker's arrays.
         self.like = [
             x.update(sharding=NamedSharding(mesh, s)) for x, s in zip(self.like, self._specs, strict=True)
         ]
+        # The gossip state follows from the exchanged ones among them, whose indices are the leaves of the slots' tree.
         params = jax.tree.map(lambda i: self.like[i].update(dtype=dtypes[i]), self._slots.tree)
         self._gossip = _gossip_state(self._make_round(self._slots.tree).abstract_state(params))
 
@@ -220,14 +223,14 @@ class StateManager:
             self.wait(self._backups)
         exchanged = self._selection.exchanged
         before, self._last_exchanged = self._last_exchanged or exchanged, exchanged
-        if exchanged != before:
+        if exchanged != before:  # The residuals' buckets would now hold other arrays.
             gossip = clear_residuals(gossip)
         if steps == 0 and len(exchanged) < len(self._slots.indices):
             # Weights that were restored after `init` may stay frozen until another process resumes the run.
             positions = jax.tree.map(lambda i: exchanged.get(i, i), self._slots.tree)
             gossip = Exchange(positions, self._make_round, self.like, self._gossip).rebase(leaves, gossip)
         elif starts_round and not all(self._is_last(i, leaves[i]) for i in self._exchange.indices):
-            gossip = self._exchange.rebase(leaves, gossip)
+            gossip = self._exchange.rebase(leaves, gossip)  # The user has replaced some weights.
         elif unfrozen := {i for slot, i in exchanged.items() if before.get(slot) != i}:
             gossip = self._exchange.rebase(leaves, gossip, unfrozen)  # Their anchors are out of date.
         self.wait(gossip)

@@ -31,7 +31,7 @@ def candidate_weights(inner: Any) -> list[jax.Array]:
 def frozen_checksums(
     local_step: LocalStep, params: Params, inner: InnerState, batches: Batch
 ) -> list[jax.Array]:
-    """Returns a uint32 (1,) checksum of each array that the local step leaves unchanged. The step is traced, not run."""
+    """Returns a uint32 (1,) checksum of each frozen weight in `inner`. The step is traced to find them, not run."""
     params, inner, batch = drop_leading_axis((params, inner, drop_leading_axis(batches)))
 
     def before_and_after(inner: InnerState) -> list[jax.Array]:

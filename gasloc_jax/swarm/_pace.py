@@ -31,7 +31,7 @@ class Pace:
     def begin(self, me: Status, in_sync: Sequence[Status], most: int, now: float) -> tuple[int, float]:
         """Returns how many local steps to take, at most `most`, and the seconds of a full round.
 
-        `in_sync` are this member's peers. It also sets the time until which `record_steps` sleeps.
+        `in_sync` are the members whose pace it follows. It also sets the time until which `record_steps` sleeps.
         """
         swarm, self._most = self._swarm, most
         if not self._step_secs:  # no step has been timed yet

@@ -88,14 +88,14 @@ def secs_until_first(me: Status, in_sync: Sequence[Status], now: float) -> float
     return min((secs_left(x) for x in in_sync if x.full_secs > 0 and x.phase == "training"), default=math.inf)
 
 
-def steps_in_time(me: Status, level: Sequence[Status], most: int, step_secs: float, now: float) -> int:
+def steps_in_time(me: Status, in_sync: Sequence[Status], most: int, step_secs: float, now: float) -> int:
     """Returns the number of steps, from 1 to `most`, with which this member proposes when the first peer does.
 
     That one rule serves a slower machine, a late start and a lag of whole rounds. The first of all is never hurried.
     """
     if step_secs <= 0:
         return most
-    return max(1, math.floor(min(most, secs_until_first(me, level, now) / step_secs)))
+    return max(1, math.floor(min(most, secs_until_first(me, in_sync, now) / step_secs)))
 
 
 def relayed_members(members: Sequence[Status]) -> list[Status]:

@@ -87,12 +87,14 @@ def leaf_chunks(tree: PyTree, density: float, block_size: int) -> list[Chunks]:
     layouts, _ = leaf_layouts(tree, density=0.5, block_size=1)
     chunks = []
     for layout in layouts:
-        m, n = (1, 1, *layout.shape)[-2:]  # a vector is one row, and a scalar one entry
-        matrix = (m if layout.sparse else 1, n)
-        sides = (largest_divisor(matrix[0] or side, side), largest_divisor(n or side, side))
+        is_matrix = layout.sparse
+        rows, columns = (1, 1, *layout.shape)[-2:]  # a vector is one row, and a scalar one entry
+        matrix = (rows if is_matrix else 1, columns)
+        # Chunks must tile the matrix. An empty axis takes the full side.
+        sides = (largest_divisor(matrix[0] or side, side), largest_divisor(columns or side, side))
         chunk_entries = math.prod(sides)
         # A piece of a vector sends as many entries as a full chunk of a matrix.
-        keep = num_kept_entries(chunk_entries if layout.sparse else side * side, density)
+        keep = num_kept_entries(chunk_entries if is_matrix else side * side, density)
         chunks.append(Chunks(layout.shape, matrix, sides, min(keep, chunk_entries)))
     return chunks
 

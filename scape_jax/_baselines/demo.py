@@ -143,9 +143,11 @@ def demo(
         del params
         rate = learning_rate(count) if callable(learning_rate) else learning_rate
         momentum = jax.tree.map(lambda e, g: momentum_decay * e + rate * g, fields["residual"], grads)
-        residual, indices, values = chunked.send_largest(_dct(chunked.split(momentum), chunked), codec)
+        coefficients = _dct(chunked.split(momentum), chunked)
+        unsent, indices, values = chunked.send_largest(coefficients, codec)
         mean = chunked.join(_dct(chunked.mean_of_senders(indices, values), chunked, inverse=True))
-        return jax.tree.map(jnp.sign, mean), {"residual": chunked.join(_dct(residual, chunked, inverse=True))}
+        residual = chunked.join(_dct(unsent, chunked, inverse=True))
+        return jax.tree.map(jnp.sign, mean), {"residual": residual}
 
     chunk_options: dict[str, Any] = {
         "density": DENSITY if density is None else density,

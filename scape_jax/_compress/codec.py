@@ -144,7 +144,10 @@ class Codec:
     implementation: Implementation = dataclasses.field(metadata={"static": True})
 
     def encode(self, grads: jax.Array, residual: jax.Array) -> tuple[Message, Flags, Local, jax.Array]:
-        """Compresses this worker's gradients plus residual. The last result is each gradient's squared norm."""
+        """Compresses x = gradients + residual into the low-rank factors A and B and a quantized remainder.
+
+        Returns the message, the flags of the rows and columns, what this worker keeps, and each gradient's squared norm.
+        """
         v, u = self.v.vectors, self.u.vectors
         x, x_times_v, xt_times_u, squares, *nonfinite = self._run(passes.project, grads, residual, v, u)
         # Each part is taken from what the quantized parts before it have left, and so corrects their errors.

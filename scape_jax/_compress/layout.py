@@ -122,14 +122,13 @@ def leaf_stacks(tree: PyTree) -> list[Stack | None]:
 def _leaf_stack(name: str, shape: tuple[int, ...]) -> Stack | None:
     """Returns the view of one leaf, or None for a vector, a norm scale, a bias or a matrix that is too small."""
     size = math.prod(shape)
-    if len(shape) < 2 or size < MIN_ENTRIES:
-        return None
-    if is_norm_or_bias(name, shape):
+    if len(shape) < 2 or size < MIN_ENTRIES or is_norm_or_bias(name, shape):
         return None
     view = infer_matrices(name, shape, jnp.float32)
     if view is None or view.is_unclear or view.short < MIN_SIDE or (view.count > 1 and view.long < 64):
         # Attention heads with unknown names, or a thin convolution, become one matrix that is as square as possible.
-        rows = max((math.prod(shape[:i]) for i in range(1, len(shape))), key=lambda n: min(n, size // n))
+        possible_rows = [math.prod(shape[:i]) for i in range(1, len(shape))]
+        rows = max(possible_rows, key=lambda n: min(n, size // n))
         view = Matrices(1, rows, size // rows, is_embedding=False)
     if view.short < MIN_SIDE:
         return None

@@ -38,7 +38,11 @@ class Series(NamedTuple):
     def map(
         self, fn: Callable[..., tuple[Any, Any]], large: Sequence[PyTree], *small: PyTree
     ) -> tuple[Any, Any]:
-        """Calls fn(large, *small) for each group. `large` has a tree for each, and `small` a leading axis of groups."""
+        """Calls fn(large, *small) for each group, and returns its two results in the same forms as the arguments.
+
+        `large` is a list with a tree for each group, since stacking large arrays would copy them. The arrays of `small` are
+        stacked on a leading axis of groups.
+        """
         if len(self.groups) == 1:
             large_result, small_result = fn(large[0], *jax.tree.map(lambda x: lax.squeeze(x, (0,)), small))
             return [large_result], jax.tree.map(lambda x: lax.expand_dims(x, (0,)), small_result)

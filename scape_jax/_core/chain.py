@@ -146,10 +146,13 @@ def chain_with_metadata(front: Optimizer, tx: Optimizer) -> Optimizer:
     def call(
         method: Any, grads: Grads, state: OptState, params: Params = None, **extra: Unpack[StepArgs]
     ) -> tuple[Any, Any]:
-        grads, front_state = front.update(grads, state[0], params, **extra)
+        old_front_state, old_tx_state = state
+        grads, front_state = front.update(grads, old_front_state, params, **extra)
         extra = extra_args_after_exchange(extra, front_state) if front_exchanges else extra
-        results, tx_state = method(grads, state[1], params, **extra)
-        return results, (select_state(step_was_taken(state[1], tx_state), front_state, state[0]), tx_state)
+        results, tx_state = method(grads, old_tx_state, params, **extra)
+        # A step that `tx` skips must leave the state of `front` as it was.
+        front_state = select_state(step_was_taken(old_tx_state, tx_state), front_state, old_front_state)
+        return results, (front_state, tx_state)
 
     return tx.with_fields(
         init=optax.chain(front, tx).init,

@@ -290,7 +290,8 @@ def all_reduce_mean[AnyControl: tuple[Any, ...]](
 
     The arrays are sent in `dtype`, the scalars in float32. `bundle` packs everything of one dtype into one vector, so that
     no backend sends more than one message. Without it the arrays are handed over as they are, which spares a copy of all
-    parameters in a dense step and leaves the combining to XLA.
+    parameters in a dense step and leaves the combining to XLA. `until` is a flag of an overlapped step, which is true
+    once the computation that hides this all-reduce is done.
     """
     num_workers = collectives.axis_size(axis_name)
     sent = [p.astype(dtype) for p in payload]

@@ -24,7 +24,11 @@ def make_local_rule(
 ) -> optax.GradientTransformationExtraArgs:
     """Turns a method's `step` into an optax transformation that clips, skips steps and manages the worker axis.
 
-    `state_type`, `step`, `init_fields` and `piggyback` are the `state`, `step`, `init` and `piggyback` of `make_method`.
+    Args:
+      state_type: a NamedTuple with `count`, `stats` and the method's own fields, of which it names some as `per_worker`.
+      step: maps (clipped gradients, fields, params, count) to (updates, new fields).
+      init_fields: maps the parameters to those fields that do not start as zeros.
+      piggyback: `step` also takes a vector of scalars and returns its mean, which spares them an all-reduce of their own.
     """
     names = [name for name in state_type._fields if name not in ("count", "stats")]
 

@@ -94,7 +94,11 @@ def _report_difference(loss: LossSpec, result: _Comparison) -> None:
 
 
 def _compare_with_dense(call: LossCall) -> tuple[_Comparison, int, float]:
-    """Computes both gradients in one program. Returns their comparison, the number of parts, and the dtypes' tolerance."""
+    """Computes the workers' mean gradient and the dense one in one program.
+
+    Returns their comparison, the number of parts of the batch (workers times micro-batches), and the tolerance that suits
+    the loss's coarsest dtype.
+    """
     parts = 0
 
     def compare(arrays: Arrays) -> list[jax.Array]:

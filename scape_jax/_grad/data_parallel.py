@@ -31,12 +31,12 @@ from scape_jax._optax.placement import check_replicated_over_workers
 def differentiate_on_workers(
     call: LossCall, arrays: Arrays, points: list[Any] | None = None
 ) -> tuple[jax.Array, list[jax.Array], Any]:
-    """Returns the results of `call.differentiate`, with local gradients. Outside `shard_map` these have a worker axis.
+    """Returns (loss, each worker's local gradients, other results). Outside `shard_map` the gradients have a worker axis.
 
-    `points` has for each trained array None, or the workers' own values (W, *shape) at which they differentiate.
+    `points` has for each trained array None, or the workers' look-ahead values (W, *shape) at which they differentiate.
     """
     axes, points = call.loss.axes, points or [None] * len(arrays.trained)
-    if is_bound(axes):
+    if is_bound(axes):  # The caller is inside shard_map or pmap already.
         model = [mark_varying(x, axes) for x in arrays.trained], (arrays.overwritten, arrays.shared)
         split = _split_loss(call, model, arrays.batch, {a: lax.axis_size(a) for a in axes}, None)
         loss, grads, results = _on_worker(split, split.inputs(model), _for_workers(points, 1), arrays.batch)
@@ -49,6 +49,7 @@ def differentiate_on_workers(
     model = arrays.trained, (arrays.overwritten, arrays.shared)
     split = _split_loss(call, model, arrays.batch, {a: mesh.shape[a] for a in axes}, mesh)
     on_all = functools.partial(_on_all_workers, split, mesh)
+    # The name marks the gradients in the trace, from where the checks of the user's chain follow them.
     on_all.__name__ = SOURCE  # type: ignore[attr-defined]
     points = _for_workers(points, split.split.num_workers)
     loss, grads, results = jax.jit(on_all)(split.inputs(model), points, arrays.batch)
@@ -104,6 +105,7 @@ def _on_all_workers(
 
     def on_one(inputs: list[Any], points: list[Any], batch: list[Any]) -> Any:
         loss, grads, results = _on_worker(split, inputs, points, batch)
+        # Results with an entry for each row of the batch are concatenated over the workers, and the others are replicated.
         replicated, rows = {}, {}
         for i, (x, row_axis) in enumerate(zip(results, split.row_axes, strict=True)):
             if row_axis is None:

@@ -54,6 +54,7 @@ class LossCall:
     """
 
     def __init__(self, loss: LossSpec, args: tuple[Any, ...], kwargs: dict[str, Any]):
+        """Flattens a call's arguments, and sorts their arrays into the four lists of `self.arrays`."""
         if loss.at >= len(args):
             raise ValueError(
                 f"argnums must be the position of one of the {len(args)} positional arguments, got {loss.at}."
@@ -142,7 +143,7 @@ class LossCall:
         objects = [self._items[i] for i in self._structure.objects]
         old, new = _variables(objects), {}
 
-        def choose(x: jax.Array, before: jax.Array) -> jax.Array:
+        def new_if_finite(x: jax.Array, before: jax.Array) -> jax.Array:
             # Along Explicit axes the statistics of sharded activations come out sharded.
             x = x if typed_spec(x) == typed_spec(before) else jax.reshard(x, typed_spec(before))
             return jnp.where(is_finite, x if is_key(x) else x.astype(before.dtype), before)
@@ -151,7 +152,7 @@ class LossCall:
             return
         for path, x in nnx().to_flat_state(changed):
             has_same_type = path in old and tree_signature(x) == tree_signature(old[path])
-            new[path] = jax.tree.map(choose, x, old[path]) if has_same_type else x
+            new[path] = jax.tree.map(new_if_finite, x, old[path]) if has_same_type else x
         if new:
             nnx().update(objects, nnx().from_flat_state(new))
 
@@ -250,7 +251,12 @@ def _trainable_indices(model: Model, indices: Any, values: list[Any], wrt: Filte
 def _find_batch_axes(
     loss: LossSpec, places: dict[Any, Any], values: list[Any], state: list[int]
 ) -> dict[int, int]:
-    """Finds the arrays that make up the batch, and maps each one's index in `values` to its batch axis."""
+    """Finds the arrays that make up the batch, and maps each one's index in `values` to its batch axis.
+
+    Args:
+      places: maps each argument's position or keyword to a tree of indices into `values`.
+      state: the indices of modules' variables, which are never part of the batch.
+    """
     named = loss.batch_argnums
     candidates = places if named is None else {place: x for place, x in places.items() if place in named}
     boxed = jax.tree.leaves(find_nodes(list(places.values()), is_box)) if named is None else []
@@ -280,7 +286,11 @@ def _find_batch_axes(
 
 
 def _resolve_axes(batch_axis: Any, batch: Any, indices: list[int], values: list[Any]) -> dict[int, int]:
-    """Returns the axis, counted from 0, that `batch_axis` gives to each of these indices in the tree `batch`."""
+    """Returns the batch axis, counted from 0, of each array in `values` that `indices` names.
+
+    `batch` is the batch's tree with such indices as its leaves, and `batch_axis` one axis or a tree of them. A vector, such
+    as labels beside time-major inputs, always has its rows along its only axis.
+    """
     try:
         tree_of_axes = jax.tree.broadcast(batch_axis, batch)
         given = dict(zip(jax.tree.leaves(batch), jax.tree.leaves(tree_of_axes), strict=True))

@@ -90,6 +90,7 @@ def value_and_grad(
       ...     params, state, loss = step(params, tx.init(params), jnp.ones((8, 64)))
     """
     check_integer("accumulate", accumulate, 1, "1 is no accumulation.")
+    # An nnx.DiffState has the position of the model and a filter of its trained variables.
     at, wrt = (argnums.argnum, argnums.filter) if hasattr(argnums, "argnum") else (argnums, None)
     check_integer("argnums", at, 0, "Put all that is trained into one argument.")
     if not axis_tuple(axis_name):

@@ -61,10 +61,10 @@ def select_passes(implementation: str | None, row: int, exchange: Exchange) -> P
         return exchange.zero_nonfinite([g.astype(jnp.float32)])[0]
 
     return Passes(
-        lambda g: (g.astype(jnp.float32), touched.flags_of(sanitize(g))),
-        lambda r, g, *scalars, k: reference.encode(r, sanitize(g), *scalars, k=k),
-        reference.combine,
-        reference.decode,
+        survey=lambda g: (g.astype(jnp.float32), touched.flags_of(sanitize(g))),
+        encode=lambda r, g, *scalars, k: reference.encode(r, sanitize(g), *scalars, k=k),
+        combine=reference.combine,
+        decode=reference.decode,
     )
 
 

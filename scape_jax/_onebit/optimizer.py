@@ -169,11 +169,14 @@ def scale_by_onebit(
         if linger and flags:
             flags, steps_left = extend_flags(flags, state.steps_left, ok)
             state = state._replace(steps_left=steps_left)
+
+        # The dense leaves take a step of Adam.
         dense_means = dict(zip(dense_leaves, means, strict=True))
         dense_grads = treedef.unflatten([dense_means.get(i) for i in range(len(layouts))])
         steps, adam_state = adam.update(dense_grads, state.adam)
         steps = treedef.flatten_up_to(steps)
 
+        # The others exchange their signs.
         stored = treedef.flatten_up_to(state.residual)
         to_local = functools.partial(jax.tree.map, lambda x: mark_varying(x, axis_name)[0])
         residuals, m = to_local(([stored[i] for i in sparse_leaves], state.momentum))

@@ -106,7 +106,8 @@ class ShardMapDispatcher:
         self._call_preprocessor = jax.jit(as_source, static_argnums=(0, 1, 2, 3))
 
     def init(self, params: Params) -> Any:
-        if probing_axis.get():
+        """Checks the parameters and makes the state: one worker's inside `shard_map`, and that of all outside it."""
+        if probing_axis.get():  # A preprocessor in the same chain only wants to learn the axis.
             raise AxisFound(self.axis_name)
         params = jax.tree.map(lambda x: x[...] if isinstance(x, jax.Ref) else x, params)
         placement = self._find_placement(params, jax.tree.leaves(params))
@@ -157,6 +158,7 @@ class ShardMapDispatcher:
         return self.optimizer.pending_steps(zeros, state)
 
     def _dispatch(self, method: str, updates: Grads, state: OptState, params: Params, extra: StepArgs) -> Any:
+        """Unwraps per-worker gradients, and calls the transformation directly or under `shard_map`, as its place needs."""
         if _has_overwritten(updates):
             return self._call_around_overwritten(method, updates, state, params, extra)
         nodes, treedef = jax.tree.flatten(updates, is_leaf=is_per_worker_gradient)

@@ -1,7 +1,7 @@
 """Refuses the chains around an exchange that are known to train wrongly, by following their gradients and updates."""
 
 import dataclasses
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -47,7 +47,12 @@ class Exchanged:
 
 
 def mark_exchange(grads: Grads, results: Grads, returns_mean: bool, skips_alone: bool) -> Any:
-    """Returns an exchange's results with their mark, and warns if it is the second one in an `optax.partition`."""
+    """Marks an exchange's results in the trace for later checks, and warns if it is the second in an `optax.partition`.
+
+    Args:
+      returns_mean: the results are the mean gradient, as those of `compress`, and not an optimizer's updates.
+      skips_alone: it decides from its own gradients whether to skip the step.
+    """
     leaves = jax.tree.leaves(results)
     if not leaves or not (readers := trace_readers(leaves[0])):
         return results
@@ -117,6 +122,15 @@ def _trace_back(eqns: list[JaxprEqn], inputs: set[Var]) -> tuple[set[Var], list[
     return sources, between[::-1], marks
 
 
+class _LastUpdate(NamedTuple):
+    """Holds what the next call needs to see whether one parameter has followed its update."""
+
+    state_leaf: Any  # of the returned state, by which the next call is known to be the same run's
+    position: int  # of the parameter among the leaves
+    weights: jax.Array  # before the update
+    signs: jax.Array  # of the update
+
+
 class DescentCheck:
     """Refuses a step that reverses the updates of a whole optimizer, as any second optimizer does.
 
@@ -124,7 +138,7 @@ class DescentCheck:
     """
 
     def __init__(self) -> None:
-        self._last: tuple[Any, int, jax.Array, jax.Array] | None = None
+        self._last: _LastUpdate | None = None
         self._has_passed = False
 
     def __call__(
@@ -137,13 +151,12 @@ class DescentCheck:
         if self._has_passed or not weights or len(weights) != len(directions):
             return updates
         # Outside jit, the next call shows whether the largest parameter has moved along the last update or against it.
-        if self._last and self._last[0] is jax.tree.leaves(state)[0]:  # the state that the last call returned
-            _, i, before, direction = self._last
-            along = (weights[i] - before) * direction
+        if self._last and self._last.state_leaf is jax.tree.leaves(state)[0]:
+            along = (weights[self._last.position] - self._last.weights) * self._last.signs
             if along.sum() < -0.9 * abs(along).sum():
                 raise ValueError(_REVERSED)
             self._has_passed = bool(along.any())  # a warm-up begins at a rate of 0
         i = max(range(len(weights)), key=lambda i: jnp.size(weights[i]))
-        last = jax.tree.leaves(new_state)[0], i, jnp.copy(weights[i]), jnp.sign(directions[i])
+        last = _LastUpdate(jax.tree.leaves(new_state)[0], i, jnp.copy(weights[i]), jnp.sign(directions[i]))
         self._last = None if self._has_passed else last
         return updates

@@ -126,7 +126,10 @@ def _has_buffers_of_all(results: list[Any], local_shape: list[int], num_workers:
 
 
 def _lower_state_check(ctx: Any, x: Any, *, axis: str, inside: int) -> list[Any]:
-    """Lowers to the identity, and raises if per-worker state is replicated. `inside` is W in a worker, and else 0."""
+    """Lowers to the identity, and raises ValueError if the program returns the per-worker buffer `x` as replicated.
+
+    `inside` is the number of workers if `x` is one worker's shard, as under `pmap`, and 0 if it is the global array.
+    """
     results = _compat.program_results(ctx)
     # Another result may have the state's shape by chance.
     shardings = [sharding for result_type, sharding in results if result_type == x.type]

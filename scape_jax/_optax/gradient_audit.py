@@ -131,11 +131,11 @@ def audit_exchange(
     # Otherwise jax.grad has summed the gradients, which has its own warning.
     is_unreduced = is_per_worker or jax.sharding.get_abstract_mesh().manual_axes or _compat.is_in_pmap()
     audit = _Audit(
-        [(name, 0 if name.startswith(OVERWRITTEN) else x.size) for name, x in named_leaves(mean)],
-        [tracer_variable(x) for x in inputs],
-        trace_readers(leaves[0]) if is_unreduced else [],
-        is_per_worker,
-        {k: x for k, x in _compat.trace_constants(leaves[0]).items() if isinstance(x, np.ndarray)},
-        returns_mean,
+        sizes=[(name, 0 if name.startswith(OVERWRITTEN) else x.size) for name, x in named_leaves(mean)],
+        inputs=[tracer_variable(x) for x in inputs],
+        readers=trace_readers(leaves[0]) if is_unreduced else [],
+        is_per_worker=is_per_worker,
+        constants={k: x for k, x in _compat.trace_constants(leaves[0]).items() if isinstance(x, np.ndarray)},
+        returns_mean=returns_mean,
     )
     return attach_check(mean, audit)

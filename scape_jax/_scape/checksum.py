@@ -52,6 +52,7 @@ class Checksum(NamedTuple):
 
 def compute_checksum(buffers: list[tuple[jax.Array, Any]], density: float, axis_name: AxisName) -> Checksum:
     """Returns a checksum of the moments' signs. Each buffer is (h, the packed mask of where h holds the moment, or None)."""
+    # Each bit of the hash is one digit in base W + 1, so that the workers' sum counts in each digit how many have that bit.
     base = collectives.axis_size(axis_name) + 1
     place_values = np.array([base**i for i in range(1, 24) if base ** (i + 1) <= _EXACT_SUM], np.uint32)
     # Vectors are dense with any settings. The first axis of h is that of the workers.

@@ -69,6 +69,7 @@ def make_sharded_optimizer(
         return [all(x) for x in zip(is_sparse(params), decays(params), strict=True)]
 
     def copy(params: Params) -> Any:
+        """Returns the working copy, in which the sparse leaves have `copy_dtype`."""
         leaves, treedef = jax.tree.flatten(params)
         dtypes = [opts.copy_dtype if s else x.dtype for x, s in zip(leaves, is_sparse(params), strict=True)]
         return treedef.unflatten(
@@ -76,6 +77,7 @@ def make_sharded_optimizer(
         )
 
     def weights(params: Params, state: OptState) -> Any:
+        """Returns the weights that the loss sees: the working copy times the accumulated weight decay."""
         scale = _own_state(state).scale
 
         def for_loss(x: jax.Array, scaled: bool) -> jax.Array:
@@ -88,6 +90,7 @@ def make_sharded_optimizer(
         return treedef.unflatten([for_loss(*x) for x in zip(leaves, is_scaled(params), strict=True)])
 
     def gather(params: Params, state: OptState) -> Any:
+        """All-gathers the master weights, and returns the model in full precision."""
         state = _own_state(state)
 
         def gather_leaf(x: jax.Array, master: jax.Array | None, scaled: bool) -> jax.Array:

@@ -105,19 +105,25 @@ def _sums_by_leaf(axis_name: AxisName, parts: Parts | None, state: Any) -> dict[
 
 
 def _local_sums(axis_name: AxisName, h: jax.Array, is_sent: Any, buffers: dict[str, Any]) -> dict[str, Any]:
-    """Returns a leaf's counts and sums of squares on this worker. Sums over its shard are multiplied by W."""
+    """Returns a leaf's counts of entries and sums of squares on this worker, which the caller averages over the workers.
+
+    `h` holds the moment where `is_sent`, and residuals elsewhere. `buffers` has the leaf's other fields of the state.
+    """
     sent = jnp.sum(jnp.broadcast_to(is_sent, h.shape))
     kept_squares = jnp.sum(jnp.where(is_sent, jnp.square(h), 0.0))
     in_both = selected = 0  # entries of both of two consecutive masks, and of the later one
-    if buffers.get("age") is not None:
+    if buffers.get("age") is not None:  # the compensated rule
         # An age of 1 marks an entry of the last mask but one that the last one lacks.
         in_both, selected = jnp.maximum(sent - jnp.sum(buffers["age"] == 1), 0), sent
-    elif buffers["mask"] is not None:
+    elif (
+        buffers["mask"] is not None
+    ):  # the published rule, in which a worker has only its shard of the next mask
         workers, next_words = collectives.axis_size(axis_name), buffers["next_mask"][0]
         padded = jnp.pad(buffers["mask"], (0, workers * next_words.size - buffers["mask"].size))
         owned = padded.reshape(workers, -1)[collectives.worker_index(axis_name)]
         in_both, selected = popcount(next_words & owned), popcount(next_words)
         if (moment := buffers.get("moment")) is not None:
+            # The moment is sharded too. The factor makes the workers' mean a sum over the shards.
             is_kept = unpack(owned, moment.size)
             kept_squares += workers * jnp.sum(jnp.where(is_kept, jnp.square(moment[0]), 0.0))
     return {

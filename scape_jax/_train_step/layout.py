@@ -184,6 +184,7 @@ class StepLayout:
         state, param_specs = self._unchecked_state, self.param_specs
         if self._tx.exchanges_over == self.axis_name:
             return state  # the check would trace it once more, which takes up to a third of a restart
+        # The check traces an update at the final density.
         extra = {"level": self.tx.final_level or None, "parts": self.parts}
         extra = {name: value for name, value in extra.items() if value is not None}
         update = functools.partial(self.update, **extra)

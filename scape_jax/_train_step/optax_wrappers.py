@@ -140,27 +140,30 @@ def recover_optimizer(
     optimizer = Optimizer(tx.init, update)
 
     def inspect_calls(grads: Grads, state: OptState, params: Params) -> None:
+        """Runs one update in which our optimizers record their calls, and completes `optimizer` from these."""
         calls: list[_RecordedCall] = []
-        results = update(grads, state, params, calls=calls)
-        if _reached_all(calls, state):
-            _copy_metadata(optimizer, calls, (grads, state, params), results)
-            if any(call.tx.sharded for call in calls):
-                _adopt_master_weights(optimizer, calls[-1], params, results[0], replica)
-            if replica is not None:
-                # Under inject_hyperparams, a second call builds new optimizers.
-                again: list[_RecordedCall] = []
-                update(grads, state, params, calls=again)
-                optimizer.is_injected = any(x.tx is not y.tx for x, y in zip(calls, again, strict=True))
-                if optimizer.is_injected and not _form_entire_chain(calls, grads, results[0]):
-                    warn(
-                        "with param_specs and optax.inject_hyperparams, the transformations around the optimizer see "
-                        "each device's shard of the parameters, so any norm that they take is a shard's. If they take "
-                        "one, leave out inject_hyperparams and give the optimizer a schedule."
-                    )
-        elif replica is not None:
+        updates, new_state = update(grads, state, params, calls=calls)
+        if not _reached_all(calls, state):
+            if replica is None:
+                return
             raise ValueError(
                 "a wrapper around the optimizer drops the extra arguments of update, which param_specs needs. Leave it "
                 "out; optax.chain and optax.partition pass them on."
+            )
+        _copy_metadata(optimizer, calls, (grads, state, params), (updates, new_state))
+        if any(call.tx.sharded for call in calls):
+            _adopt_master_weights(optimizer, calls[-1], params, updates, replica)
+        if replica is None:
+            return
+        # Under inject_hyperparams, a second call builds new optimizers.
+        again: list[_RecordedCall] = []
+        update(grads, state, params, calls=again)
+        optimizer.is_injected = any(x.tx is not y.tx for x, y in zip(calls, again, strict=True))
+        if optimizer.is_injected and not _form_entire_chain(calls, grads, updates):
+            warn(
+                "with param_specs and optax.inject_hyperparams, the transformations around the optimizer see each "
+                "device's shard of the parameters, so any norm that they take is a shard's. If they take one, leave out "
+                "inject_hyperparams and give the optimizer a schedule."
             )
 
     trace(inspect_calls)

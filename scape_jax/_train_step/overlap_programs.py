@@ -23,6 +23,7 @@ class OverlapPrograms:
 
     def __init__(self, stages: Stages):
         mesh = self._mesh = stages.layout.mesh
+        # The whole step as one program, without and with a gradient that is still to be exchanged.
         self.fused = {
             pending: jit_hiding_latency(
                 functools.partial(stages.step, pending), mesh, (0, 1), delayed=pending

@@ -44,10 +44,11 @@ class Stages:
         """Returns the next parameters as each worker predicts them, and the counts of the global batch."""
 
         def on_worker(params: Params, state: OverlapState, rest: PyTree, batch: Batch) -> Any:
-            usable = lambda y, x: jnp.where(state.is_pending, finite_or(y, x), x)  # noqa: E731
-            predicted = self._cast(
-                jax.tree.map(usable, self._update(params, state, Overlap(predicts=True))[0], params)
-            )
+            def if_usable(new: jax.Array, old: jax.Array) -> jax.Array:
+                return jnp.where(state.is_pending, finite_or(new, old), old)
+
+            locally_updated = self._update(params, state, Overlap(predicts=True))[0]
+            predicted = self._cast(jax.tree.map(if_usable, locally_updated, params))
             loss, inputs = self._loss(predicted, rest, batch)
             return add_leading_axis(predicted), loss.sum_counts(inputs, batch)
 

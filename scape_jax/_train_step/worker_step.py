@@ -114,7 +114,7 @@ def optimizer_step(
     if overlap is not None:
         extra["overlap"] = overlap
     if accumulate > 1:
-        extra["after"] = loss
+        extra["after"] = loss  # The published rule awaits its masks only after the last micro-batch.
     if tx.apply is not None:
         new_params, new_state = tx.apply(grads, opt_state, params, **extra)
     else:

@@ -135,7 +135,7 @@ def whiten(
         grads, treedef = jax.tree.flatten(updates)
         count = optax.safe_increment(state.count)
         refresh = (count <= FIRST_STEPS) | (count % every == 0)
-        # Leaves in the order of the parameters, whatever boxes Flax has put around them.
+        # Only matrices have statistics. These come in the order of the parameters, whatever boxes Flax has put around them.
         factors, roots, columns = (
             iter(jax.tree.leaves(x)) for x in (state.factor, state.root, state.columns)
         )
@@ -146,7 +146,8 @@ def whiten(
             # [0] drops the worker axis. An embedding has no column statistics.
             factor, root = next(factors)[0], next(roots)[0]
             column_squares = None if kind.is_embedding else next(columns)[0]
-            if not kind.is_unclear:  # Such a leaf has a state only because stored ones have it.
+            # A leaf whose last two axes may not be its matrix passes unchanged. It has statistics since stored states do.
+            if not kind.is_unclear:
                 stack = grads[i].reshape(kind.count, kind.rows, kind.columns).astype(jnp.float32)
                 whitened, factor, root, column_squares = _whiten_stack(
                     stack, refresh, decay, eps, factor, root, column_squares

@@ -47,7 +47,7 @@ def encode_agreement(of_workers: jax.Array) -> jax.Array:
     largest = jnp.max(jnp.abs(of_workers), axis=0, keepdims=True)
     scaled = of_workers / jnp.where(largest > 0, largest, 1.0)  # or the squares could overflow
     z = jnp.abs(scaled.sum(0)) / jnp.sqrt(jnp.maximum(jnp.square(scaled).sum(0), 1.0))
-    # Copies of one gradient, as after `jax.grad` has summed it, are one sample. Their z of sqrt(W) would lengthen every step.
+    # Copies of a gradient that `jax.grad` has summed are one sample. Their z of sqrt(W) would lengthen every step.
     z = jnp.where(jnp.all(of_workers == of_workers[:1]), 1.0, z)
     levels = jnp.clip(jnp.round((z - _LEAST_AGREEMENT) / _AGREEMENT_STEP), 0, 3).astype(jnp.uint8)
     a, b, c, d = jnp.split(levels, 4, axis=-1)

@@ -176,38 +176,62 @@ def take_step(
     extra_args: StepArgs,
     scale: Scalar = None,
 ) -> tuple[Any, Any]:
-    """Returns the outputs that `emit` requests and the new state. The arguments are those of `paper.step.take_step`."""
+    """Takes one step on this worker's gradients, and returns (the updates or new parameters, the new state).
+
+    Args:
+      emit: turns each leaf's direction u_t into its update or its new value.
+      updates, state, extra_args: as optax gives them to `update`.
+      scale: with sharded=True, the factor that weight decay has accumulated after this step.
+    """
     make_state = functools.partial(init, opts)
     state = check_local_state(state, make_state, updates, extra_args.get("parts"))
     # The norm reveals inf and NaN at no cost, unless they must be replaced before it is taken.
     flag: StepArgs = {"nonfinite": jnp.zeros((), jnp.float32)} if opts.skip_nonfinite else {}
     gradients = opts.gradients(updates, state, make_state, flag | extra_args, always_check_finite=True)
     layouts, treedef = opts.layouts(updates)
-    # A sparse leaf's ages tell its moment from its residuals under any settings, but a dense leaf may have been sparse.
-    h = treedef.flatten_up_to(state.h)
-    # So the workers compare a checksum of the dense leaves' moments, and start them from zero if those differ.
-    dense_moments = [(x, None) for x, lay in zip(h, layouts, strict=True) if not lay.sparse]
-    checksum = compute_checksum(dense_moments, 1, opts.axis_name)
+    checksum = _checksum_dense_moments(opts, treedef.flatten_up_to(state.h), layouts)
 
     if any(layout.sparse for layout in layouts):
         is_steady = extra_args.get("level") == STEADY
         results = _step_sparse_leaves(opts, emit, gradients, layouts, state, checksum, scale, is_steady)
     else:
         results = _average_densely(opts, gradients, state, checksum)
-    directions, dense_means, state, ok, moments_agree, copies = results
+    dense_directions, state = _step_dense_leaves(opts, treedef, results)
 
-    h = treedef.flatten_up_to(state.h)
-    for i, ghat in dense_means.items():
-        m_prev = assume_replicated(h[i][0], opts.axis_name)
-        m_prev = m_prev if moments_agree is None else jnp.where(moments_agree, m_prev, 0.0)
-        m, directions[i] = _adams(opts, state.count, ghat, m_prev, 1.0)
-        h[i] = jnp.where(ok, m[None], h[i])
-    outputs = copies | {i: emit.leaf(i, LeafMask(), u, ok) for i, u in directions.items() if i not in copies}
+    ok, outputs = results.ok, dict(results.copies)
+    for i, direction in (results.directions | dense_directions).items():
+        if i not in outputs:
+            outputs[i] = emit.leaf(i, LeafMask(), direction, ok)
     if scale is not None:
         state = state._replace(scale=jnp.where(ok, scale, state.scale))
-    count = jnp.where(ok, optax.safe_increment(state.count), state.count)
-    state = state._replace(count=count, h=treedef.unflatten(h))
+    state = state._replace(count=jnp.where(ok, optax.safe_increment(state.count), state.count))
     return treedef.unflatten([outputs[i] for i in range(len(layouts))]), state
+
+
+def _checksum_dense_moments(opts: ScapeOptions, h: list[jax.Array], layouts: list[LeafLayout]) -> Checksum:
+    """Returns a checksum of the dense leaves' moments, which differ between workers if such a leaf used to be sparse.
+
+    Sparse leaves need none, since their ages tell moments from residuals under any settings.
+    """
+    unmasked = [(x, None) for x, layout in zip(h, layouts, strict=True) if not layout.sparse]
+    return compute_checksum(unmasked, density=1, axis_name=opts.axis_name)
+
+
+def _step_dense_leaves(
+    opts: ScapeOptions, treedef: Any, results: _Results
+) -> tuple[dict[int, jax.Array], Any]:
+    """Applies AdamS to the dense leaves' mean gradients, and returns their directions and the state with their moments."""
+    state, directions = results.state, {}
+    h = treedef.flatten_up_to(state.h)
+    for i, ghat in results.dense_means.items():
+        m_prev = assume_replicated(h[i][0], opts.axis_name)
+        if (
+            results.moments_agree is not None
+        ):  # Moments that differ between the workers start again from zero.
+            m_prev = jnp.where(results.moments_agree, m_prev, 0.0)
+        m, directions[i] = _adams(opts, state.count, ghat, m_prev, length=1.0)
+        h[i] = jnp.where(results.ok, m[None], h[i])
+    return directions, state._replace(h=treedef.unflatten(h))
 
 
 class _Results(NamedTuple):
@@ -246,11 +270,13 @@ def _step_sparse_leaves(
     treedef, grads = gradients.treedef, opts.zero_nonfinite(gradients.float32)
     sparse = [i for i, lay in enumerate(layouts) if lay.sparse]
     dense = [i for i, lay in enumerate(layouts) if not lay.sparse]
+    # The dense leaves and the scalars that decide about the step travel with the first exchange.
     squares, clip_factor, control = opts.local_norm(dataclasses.replace(gradients, float32=grads))
     scalars = jnp.stack([squares, clip_factor, *checksum.add_to(control)])
     local = Uncompressed([clip_factor * grads[i] for i in dense], scalars)
     step = _Step(opts, state, [layouts[i] for i in sparse], clip_factor, local, checksum, is_steady)
 
+    # For each entry, `h` holds its moment if the last step sent it, and else this worker's residual.
     h, ages, masks = map(treedef.flatten_up_to, (state.h, state.age, state.mask))
     start = share_trace(functools.partial(buffers.start, opts), share_fusions=True)
     leaves = [start(w, h[i], grads[i], ages[i], masks[i]) for i, w in zip(sparse, step.windows, strict=True)]

@@ -131,7 +131,7 @@ def make_passes(
         return backend_xla.make_fallback_passes(step, index, masks, selected)
 
     def write(means: tuple[jax.Array, list[jax.Array]], verdict: Decision) -> list[LeafResult]:
-        sums, ok = means[0], verdict.ok
+        (sums, means_of_dense), ok = means, verdict.ok
         scalars = Scalars(
             ok=ok,
             scale=1.0 / collectives.axis_size(opts.axis_name),
@@ -140,11 +140,12 @@ def make_passes(
             decay=0.0,
             rule=coefficients(step.number, b1=opts.b1, b2=opts.b2, eps=opts.eps),
         )
-        written, offsets, dense_means = [], iter(zip(masks, starts[:-1], strict=True)), iter(means[1])
+        written, dense_means = [], iter(means_of_dense)
+        masks_and_starts = iter(zip(masks, starts[:-1], strict=True))
         update = functools.partial(_update_sparse_leaf, share_trace(apply_pass), step, index, verdict)
         for i, leaf in enumerate(step.leaves):
             if leaf.layout.sparse:
-                mask, start = next(offsets)
+                mask, start = next(masks_and_starts)
                 written.append(update(i, mask, sums, start, selected[i], scalars, fuse_select))
             else:
                 written.append(backend_xla.update_dense_leaf(step, i, next(dense_means), verdict, ok))

@@ -69,6 +69,7 @@ def make_passes(scale: Scalar, step: Step, index: int, masks: list[LeafMask], se
         layouts, density = [leaf.layout for leaf in step.sparse], step.densities.levels[index]
         masks = materialize_indices(masks, layouts, density, is_computed(step.count))
         columns = selected_columns(step, [layout.count_kept(density).per_row for layout in layouts])
+    # One leaf after the other, so that each uses the memory that the last one has freed.
     corrected, turn = [], is_computed(step.count)
     for leaf, kept in zip(step.sparse, masks, strict=True):
         corrected.append(in_turn(turn, functools.partial(_corrected_gradient, step, leaf), kept))

@@ -106,8 +106,13 @@ def selected_columns(step: Step, keep: list[int]) -> list[jax.Array]:
 def gather_packed(
     encode: Callable[..., Any], decode: Callable[..., Any], step: Step, codec: str
 ) -> list[LeafMask]:
-    """All-gathers the current masks as packed bits. `encode` and `decode` act like `index_rows` and `mask_rows`."""
-    keep = [leaf.layout.count_kept(step.densities.levels[-1]).per_row for leaf in step.sparse]
+    """All-gathers the current masks from their owners, and returns them as packed bits.
+
+    The codec "bitmap" sends the bits. The codec "index" sends the columns of each row's set bits, which `encode` computes
+    from the bits and `decode` turns back into them. It is used only at the final density.
+    """
+    final_density = step.densities.levels[-1]
+    keep = [leaf.layout.count_kept(final_density).per_row for leaf in step.sparse]
     local = [leaf.next_mask.reshape(-1) for leaf in step.sparse]
     encode, decode = share_trace(encode), share_trace(decode)
     if codec == "index":
@@ -122,5 +127,6 @@ def gather_packed(
             masks.append(LeafMask(rows[: lay.mask_words]))
             continue
         words = decode(rows.reshape(-1, k)[: lay.rows], lay.size, block=lay.row)
+        # `decode` may type its result as varying, although all workers have decoded the same rows.
         masks.append(LeafMask(assume_replicated(words, step.opts.axis_name)))
     return masks
