@@ -50,7 +50,7 @@ class Pace:
         self._timings.append((round, local_secs / max(counts[self._local]), exchange_secs))
         if len(self._timings) < self._every:
             return None
-        recent = self._timings[-ADAPT_EVERY:]  # a link that became slower in between counts as it is now
+        recent = self._timings[-ADAPT_EVERY:]  # Older ones would hide that a link has become slower.
         self._timings = []
         rounds = [number for number, _, _ in recent]
         secs = np.array([(step, exchange) for _, step, exchange in recent], np.float32)
@@ -84,16 +84,21 @@ class Pace:
         }
 
     def choose(self, rounds: list[int], secs: np.ndarray) -> str | None:
-        """Chooses local steps from secs (W, rounds, 2) of a step and of an exchange; returns a message if they change.
+        """Sets `local_steps` so that all workers reach the exchange together, and returns a message if they
+        change.
 
-        All workers shall reach the exchange when the fastest one has taken the steps of the setting. That time is computed
-        again at each choice: kept from an earlier one, or from another machine, it would change everybody's steps.
+        `secs` (W, rounds, 2) has each worker's seconds of one step and of the exchange, in each of the
+        numbered `rounds`. The common target is the time that the fastest worker needs for the configured
+        steps. It is computed anew each time, since one from an earlier choice or another machine would change
+        everybody's steps.
         """
         outer = self._outer
         step_secs = np.median(secs[:, :, 0], axis=1).tolist()
         link_secs = self.link_secs(rounds, secs[:, :, 1]).tolist()
         max_steps = outer.steps_per_round
-        adapt = gasloc_jax.AdaptiveLocalSteps(max_steps, outer.fewest_steps, max_steps)
+        adapt = gasloc_jax.AdaptiveLocalSteps(
+            nominal=max_steps, minimum=outer.fewest_steps, maximum=max_steps
+        )
         self._step_secs, self._link_secs = step_secs, link_secs
         target_secs, before = adapt.common_target(step_secs, link_secs), self.local_steps
         self.local_steps = [
@@ -105,7 +110,12 @@ class Pace:
         return None
 
     def link_secs(self, rounds: list[int], exchange_secs: np.ndarray) -> np.ndarray:
-        """Estimates each worker's exchange time without waiting, (W,), from all measurements, (W, rounds)."""
+        """Estimates the time of each worker's exchange without any wait for peers, (W,), from the measured
+        ones, (W, rounds).
+
+        The last of a set of neighbours to arrive does not wait, so this takes the minimum over neighbours and
+        rounds.
+        """
         shortest = [
             np.where(self._adjacency(number), secs, np.inf).min(axis=1)
             for number, secs in zip(rounds, exchange_secs.T, strict=True)

@@ -74,7 +74,7 @@ def pick_settings(config: Config, chosen: Collection[str], gpu: Device | None = 
     for pick in (*of_method, *of_run, _pick_accumulation, _pick_whitening, _pick_intervals):
         values = {key: value for key, value in pick(config, inputs).items() if key not in chosen}
         config, picked = update(config, values), picked | values
-    # If the run does not fit with the picked optimizer, pick again with the original one: onebit has under half the state.
+    # If quantized AdamW was picked and does not fit, pick again with the preset's optimizer, which has less state.
     if picked.get("optimizer.bits") and not fits_with_checkpoint(config, gpu):
         rest = pick_settings(original, {*chosen, "optimizer.name"}, gpu)
         return {"optimizer.name": original.optimizer.name} | rest
@@ -106,10 +106,11 @@ def describe(config: Config, chosen: Collection[str], gpu: Device | None) -> str
 
 
 def _pick_optimizer(config: Config, inputs: _Inputs) -> dict[str, Any]:
-    """Returns the optimizer settings for a run, by the first case that applies.
+    """Picks the optimizer and its compression.
 
-    It is plain AdamW if nothing crosses a slow link and the user has chosen no exchange, and AdamW in 2 bits if the user's
-    choices allow that. Otherwise it is the configured method, with settings for a short run.
+    It is plain AdamW if no gradients cross a slow link and the user has given none of `_EXCHANGE_SETTINGS`.
+    Otherwise it is AdamW with 2-bit gradients if the user's settings allow that, and else the configured
+    method, with settings that suit a short run.
     """
     name = config.optimizer.name
     # In rounds, a data axis that the user has not chosen holds the devices of one node, which have fast links.
@@ -123,12 +124,13 @@ def _pick_optimizer(config: Config, inputs: _Inputs) -> dict[str, Any]:
         return {"optimizer.name": name, "optimizer.b1": 0.95}  # as docs/choosing.md advises
     if not METHODS[name].takes("density"):
         return {"optimizer.name": name}
-    warmup = 0.0 if config.optimizer._is_compensated else 0.1  # that rule has a default of its own
+    # SCAPE's compensated rule has a default density warm-up of its own.
+    warmup = 0.0 if config.optimizer._is_compensated else 0.1
     return {"optimizer.name": name, "optimizer.density": 0.1, "optimizer.density_warmup_fraction": warmup}
 
 
 def _pick_lr(config: Config, inputs: _Inputs) -> dict[str, Any]:
-    """Picks a peak rate that falls with the width from 128 on, in two digits, and not below the end rate."""
+    """Picks a peak learning rate that is inversely proportional to the model's width, for widths from 128."""
     is_published = config.optimizer.name == "scape" and config.optimizer.rule == "paper"
     factor = _PUBLISHED_RULE_RATE if is_published else config.optimizer._method.finetuning_rate
     rate = _RATE_BY_WIDTH * factor / max(config.model.build().width, 128)
@@ -145,12 +147,13 @@ def _pick_length(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks a sequence length that fits most chats and, if possible, lets a small text fill a few batches."""
     default = 256 if _on_cpu(inputs.gpu) else 1024
     chats, shortest = _chat_lengths(inputs.data), _SHORTEST
-    # Half of the chats must fit, and 95 % should, unless that takes over four times the default.
     if chats.size:
+        # Half of the chats must fit, and 95 % should, unless that takes over four times the default length.
         p50, p95 = (2 ** math.ceil(math.log2(x)) for x in np.quantile(chats, (0.5, 0.95), method="higher"))
         shortest = max(p50, min(p95, 4 * default))
     length = min(max(default, shortest), config.model.build().max_length)
     batch = config.data.global_batch
+    # Shorter sequences give more rows, so the length is halved until each file fills a few batches.
     while length // 2 >= shortest and min(_rows_per_file(inputs.data, length)) < _FEWEST_BATCHES * batch:
         length //= 2
     rows = sum(_rows_per_file(inputs.data, length))
@@ -186,11 +189,15 @@ def _token_budget(config: Config, data: preflight.Data | None) -> float:
 
 
 def _pick_batch(config: Config, inputs: _Inputs) -> dict[str, Any]:
-    """Picks a power of two of rows per micro-batch that gives about `_STEPS` steps, and a few in an epoch."""
+    """Picks a batch size that spends the token budget in about `_STEPS` steps, and leaves a few batches in an
+    epoch.
+
+    Each micro-batch of a device gets a power of two of rows.
+    """
     shards, length = config.mesh.batch_parts * config.data.accumulate, config.data.length
     min_tokens, max_tokens = (512, 1024) if _on_cpu(inputs.gpu) else (4096, 2**18)
-    budget, one_pass = _token_budget(config, inputs.data), _epoch_tokens(config, inputs.data)
-    step_tokens = min(max(budget / _STEPS, min_tokens), max_tokens, one_pass / _FEWEST_BATCHES)
+    budget, epoch_tokens = _token_budget(config, inputs.data), _epoch_tokens(config, inputs.data)
+    step_tokens = min(max(budget / _STEPS, min_tokens), max_tokens, epoch_tokens / _FEWEST_BATCHES)
     rows = 2 ** max(0, math.floor(math.log2(step_tokens / (shards * length))))
     return {"data.global_batch": shards * rows}
 
@@ -210,7 +217,7 @@ def _pick_steps(config: Config, inputs: _Inputs) -> dict[str, Any]:
     data, chosen, gpu = inputs
     if "run.steps" in chosen:
         steps = config.run.steps
-    elif config._has_other_runs:  # They must agree, whatever their texts.
+    elif config._has_other_runs:  # The members of a swarm must agree on the steps, whatever their texts.
         steps = _STEPS
     else:
         steps = math.ceil(_token_budget(config, data) / config.tokens_per_step)
@@ -219,10 +226,12 @@ def _pick_steps(config: Config, inputs: _Inputs) -> dict[str, Any]:
     if config.outer.name == "none":
         return {"run.steps": steps}
     # A short run still gets ten rounds, all of full length.
-    local = config.outer.steps_per_round if "outer.local_steps" in chosen else min(30, max(1, steps // 10))
+    local_steps = (
+        config.outer.steps_per_round if "outer.local_steps" in chosen else min(30, max(1, steps // 10))
+    )
     # The user's tokens are a minimum, so their rounds are rounded up.
-    rounds = math.ceil(steps / local) if config.run.tokens else steps // local
-    return {"run.steps": max(1, rounds) * local, "outer.local_steps": local}
+    rounds = math.ceil(steps / local_steps) if config.run.tokens else steps // local_steps
+    return {"run.steps": max(1, rounds) * local_steps, "outer.local_steps": local_steps}
 
 
 def _pick_end_rate(config: Config, inputs: _Inputs) -> dict[str, Any]:
@@ -235,24 +244,31 @@ def _pick_outer_step(config: Config, inputs: _Inputs) -> dict[str, Any]:
 
 
 def _pick_accumulation(config: Config, inputs: _Inputs) -> dict[str, Any]:
-    """Picks the fewest micro-batches that fit in memory, with rematerialization only if no number does."""
+    """Picks the fewest micro-batches that fit in memory, with rematerialization only if no number of them fits."""
     rows = config.data.global_batch // config.mesh.batch_parts
     accumulations = [{}, *({"data.accumulate": n} for n in range(2, rows + 1) if rows % n == 0)]
-    options = []
+    options = []  # changes to the settings, in the order of preference
     for remat in ({}, {"model.remat": True}):
         for accumulation in accumulations:
             options.append({key: x for key, x in (accumulation | remat).items() if key not in inputs.chosen})
     for values in options:
         if fits_with_checkpoint(update(config, values), inputs.gpu):
             return values
-    # The smallest may still fit, without room to spare. It need not have micro-batches, whose sum takes memory too.
-    # Among equals, the reversed order takes the last.
-    on_gpu = not _on_cpu(inputs.gpu)
-    return min(options[::-1], key=lambda x: estimate_memory(update(config, x), on_gpu=on_gpu).total_bytes)
+
+    def needed_bytes(values: dict[str, Any]) -> int:
+        return estimate_memory(update(config, values), on_gpu=not _on_cpu(inputs.gpu)).total_bytes
+
+    # No option leaves headroom, so take the one that needs least, and of equal ones the last.
+    return min(reversed(options), key=needed_bytes)
 
 
 def _pick_whitening(config: Config, inputs: _Inputs) -> dict[str, Any]:
-    """Enables whitening, which gains a little per token, where it costs no training tokens and little time."""
+    """Turns whitening on for the onebit optimizer if it is cheap and fits in memory. It lowers the loss per
+    token a little.
+
+    On a CPU it is cheap if the run still ends within the time limit, and on a GPU if it adds little to the
+    time of a step.
+    """
     if config.optimizer.name != "onebit" or config.outer.name != "none":
         return {}
     model, flops = config.model.build(), _step_flops(config) / config.mesh.data
@@ -269,8 +285,10 @@ def _pick_whitening(config: Config, inputs: _Inputs) -> dict[str, Any]:
 def _pick_intervals(config: Config, inputs: _Inputs) -> dict[str, Any]:
     """Picks how often to log, evaluate and checkpoint, and how many batches to evaluate."""
     steps, batch_tokens = config.run.steps, config._eval_rows * config.data.length
-    flops = _CORE_FLOPS * cores()
-    line_steps = math.ceil(_LINE_SECS * flops / _step_flops(config)) if _on_cpu(inputs.gpu) else math.inf
+    cpu_flops = _CORE_FLOPS * cores()
+    steps_between_lines = (
+        math.ceil(_LINE_SECS * cpu_flops / _step_flops(config)) if _on_cpu(inputs.gpu) else math.inf
+    )
     fewest_tokens = 16 * config.data.length  # A row of a chat may have few targets.
     eval_tokens = min(max(_EVALUATED * steps * config.tokens_per_step, fewest_tokens), _MOST_EVALUATED)
     batches = math.ceil(eval_tokens / batch_tokens)
@@ -281,5 +299,5 @@ def _pick_intervals(config: Config, inputs: _Inputs) -> dict[str, Any]:
         "eval.final_batches": batches,
         "eval.every": max(10, math.ceil(steps / 4)),
         "checkpoint.every": min(1000, max(50, math.ceil(steps / 4))),
-        "log.every": min(20, math.ceil(steps / 30), line_steps),
+        "log.every": min(20, math.ceil(steps / 30), steps_between_lines),
     }

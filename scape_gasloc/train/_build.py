@@ -47,6 +47,7 @@ def mesh_of(config: Config, devices: Sequence[jax.Device] | None = None) -> Work
         shape = {WORKER_AXIS: mesh.worker, AXIS_NAME: mesh.data} if in_rounds else {AXIS_NAME: mesh.data}
         on_gpu = devices[0].platform != "cpu"
         return shared_mesh(shape, devices, together=vmaps_workers(config, on_gpu))
+    # An island is a group of data-parallel workers that takes local steps on its own. Only rounds have an axis for them.
     islands = mesh.worker if in_rounds else None
     return make_mesh(
         mesh.data,
@@ -59,6 +60,7 @@ def mesh_of(config: Config, devices: Sequence[jax.Device] | None = None) -> Work
 
 
 def _make_train_step(config: Config, schedule: Schedule, mesh: Workers) -> tuple[Any, Any]:
+    """Builds the optimizer and the data-parallel step, for a run without rounds."""
     tx = make_optimizer(config, schedule, AXIS_NAME)
     model, division = config.model.build(), division_of(config)
     return tx, scape_jax.make_train_step(

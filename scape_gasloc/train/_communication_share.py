@@ -38,7 +38,11 @@ class CommunicationShare:
     def metrics(
         self, record: Mapping[str, Any], steps: int, secs: float, sent: list[float]
     ) -> dict[str, Any]:
-        """Returns the share for a record of `steps` steps in `secs`, whose exchanges sent these bytes."""
+        """Returns the fraction of the time spent on communication, and whether it is estimated, as metrics
+        for a log record.
+
+        The record covers `steps` steps that took `secs`. `sent` has the bytes of each exchange in them.
+        """
         if self._link is None:
             return {}
         if "exchange_secs" in record:
@@ -50,7 +54,12 @@ class CommunicationShare:
         return {SHARE: share, ESTIMATED: True} | self._exposed_despite_overlap(record, share, steps, secs)
 
     def _after_delay(self, exchange_secs: float, rounds: int, steps: int, secs: float) -> float:
-        """Returns the seconds of the exchanges that the steps of `outer.delay` do not hide."""
+        """Returns the part of `exchange_secs`, the time of `rounds` exchanges, that `outer.delay` does not
+        hide.
+
+        Each exchange runs beside that many local steps. The interval had `steps` steps in all, and took
+        `secs`.
+        """
         if not self._config.outer.delay or jax.default_backend() == "cpu":  # where a delay hides nothing
             return exchange_secs
         delayed_steps = self._config.outer.delay * rounds
@@ -62,7 +71,13 @@ class CommunicationShare:
     def _exposed_despite_overlap(
         self, record: Mapping[str, Any], share: float, steps: int, secs: float
     ) -> dict[str, float]:
-        """Estimates the share of the time that is lost, from how long the forward and backward passes take."""
+        """Estimates the fraction of the time that communication still costs with `optimizer.overlap`, as a
+        metric.
+
+        `share` is the fraction during which the link is busy, in an interval of `steps` steps and `secs`.
+        Overlap hides some of it behind the forward and backward passes. Returns {} without overlap, or if the
+        time of those is unknown.
+        """
         config, on_gpu = self._config, jax.default_backend() != "cpu"
         if not config.optimizer.overlap:
             return {}
@@ -76,7 +91,7 @@ class CommunicationShare:
         else:
             return {}
         share_of_steps_with_overlap = np.clip((record["step"] - overlap_start(config)) / steps, 0, 1)
-        hidden = hidden_secs(config, share, compute_share, on_gpu)  # It takes shares as well as seconds.
+        hidden = hidden_secs(config, share, compute_share, on_gpu)  # here in fractions of the time
         return {EXPOSED: float(share - share_of_steps_with_overlap * hidden)}
 
     def advice(self, record: Mapping[str, Any]) -> str | None:
@@ -108,14 +123,18 @@ class CommunicationShare:
         )
 
     def _overlap_or_fewer_bits(self, record: Mapping[str, Any]) -> str | None:
-        """Advises whichever of the two saves a dense optimizer more, or returns None if neither is worthwhile."""
+        """Advises a run with a dense optimizer to overlap its exchange or to quantize to fewer bits,
+        whichever saves more.
+
+        Returns None if neither is worthwhile.
+        """
         config, optimizer = self._config, self._config.optimizer
         # Two bits are the usual choice, and one is the step after that.
         bits = 1 if optimizer.bits == 2 else 2
         params = models.abstract_params(config.model.build())
         wire = wire_bytes(params, num_workers=config.mesh.data, method="compress", bits=bits)
         bits_gain = self._gain_of_sending(wire.total_bytes, record)
-        if optimizer.bits:  # A run that does not quantize yet is told to do that first.
+        if optimizer.bits:  # Overlap is advised only once the run quantizes.
             overlap_gain = self._overlap_gain(record[SHARE])
             if overlap_gain >= max(bits_gain, _WORTHWHILE_GAIN):
                 return f"Stop the run and resume it with --optimizer.overlap True to save up to {overlap_gain:.0%}."
@@ -154,17 +173,23 @@ class CommunicationShare:
 
     def _remedy_for_rounds(self, record: Mapping[str, Any]) -> str:
         """Returns advice for a run in rounds: adaptive local steps, a narrower payload or longer rounds."""
-        outer, local = self._config.outer, record.get("local_secs", [0.0])
+        outer = self._config.outer
         can_adapt = isinstance(outer.local_steps, int) and outer.local_steps > 1 and not outer.adapt
-        # The shortest exchange has no wait in it, and so is the time of the link.
-        if can_adapt and max(local) - min(local) > min(record.get("exchange_secs", [0.0])):
+        if can_adapt and _waits_longer_than_it_sends(record):
             return (
                 "Most of that is the wait for slower workers, which a resume with --outer.adapt True avoids."
             )
-        # SPICE has no int4, and on the complete graph it would turn DAdam into another rule.
+        # Sparse gossip does not support int4, and with a global average int4 would change DAdam's update rule.
         needs_int8 = outer.payload_density < 1 or ("dadam" in outer.name and outer._averages_globally)
         dtype = "int8" if needs_int8 else "int4"
         if outer.payload_dtype in {"float32", "bfloat16", "int8"} - {dtype}:
             return f"A resume with --outer.payload_dtype {dtype} would send less."
         change = "A new run with --outer.name local_dadam" if outer.name == "dadam" else "A resume with"
         return f"{change} --outer.local_steps {2 * outer.steps_per_round} would exchange half as often."
+
+
+def _waits_longer_than_it_sends(record: Mapping[str, Any]) -> bool:
+    """Returns whether the fastest worker of a timed round waits longer for the slowest than the exchange itself takes."""
+    local_secs = record.get("local_secs", [0.0])
+    link_secs = min(record.get("exchange_secs", [0.0]))  # The shortest exchange has no wait in it.
+    return max(local_secs) - min(local_secs) > link_secs

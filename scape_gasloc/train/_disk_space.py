@@ -16,10 +16,10 @@ def checkpoint_bytes(config: Config, share: float = 1.0) -> int:
     """Returns the size of one checkpoint before compression, on a disk that holds this `share` of the workers."""
     state, _ = _state_bytes_per_parameter(config, on_gpu=False)  # On a CPU nothing is offloaded.
     outer, _ = _outer_bytes_per_parameter(config, on_gpu=False)
-    common = config.optimizer._method.replicated_bytes
+    replicated = config.optimizer._method.replicated_bytes
     # An island stores its float32 parameters, outer state and replicated state once, and the rest for each worker.
     islands, workers = math.ceil(share * config.mesh.worker), share * config.mesh.workers
-    per_parameter = islands * (4 + outer + common) + workers * (state - common)
+    per_parameter = islands * (4 + outer + replicated) + workers * (state - replicated)
     return int(per_parameter * models.num_params(config.model.build()))
 
 
@@ -52,10 +52,12 @@ def _free_bytes(folder: Place) -> float:
 
 
 def fitting_keep(config: Config, folder: Place, saved: Sequence[int], share: float) -> int:
-    """Returns `checkpoint.keep`, or less if the disk has no room for as many. It holds `share` of the workers.
+    """Returns how many checkpoints the run can keep: `checkpoint.keep`, or fewer if the disk has no room for
+    as many.
 
-    Raises:
-      ValueError: it cannot even hold a checkpoint beside the one before, which is the last of `saved`.
+    `saved` has the steps of the checkpoints that exist, and `share` is the fraction of the workers that save
+    to this disk. Raises ValueError if there is no room to write a new checkpoint before the old one is
+    removed.
     """
     free, size = _free_bytes(folder), checkpoint_bytes(config, share)
     saves = _count_saves(config, max(saved, default=0))

@@ -53,7 +53,11 @@ def connect(setup: Setup, peers: Peers | None) -> None:
 
 
 def pairs_by_axis(setup: Setup) -> dict[str, set[Partition]]:
-    """Returns, per mesh axis, the pairs in which gloo exchanges (_scape_common/collectives/gloo.py), and the groups."""
+    """Returns, for each mesh axis, the ways in which the run's collectives divide it into smaller groups.
+
+    Most are pairs: of gossip partners, or of an all-reduce that is built from pairwise exchanges
+    (_scape_common/collectives/gloo.py). The others are the groups of `outer.group_size`.
+    """
     config, shape = setup.config, setup.mesh.shape
     pairs: dict[str, set[Partition]] = {}
     # Only an all-reduce in a narrow dtype between an even number of devices is made of exchanges in pairs.
@@ -63,8 +67,8 @@ def pairs_by_axis(setup: Setup) -> dict[str, set[Partition]]:
         workers = shape[WORKER_AXIS]
         pool = setup.step.worker.outer.pool(workers)
         if pool.all_reduce:
-            narrow = config.outer.payload_dtype != "float32" and workers % 2 == 0
-            pairs[WORKER_AXIS] = set(tournament(workers)) if narrow else set()
+            reduces_in_pairs = config.outer.payload_dtype != "float32" and workers % 2 == 0
+            pairs[WORKER_AXIS] = set(tournament(workers)) if reduces_in_pairs else set()
         else:
             pairs[WORKER_AXIS] = set(itertools.chain.from_iterable(map(_graph_matchings, pool.graphs)))
         if pool.group_size > 1:

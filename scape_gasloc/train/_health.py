@@ -24,8 +24,8 @@ class Health(NamedTuple):
     recent: Sequence[Sequence[float]] = ()
 
     def after(self, step: int, measured: dict[str, Any]) -> Health:
-        """Returns the health after one more step or round."""
-        skipped = int(measured["skipped"])
+        """Returns the health after the step or round that ended at `step` and has the metrics `measured`."""
+        skipped = int(measured["skipped"])  # a total over the run
         recent = [*(x for x in self.recent if x[0] > step - _RECENT_STEPS), (step, float(measured["loss"]))]
         # In rounds, single workers may skip steps while others train: `nothing_sound` says that all of them did.
         was_skipped = measured.get("nothing_sound", skipped > self.skipped)

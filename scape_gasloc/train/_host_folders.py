@@ -23,10 +23,11 @@ _PIECE_BYTES = 1 << 24
 
 
 def set_up_folders(setup: Setup, folder: Place, resume: bool, stack: contextlib.ExitStack) -> Disks:
-    """Gives each further disk a folder with the run's settings, and locks it until `stack` closes.
+    """Finds out which hosts share the run's folder, and returns that grouping.
 
-    Raises:
-      ValueError: on all ranks, if a host cannot use the folder. Rank 0 then discards that of a new run.
+    On each disk other than rank 0's, it locks the folder until `stack` closes, and writes the run's settings
+    if they are missing. If a host cannot use the folder, all ranks raise ValueError, and rank 0 removes the
+    folder of a new run.
     """
 
     def lock() -> None:

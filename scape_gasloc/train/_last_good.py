@@ -14,14 +14,20 @@ _WORSE, _LEAST_RISE = 0.2, 0.5
 def record_loss(
     totals: MutableMapping[str, float], step: int, loss: float | None, saved: Sequence[int]
 ) -> str:
-    """Records whether checkpoint `step` has a good loss, given the `saved` steps. Returns a warning when it turns bad."""
+    """Records in `totals` that checkpoint `step` is good, unless its training `loss` is far above the best
+    one so far.
+
+    `saved` has the steps of the earlier checkpoints. Returns a warning for the first bad checkpoint after a
+    good one, and otherwise "".
+    """
     if loss is None or step in saved:
         return ""
     best = totals.get(_BEST, loss)
     if loss <= best + max(_WORSE * best, _LEAST_RISE):  # never so for NaN
         totals.update({_BEST: min(best, loss), _GOOD: step, _BEFORE: saved[-1] if saved else step})
         return ""
-    if not saved or totals.get(_GOOD) != saved[-1]:  # Only the first bad checkpoint after a good one warns.
+    previous_was_good = bool(saved) and totals.get(_GOOD) == saved[-1]
+    if not previous_was_good:
         return ""
     return (
         f"WARNING: the training loss is {loss:.4g}, after {best:.4g} at an earlier checkpoint. That of step {saved[-1]} is "

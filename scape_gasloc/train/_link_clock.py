@@ -29,7 +29,7 @@ class LinkClock:
     def __init__(self, config: Config, workers_per_device: int, step: int, totals: dict[str, float]):
         link, outer, workers = config.link, config.outer, config.linked_workers
         self._config, self._outer, self._given_secs = config, outer, link.step_secs
-        self._sharing, self._totals = workers_per_device, totals
+        self._workers_per_device, self._totals = workers_per_device, totals
         network = Network(upload_bits=link.bits_per_sec, upload_latency_secs=link.latency_secs)
         self._links = Links(network, workers)
         if outer.name == "none":  # A step is then an all-reduce among all workers.
@@ -54,13 +54,14 @@ class LinkClock:
         steps = np.broadcast_to(local_steps, self._now.shape)
         self._provisional.append((steps, sent_bytes))
         if secs is not None:
-            self._step_secs.append(secs / (steps.mean() * self._sharing))
+            self._step_secs.append(secs / (steps.mean() * self._workers_per_device))
         step_secs = self._given_secs or statistics.median_low(self._step_secs or [0.0])
         before = self._now, self._round
         for counts, size in self._provisional:
             self._advance_clocks(counts, size, step_secs)
         self._totals[SIMULATED] = float(self._now.max())
-        # The second step may wait for a second program, so the first ones are counted again until three are timed.
+        # An early step may include a compilation. So until three steps are timed, the clocks are set back, and the next
+        # call simulates these steps again with a better estimate.
         if self._given_secs or len(self._step_secs) >= 3:
             self._provisional.clear()
         else:
@@ -70,7 +71,7 @@ class LinkClock:
     def _advance_clocks(self, steps: np.ndarray, sent_bytes: float, step_secs: float) -> None:
         """Simulates one step or round, in which worker n takes steps[n] steps, and moves the clocks to its end."""
         delay_steps, pool = self._outer.delay, self._pool
-        # With graphs in turn, all fragments use one before the next is taken.
+        # If the gossip graphs are used in a fixed order, each one serves all fragments of the model before the next.
         graph = self._round // self._outer.fragments if pool.in_turn else self._round
         steps_end = self._now + steps * step_secs
         # A delayed exchange is that of the round before, and starts together with the steps.

@@ -51,20 +51,22 @@ def measure_link(setup: Setup) -> Link | None:
     workers = config.linked_workers
     if jax.process_count() == 1 or workers == 1:
         return None
+    # `scatters` says that the run's exchange is a reduce-scatter and an all-gather, rather than one all-reduce.
     if setup.in_rounds:
-        message, scatters = setup.step.wire_bytes(params), False
+        message_bytes, scatters = setup.step.wire_bytes(params), False
     else:
         wire = setup.tx.wire(params, num_workers=workers)
-        message, scatters = wire.total_bytes, wire.reduce_scatter_operand > 0
-    largest = min(max(message, _MIN_BYTES), _MAX_BYTES)
+        message_bytes, scatters = wire.total_bytes, wire.reduce_scatter_operand > 0
+    largest_bytes = min(max(message_bytes, _MIN_BYTES), _MAX_BYTES)
     size = float(_FIRST_BYTES)
     # An empty exchange measures the latency. Then sizes grow, up to the run's message or until one takes long enough.
-    link = Link((0.0,), (_time_exchange(setup, 0, scatters),))
-    while link.sent_bytes[-1] < largest and link.secs[-1] - link.secs[0] < _TARGET_SECS / 2:
+    link = Link(sent_bytes=(0.0,), secs=(_time_exchange(setup, 0, scatters),))
+    while link.sent_bytes[-1] < largest_bytes and link.secs[-1] - link.secs[0] < _TARGET_SECS / 2:
         link = Link((*link.sent_bytes, size), (*link.secs, _time_exchange(setup, size, scatters)))
+        # The next size should take `_TARGET_SECS`.
         # Powers of two let later starts find these programs in the compilation cache.
         wanted = 2 ** round(np.log2(_TARGET_SECS * link.bytes_per_sec))
-        size = min(max(wanted, 2 * size), _MAX_GROWTH * size, largest)
+        size = min(max(wanted, 2 * size), _MAX_GROWTH * size, largest_bytes)
     return link
 
 
@@ -79,7 +81,10 @@ def _time_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> float:
 
 
 def _compile_exchange(setup: Setup, sent_bytes: float, scatters: bool) -> Callable[[], jax.Array]:
-    """Builds an all-reduce between the workers, or an all-to-all and an all-gather, which load a link differently."""
+    """Returns a function that runs an exchange in which each worker sends about `sent_bytes`.
+
+    It is an all-reduce, or with `scatters` an all-to-all and an all-gather, which load a link differently.
+    """
     mesh, workers = setup.mesh, setup.config.linked_workers
     axis = mesh.axis_names[0]  # the one whose links are slow
     is_narrow = setup.config.optimizer.payload_dtype == "bfloat16" and not setup.in_rounds

@@ -56,7 +56,7 @@ class Loop:
             max_lead=self._method.max_lead,
             clock=self._make_link_clock(),
             communication=CommunicationShare(self._config, run.link),
-            peak_share=mfu_per_token(run.setup.model, self._config.data.length, kind, mesh.size),
+            mfu_per_token=mfu_per_token(run.setup.model, self._config.data.length, kind, mesh.size),
         )
         self._print_startup()
 
@@ -83,7 +83,11 @@ class Loop:
         return None
 
     def steps(self) -> SkipStreak | None:
-        """Takes the remaining steps, until a signal arrives or too many steps in a row were skipped."""
+        """Takes the remaining steps, and logs, evaluates, compares replicas and saves when each is due.
+
+        It ends early after a signal, or when too many steps in a row were skipped. It returns that streak, or
+        else None.
+        """
         config, state = self._config, self._state
         total = config.run.steps
         save_is_due = comparison_is_due = False  # Each stays true until it could be done.
@@ -113,7 +117,7 @@ class Loop:
                 save_is_due = not was_saved
             if state.step < total and not self._run.stop.should_stop():
                 before = state.step
-                self._catch_up()
+                self._catch_up()  # A member of a swarm may jump to a later step here.
                 save_is_due |= _is_due(config.checkpoint.every, before, state.step)
         self._log.flush()
         return self._skip_streak()
@@ -121,12 +125,15 @@ class Loop:
     def _validate_pretrained(self) -> None:
         """Notes the loss of the parameters that the run starts from, on the batches of the final evaluation."""
         with self._log.pause():
-            start = self._validate(self._config.eval.final_batches)
-            if start and math.isfinite(start.loss):  # The totals go into checkpoints as JSON.
-                self._state.totals[BEFORE] = start.loss
+            result = self._validate(self._config.eval.final_batches)
+            if result and math.isfinite(result.loss):  # The totals go into checkpoints as JSON.
+                self._state.totals[BEFORE] = result.loss
 
     def _save_unless_skipping(self) -> bool:
-        """Returns whether it saved. While steps are skipped, a new checkpoint would replace one from before that."""
+        """Saves a checkpoint unless steps are being skipped, and returns whether it did.
+
+        A checkpoint from such a time would displace an earlier one, which a rollback may need.
+        """
         with self._log.pause():
             if self._log.health.skipped_in_row or self._skip_streak() is not None:
                 return False
@@ -162,11 +169,12 @@ class Loop:
         state.totals["bytes_sent"] += sent.total_bytes
         state.totals["dense_bytes"] += sent.dense_bytes
         is_last = state.step == self._config.run.steps
-        may_be_only_line = method.may_jump and before == self._first_step  # It may jump to the end next.
+        # A member of a swarm may jump to the run's end after its first round, so that round is always logged.
+        may_be_only_line = method.may_jump and before == self._first_step
         if _is_due(self._config.log.every, before, state.step) or is_last or may_be_only_line:
             telemetry = method.telemetry(state.opt_state) if self._config.log.telemetry else {}
-            known = {**state.so_far, **sent.line, **method.times(), **telemetry}
-            self._log.line(state.step, {**known, "memory_bytes": peak_memory()})
+            extra_metrics = {**state.so_far, **sent.line, **method.times(), **telemetry}
+            self._log.line(state.step, {**extra_metrics, "memory_bytes": peak_memory()})
             self._checkpoints.check_written()  # raises the error of a save in the background
             if self._report is not None and state.step < self._config.run.steps:
                 self._report.refresh_if_old()
@@ -233,7 +241,12 @@ class Loop:
             "above its recent mean"
         )
         rollbacks = int(self._state.totals["rollbacks"])
-        return SkipStreak(good_step + 1, rollbacks, self._state.loader.get_state(), text)
+        return SkipStreak(
+            first_step=good_step + 1,
+            rollbacks=rollbacks,
+            data_state=self._state.loader.get_state(),
+            text=text,
+        )
 
     def can_roll_back(self, streak: SkipStreak) -> bool:
         """Returns whether a rollback is left, no signal has arrived, and an intact checkpoint predates the streak."""
@@ -249,7 +262,11 @@ class Loop:
         return True
 
     def end(self, streak: SkipStreak | None) -> Outcome | Evaluation:
-        """Saves the state. Returns the final evaluation if all steps were taken, else how the run ended."""
+        """Saves the state and runs the final evaluation, which it returns.
+
+        If a signal or a failure ends the run, it returns an `Outcome` that says so instead. `streak` is the
+        result of `steps`: the skipped steps that have stopped the loop, if any.
+        """
         state, stop, folder = self._state, self._run.stop, self._run.folder
         self._log.flush()
         if state.step == self._config.run.steps and streak is None:
@@ -273,7 +290,7 @@ class Loop:
         if self._report is not None:
             self._report.wait()
         if failure:
-            return Outcome(folder, state.step, None, 1, failure)
+            return Outcome(folder, state.step, summary=None, exit_code=1, failure=failure)
         final = self._validate(self._config.eval.final_batches) if stop.received is None else None
         if final is None:  # A signal came before or during it.
             self._run.progress.note(f"saved step {state.step}; {resume_hint(folder)}")

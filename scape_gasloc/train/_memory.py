@@ -7,7 +7,7 @@ import dataclasses
 import itertools
 import math
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 
@@ -73,24 +73,32 @@ def estimate_memory(
     if workers_per_device > 1:
         is_vmapped = vmaps_workers(config, on_gpu)
         memory = _scale_to_workers(config, memory, workers_per_device, parameters, is_vmapped)
-    else:  # The update works in the memory that all but the final gradients have left.
-        freed = memory.activations_bytes + memory.gradients_bytes - _F32 * parameters
-        unreused_models = 0
-        if not on_gpu:  # XLA:CPU reuses less, and least in rounds.
-            unreused_models = 3 if memory.outer_bytes else 1
-        update_bytes = max(unreused_models * _F32 * parameters, memory.update_bytes - freed)
-        memory = dataclasses.replace(memory, update_bytes=update_bytes)
+    else:
+        memory = dataclasses.replace(
+            memory, update_bytes=_update_bytes_after_reuse(memory, parameters, on_gpu)
+        )
     gaps = _GAPS * (memory.gradients_bytes + memory.update_bytes + memory.activations_bytes)
     if on_gpu and config.optimizer.sharded:  # XLA plans about this much more for the new working copy
         gaps += memory.parameters_bytes / 2
-    models_of_peers = config._models_of_other_runs
     return dataclasses.replace(
         memory,
-        peers_bytes=models_of_peers * _F32 * models.num_params(config.model.build()),
+        # A member of a swarm also holds buffers of the model's size for the other members.
+        peers_bytes=config._models_of_other_runs * _F32 * models.num_params(config.model.build()),
         other_bytes=int(gaps + _WORKSPACE_BYTES) if on_gpu else 0,
-        # The predicted parameters, and the exchange's buffers beside the activations.
+        # Overlap holds the predicted parameters, and the exchange's buffers while the activations are live.
         overlap_bytes=_OVERLAP_BYTES * workers_per_device * parameters if config.optimizer.overlap else 0,
     )
+
+
+def _update_bytes_after_reuse(memory: MemoryEstimate, parameters: int, on_gpu: bool) -> int:
+    """Returns what the optimizer's update needs beyond the buffers that it takes over from the backward pass."""
+    model_bytes = _F32 * parameters
+    freed = memory.activations_bytes + memory.gradients_bytes - model_bytes  # The final gradients stay.
+    least = 0
+    # XLA:CPU reuses less: it needs one more copy of the model, or three with an outer optimizer.
+    if not on_gpu:
+        least = model_bytes * (3 if memory.outer_bytes else 1)
+    return max(least, memory.update_bytes - freed)
 
 
 def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
@@ -99,6 +107,7 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
     state, offloaded = _state_bytes_per_parameter(config, on_gpu)
     outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
     zeros = _kept_zeros_bytes(config) if on_gpu else 0
+    # Some methods take the gradient at a look-ahead point, a further copy of the parameters.
     point = int(parameters * optimizer._method.point_bytes)
     gradient_copies = 2 if config.data.accumulate > 1 else 1  # a micro-batch's, and the sum
     fetched = int(parameters * max(offloaded, outer_offloaded))  # Offloaded state returns for its update.
@@ -135,35 +144,43 @@ def _local_size(config: Config) -> int:
 
 
 def _scale_to_workers(
-    config: Config, one: MemoryEstimate, workers: int, parameters: int, together: bool
+    config: Config, one: MemoryEstimate, workers: int, parameters: int, is_vmapped: bool
 ) -> MemoryEstimate:
-    """Scales a one-worker memory estimate to a device that several workers share.
+    """Scales the estimate for `one` worker to a device that `workers` workers share.
 
-    `parameters` is the model's parameter count. With `together` the workers compute at once (vmap), and otherwise in turns.
+    They compute all at once if `is_vmapped`, and otherwise in turns. An island is a group of data-parallel workers, its
+    members, which have the same parameters. Without rounds there is one island. `parameters` is the model's count.
     """
-    kind, model_bytes = config.optimizer._method, _F32 * parameters
-    # Members of an island hold parameters, masks and dense moments once. Without rounds there is one island.
+    method, model_bytes = config.optimizer._method, _F32 * parameters
     members = min(workers, config.mesh.data)
     islands = workers // members
-    state, common = _state_bytes_per_parameter(config, on_gpu=False)[0], kind.replicated_bytes
-    state_of_island = int(parameters * (common + members * (state - common)))
-    # An island that takes its turn works on a copy of its state. Gradients wait for the exchange, side by side.
-    busy_islands, computing = (islands, workers) if together else (1, 1)
-    copies = islands + 1 if islands > 1 and not together else islands
-    waiting = members if members > 1 and not together else 0
-    # So do the points at which the members will look ahead. That of the one that computes is among its activations.
-    waiting_points = int(max(0, waiting - 1) * parameters * kind.point_bytes)
-    # Update and exchange work in the memory that the activations have left, the exchange leaf by leaf.
-    update = busy_islands * members * one.update_bytes if kind.compresses or config._bits_in_use else 0
+    # An island holds the replicated part of the optimizer's state once, and the rest for each member.
+    state, _ = _state_bytes_per_parameter(config, on_gpu=False)
+    state_of_island = int(
+        parameters * (method.replicated_bytes + members * (state - method.replicated_bytes))
+    )
+
+    if is_vmapped:
+        busy_islands, busy_workers, state_copies, waiting_gradients = islands, workers, islands, 0
+    else:
+        busy_islands = busy_workers = 1
+        state_copies = islands + 1 if islands > 1 else 1  # The island whose turn it is works on a copy.
+        waiting_gradients = members if members > 1 else 0  # Each member's are kept until the exchange.
+    # The look-ahead points of the members wait too. That of the busy one is counted among its activations.
+    waiting_points = int(max(0, waiting_gradients - 1) * parameters * method.point_bytes)
+
+    # With compression each member of a busy island needs scratch memory, for which the activations make room.
+    scratch = busy_islands * members * one.update_bytes if method.compresses or config._bits_in_use else 0
+    activations = busy_workers * one.activations_bytes
     density = config.outer.payload_density  # Sparse gossip holds each worker's messages to all of its peers.
     messages = int(islands * config.outer.peers * density * model_bytes) if density < 1 else 0
     return MemoryEstimate(
-        parameters_bytes=copies * model_bytes,
-        gradients_bytes=computing * one.gradients_bytes + waiting * model_bytes,
-        optimizer_bytes=copies * state_of_island,
-        update_bytes=max(one.update_bytes, update - computing * one.activations_bytes) + messages,
-        activations_bytes=computing * one.activations_bytes + waiting_points,
-        outer_bytes=copies * one.outer_bytes,
+        parameters_bytes=state_copies * model_bytes,
+        gradients_bytes=busy_workers * one.gradients_bytes + waiting_gradients * model_bytes,
+        optimizer_bytes=state_copies * state_of_island,
+        update_bytes=max(one.update_bytes, scratch - activations) + messages,
+        activations_bytes=activations + waiting_points,
+        outer_bytes=state_copies * one.outer_bytes,
     )
 
 
@@ -172,66 +189,88 @@ def _activations_bytes(config: Config, on_gpu: bool) -> int:
     model, length, mesh = config.model.build(), config.data.length, config.mesh
     tokens = config.data.padded_batch * config.data.length // (mesh.batch_parts * config.data.accumulate)
     itemsize = _BF16 if model.dtype == "bfloat16" and on_gpu else _F32  # XLA:CPU computes bfloat16 in float32
-    saved_per_token, backward_per_token = _layer_bytes_per_token(config, itemsize, on_gpu)
-    # These count entries, of which the tensor axis leaves each device a share.
-    weights = sum(x.size for x in jax.tree.leaves(models.abstract_params(model)["layers"])) / mesh.tensor
-    table, one_layer = model.vocab_size * model.width / mesh.tensor, weights / model.n_layers
+    layer = _layer_sizes(config, itemsize, on_gpu)
+    # These count the entries on one device: of all layers' weights, of the embedding, and of one chunk's logits.
+    all_layers = sum(x.size for x in jax.tree.leaves(models.abstract_params(model)["layers"])) / mesh.tensor
+    embedding, one_layer = model.vocab_size * model.width / mesh.tensor, all_layers / model.n_layers
     chunk = min(model.loss_chunk or length, length)
     logits = tokens * chunk / length * model.vocab_size / mesh.tensor
 
-    backward = tokens * backward_per_token + itemsize * one_layer
+    # The backward pass of a layer holds all its intermediate values, and the scores three times.
+    backward_peak = tokens * (layer.intermediate_bytes + 3 * _F32 * layer.scores) + itemsize * one_layer
     if not on_gpu:  # logits, their gradient and the vocabulary's ids
-        loss = 3 * _F32 * logits
+        loss_peak = 3 * _F32 * logits
     else:  # logits in float32, their gradient, and the head's weights as they are multiplied
-        loss = logits * (_F32 + itemsize) + itemsize * table
+        loss_peak = logits * (_F32 + itemsize) + itemsize * embedding
         if chunk == length:  # Without chunks, the logits' gradient lives into the backward pass.
-            backward += itemsize * logits
-    saved = tokens * model.n_layers * saved_per_token
+            backward_peak += itemsize * logits
+    saved = tokens * model.n_layers * _saved_bytes_per_token(config, layer, itemsize, on_gpu)
     if mesh.fsdp > 1:  # one layer at a time is gathered, and embedding and head, each with its gradient
-        saved += (one_layer + table * (1 if model.tied_head else 2)) * (itemsize + _F32)
+        saved += (one_layer + embedding * (1 if model.tied_head else 2)) * (itemsize + _F32)
     elif model.dtype == "bfloat16" and not model.remat:
-        saved += _BF16 * weights  # as the forward pass cast and concatenated them
+        saved += _BF16 * all_layers  # as the forward pass cast and concatenated them
     if on_gpu and _is_unrolled(config):
         # The layers' gradients take the place of their activations. XLA reuses about half as much in a round, and beside
         # master weights.
-        reused = weights * (_BF16 if config.outer.name != "none" or config.optimizer.sharded else _F32)
-        return int(max(saved + max(loss, backward) - reused, backward))
+        reused = all_layers * (_BF16 if config.outer.name != "none" or config.optimizer.sharded else _F32)
+        return int(max(saved + max(loss_peak, backward_peak) - reused, backward_peak))
     accumulates_unchunked = config.data.accumulate > 1 and chunk == length
     if on_gpu and mesh.fsdp == 1 and (not model.remat or accumulates_unchunked):
-        loss -= _F32 * weights  # Here XLA makes room for the layers' gradients only after the loss.
-    return int(saved + max(loss, backward if on_gpu else 0))
+        loss_peak -= _F32 * all_layers  # Here XLA makes room for the layers' gradients only after the loss.
+    return int(saved + max(loss_peak, backward_peak if on_gpu else 0))
 
 
-def _layer_bytes_per_token(config: Config, itemsize: int, on_gpu: bool) -> tuple[float, float]:
-    """Returns what a layer saves for the backward pass, and what its backward pass holds at once.
+class _LayerSizes(NamedTuple):
+    """Holds the sizes of a layer's activations for one token on one device, in entries but for the last."""
 
-    Each integer factor is the number of arrays of that size, as counted in XLA's programs. After a change to the model,
-    fit them again by tests/gpu_compile/compile_memory.py, which shows the estimate beside XLA's plan.
-    """
+    width: int  # of the residual stream
+    ff: float  # the hidden layer of the MLP
+    queries: float
+    keys: float  # as many as the values
+    qk_normed: float  # the queries and keys if they are normalized, or else 0
+    scores: float  # 0 with a fused attention kernel
+    intermediate_bytes: float  # all values that the layer computes, except the scores
+
+
+def _layer_sizes(config: Config, itemsize: int, on_gpu: bool) -> _LayerSizes:
+    """Returns the sizes of a layer's activations. The tensor axis shards all of them but the residual stream."""
     model, tensor = config.model.build(), config.mesh.tensor
-    # Entries for each token. The tensor axis shards all but the width.
     width, ff, heads = model.width, model.ff_width / tensor, model.n_heads / tensor
     queries, keys = heads * model.head_size, model.kv_heads * model.head_size / tensor
-    normed = queries + keys if model.has_qk_norm else 0
-    is_grouped = keys < queries
+    qk_normed = queries + keys if model.has_qk_norm else 0
     scores = 0 if _has_attention_kernel(config, on_gpu) else heads * config.data.length
-    # `whole_layer` is the bytes of a layer that is recomputed, or that a CPU computes. Its `10 * width` assumes that
-    # the heads together are as wide as the model, and `beyond_width` adds what wider heads need.
-    beyond_width = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
-    whole_layer = itemsize * (10 * width + (6 if model.family == "gpt" else 4) * ff + beyond_width + normed)
-    if model.remat:  # its input, and on a CPU a share of the one layer that is being recomputed
-        saved = itemsize * width + (0 if on_gpu else (whole_layer + 4 * _F32 * scores) / model.n_layers)
-    elif not on_gpu:
-        saved = whole_layer + 4 * _F32 * scores
-    elif _is_unrolled(config):  # Without a loop it keeps less, and the scores at most twice.
-        saved = itemsize * (3 * ff + 5 * width + 3 * queries + 2 * keys + normed)
-        saved += 2 * _F32 * scores
-    else:
-        # A loop stacks all that JAX's derivatives ask for: six values around the activation, three in float32 of each norm,
-        # and the scores before and after the softmax, which for grouped heads are also transposed.
-        saved = itemsize * (6 * ff + 2 * width + 3 * queries + 2 * keys) + 3 * _F32 * (2 * width + normed)
-        saved += scores * (itemsize + _F32 * (2 if is_grouped else 1))
-    return saved, whole_layer + 3 * _F32 * scores
+    # The numbers of arrays are counted in XLA's programs. Those of the model's width include the attention's, which is
+    # right if the heads together are as wide as the model. `wider_heads` corrects for other models.
+    width_arrays, ff_arrays = 10, 6 if model.family == "gpt" else 4
+    wider_heads = 2 * (queries + keys) * (1 - width / (model.n_heads * model.head_size))
+    intermediate_bytes = itemsize * (width_arrays * width + ff_arrays * ff + wider_heads + qk_normed)
+    return _LayerSizes(width, ff, queries, keys, qk_normed, scores, intermediate_bytes)
+
+
+def _saved_bytes_per_token(config: Config, layer: _LayerSizes, itemsize: int, on_gpu: bool) -> float:
+    """Returns the bytes that the forward pass of a layer saves for the backward pass, for one token.
+
+    Each integer factor is the number of saved arrays of that size, as counted in XLA's programs. After a change to the
+    model, count them again with tests/gpu_compile/compile_memory.py, which shows the estimate beside XLA's plan.
+    """
+    model = config.model.build()
+    everything = layer.intermediate_bytes + 4 * _F32 * layer.scores
+    if model.remat:  # Only the input is saved. A CPU also holds the one layer that is being recomputed.
+        return itemsize * layer.width + (0 if on_gpu else everything / model.n_layers)
+    if not on_gpu:
+        return everything
+    attention = 3 * layer.queries + 2 * layer.keys
+    if _is_unrolled(config):  # XLA saves less without a scan over the layers.
+        return (
+            itemsize * (3 * layer.ff + 5 * layer.width + attention + layer.qk_normed)
+            + 2 * _F32 * layer.scores
+        )
+    # A scan stacks every residual that JAX's derivatives ask for.
+    matmul_bytes = itemsize * (6 * layer.ff + 2 * layer.width + attention)
+    norm_bytes = 3 * _F32 * (2 * layer.width + layer.qk_normed)
+    # The scores are saved before and after the softmax, and with grouped-query attention also transposed.
+    float32_scores = 2 if layer.keys < layer.queries else 1
+    return matmul_bytes + norm_bytes + layer.scores * (itemsize + _F32 * float32_scores)
 
 
 def _has_attention_kernel(config: Config, on_gpu: bool) -> bool:
@@ -259,8 +298,7 @@ def _has_fused_update(config: Config) -> bool:
 def _scratch_bytes(config: Config, on_gpu: bool) -> int:
     """Estimates the peak scratch memory of the update and its collectives, excluding the gradients."""
     method = config.optimizer._method
-    # The bytes per parameter are fitted to XLA's compiled programs by tests/gpu_compile/compile_memory.py. The first case
-    # that applies counts alone.
+    # The bytes per parameter are fitted to XLA's compiled programs by tests/gpu_compile/compile_memory.py.
     if not on_gpu:
         per_parameter: float = _F32
     elif method.scratch_bytes is not None:
@@ -282,13 +320,14 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
     """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
     optimizer, workers, method = config.optimizer, config.mesh.data, config.optimizer._method
+    # `per_worker` is the state that differs between the workers. Stages, such as whitening, precede the optimizer.
     per_worker = method.state_bytes - method.replicated_bytes + method.sharded_bytes / workers
     of_stages = sum(cost.state_bytes for cost in _stage_costs(config)) / _local_size(config)
     total = per_worker + method.replicated_bytes + of_stages
 
     if optimizer.offload == "off" or not on_gpu or config.outer.name != "none":
         return total, 0
-    # What differs between workers is offloaded, which includes the residual of `compress`.
+    # The per-worker state is offloaded, and with optimizer.bits so is the float32 residual of the quantization.
     offloaded = per_worker + (_F32 if config._bits_in_use else 0)
     return total - offloaded, offloaded
 
@@ -329,19 +368,19 @@ def memory_problem(config: Config) -> str | None:
     who = f"{workers} workers on one CPU need" if on_cpu else f"each {kind} needs"
     lines = [f"memory: {who} about {amount(needed)}, {amount(available)} are available."]
     lines.append(f"Estimated: {estimate_memory(config, devices=devices_in_use(config))}.")
-    fitting = what_fits_best(config, available)
-    if fitting is None:
+    changes = what_fits_best(config, available)
+    if changes is None:
         lines.append("Here it cannot fit, whatever the workers and micro-batches: take a smaller --config.")
     else:
-        need = amount(_needed_bytes(update(config, fitting)))
-        lines.append(f"Here it fits with {as_flags(fitting)} (about {need}), or take a smaller --config.")
+        need = amount(_needed_bytes(update(config, changes)))
+        lines.append(f"Here it fits with {as_flags(changes)} (about {need}), or take a smaller --config.")
     if on_cpu:
-        count = devices_for(config, config.mesh.devices)
-        on_gpu = estimate_memory(config, on_gpu=True).total_bytes
-        card_bytes = on_gpu / usable_share(on_gpu)
+        gpus = devices_for(config, config.mesh.devices)
+        bytes_per_gpu = estimate_memory(config, on_gpu=True).total_bytes
+        card_bytes = bytes_per_gpu / usable_share(bytes_per_gpu)
         platform = " and --mesh.platform auto" if config.mesh.platform == "cpu" else ""
         lines.append(
-            f"As it is set it needs a machine with {count} GPUs of {amount(card_bytes)} or more{platform}."
+            f"As it is set it needs a machine with {gpus} GPUs of {amount(card_bytes)} or more{platform}."
         )
     return "\n    ".join(lines)
 
@@ -402,20 +441,22 @@ def what_fits(config: Config, available: float, gpu: Device | None = None) -> di
 
 
 def what_fits_best(config: Config, available: float, gpu: Device | None = None) -> dict[str, Any] | None:
-    """Returns `what_fits` with a margin, or else what just fits."""
+    """Returns the settings to change so that the run fits with headroom, or else so that it just fits, or
+    None.
+    """
     return what_fits(config, _SAFE_SHARE * available, gpu) or what_fits(config, available, gpu)
 
 
 def _worker_counts(config: Config, workers: int, gpu: Device | None) -> Iterator[int]:
     """Yields `workers`, and then its halves as long as they relieve a device: 8, 4, 2 for eight workers on two GPUs."""
     yield workers
-    # Where the workers of a device are a set number, fewer workers only mean fewer devices.
+    # If the number of workers per device is fixed, fewer workers only mean fewer devices.
     has_fixed_load = 1 < config.mesh.workers_per_device < config.mesh.workers
     is_planned = gpu is not None  # A plan keeps its workers.
     if config._has_lists_per_worker or has_fixed_load or is_planned:
         return
     # Fewer workers help only where they share the memory, and must still be spread evenly over the GPUs.
-    memories = 1 if _on_cpu(gpu) else _device_count(config, gpu)
-    while memories < config.mesh.devices and workers % (2 * memories) == 0:
+    separate_memories = 1 if _on_cpu(gpu) else _device_count(config, gpu)
+    while separate_memories < config.mesh.devices and workers % (2 * separate_memories) == 0:
         workers //= 2
         yield workers

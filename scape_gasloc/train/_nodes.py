@@ -31,10 +31,11 @@ def node_layout(nodes: int, per_node: int, in_rounds: bool) -> dict[str, int]:
 
 
 def node_rule(settings: Resolution, processes: int) -> Callable[[Resolution], Resolution]:
-    """Returns the rule that gives a new run one worker per node, unless the user's settings fix its workers.
+    """Returns a function that changes a new run's settings so that each node (machine) is one worker.
 
-    All processes call this together, and before `prepare_for` sets up the devices. The rule itself needs no other
-    process, so it can be applied again to settings that were resolved anew.
+    That function changes nothing on a single node, or if the user has set the mesh in any process. All
+    processes must call `node_rule` together, before the devices are set up. Its result communicates nothing,
+    so it can be applied repeatedly.
     """
     config = settings.config
     has_fixed_workers = config._has_lists_per_worker or config.optimizer.sharded or config._has_other_runs
@@ -63,13 +64,13 @@ def _is_on_tpu(config: Config) -> bool:
     return jax.config.jax_platforms != "cpu" and not gpu_models() and bool(package_version("libtpu"))
 
 
-def _lay_out(settings: Resolution, nodes: int, processes: int, available: int) -> dict[str, int]:
+def _lay_out(settings: Resolution, nodes: int, processes: int, available_devices: int) -> dict[str, int]:
     """Returns the settings for one worker per node: on all available devices, or else on the configured number.
 
     Returns {} if the batch divides over neither.
     """
     config, data, picks_batch = settings.config, settings.config.data, settings.picks_batch
-    for devices in (available, config.mesh.devices):
+    for devices in (available_devices, config.mesh.devices):
         batch = devices * data.accumulate if picks_batch else data.global_batch
         accumulate = data.accumulate
         if "data.accumulate" not in settings.given and not picks_batch:
@@ -83,9 +84,12 @@ def _lay_out(settings: Resolution, nodes: int, processes: int, available: int) -
 
 
 def _count_hosts(keeps_layout: bool) -> int:
-    """Returns the number of hosts, or 1 if any keeps its layout, or their ranks are not equally many and consecutive."""
-    own = _BOOT_ID.read_text() if _BOOT_ID.exists() else socket.gethostname()
-    hosts = of_all("host", "" if keeps_layout else own)
+    """Returns the number of hosts if all have equally many processes with consecutive ranks, and otherwise 1.
+
+    It is also 1 if any process passes `keeps_layout`. All processes must call it.
+    """
+    host_id = _BOOT_ID.read_text() if _BOOT_ID.exists() else socket.gethostname()
+    hosts = of_all("host", "" if keeps_layout else host_id)
     sizes = [len(list(ranks)) for _, ranks in itertools.groupby(hosts)]
     are_consecutive, are_equally_many = len(sizes) == len(set(hosts)), len(set(sizes)) == 1
     return len(sizes) if all(hosts) and are_consecutive and are_equally_many else 1
@@ -112,10 +116,15 @@ def flat_mesh_warning(setup: Setup) -> str | None:
     if not is_wasteful:
         return None
     if setup.in_rounds:
-        between, inside = "worker", "data"
+        axis_across_nodes, axis_within_node = "worker", "data"
     else:
-        between, inside = "data", "fsdp" if setup.division else "replicas"
-    flags = as_flags({f"mesh.{between}": nodes, f"mesh.{inside}": getattr(mesh, inside) * workers // nodes})
+        axis_across_nodes, axis_within_node = "data", "fsdp" if setup.division else "replicas"
+    flags = as_flags(
+        {
+            f"mesh.{axis_across_nodes}": nodes,
+            f"mesh.{axis_within_node}": getattr(mesh, axis_within_node) * workers // nodes,
+        }
+    )
     return (
         f"{FLAT_MESH}: {workers // nodes} workers of each node send their own messages over it. Start with {flags}, and "
         "give the processes of a node consecutive ranks."

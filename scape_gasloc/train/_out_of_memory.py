@@ -3,6 +3,7 @@
 import contextlib
 import re
 from collections.abc import Iterator
+from typing import Any
 
 import jax
 
@@ -58,21 +59,13 @@ def _advice(config: Config, message: str, folder: Place | None) -> list[str]:
         ]
     else:
         estimate = estimate_memory(config, devices=devices_in_use(config))
-        needed, available = _needed_bytes(config), _memory_limit(None)
+        available = _memory_limit(gpu=None)
         room = (
             f"; {amount(available)} are available unless another program uses the device" if available else ""
         )
         lines = [f"Estimated: {estimate}{room}."]
-        # The estimate was too low, at least by as much as the state and the failed buffer exceed the room.
-        held = estimate.parameters_bytes + estimate.optimizer_bytes + estimate.outer_bytes
-        target = needed * min(1, (available or needed) / (held + _requested_bytes(message)))
-        # Settings with room to spare are preferred, but any that need less are worth naming.
-        fitting = (
-            what_fits(config, _SAFE_SHARE * target)
-            or what_fits(config, _SAFE_SHARE * needed)
-            or what_fits(config, needed - 1)
-        )
-        if fitting:
+        state_bytes = estimate.parameters_bytes + estimate.optimizer_bytes + estimate.outer_bytes
+        if fitting := _settings_that_need_less(config, available, state_bytes + _requested_bytes(message)):
             flags = as_flags(fitting)
             lines.append(f"It needs less with {flags}, or take a smaller --config.")
         else:
@@ -82,6 +75,24 @@ def _advice(config: Config, message: str, folder: Place | None) -> list[str]:
     if folder is not None and (folder / CONFIG_FILE).exists():
         lines.append(f"{resume_hint(folder)} {flags}".rstrip())
     return lines
+
+
+def _settings_that_need_less(
+    config: Config, available: int | None, known_bytes: float
+) -> dict[str, Any] | None:
+    """Returns changes that lower the memory of a run whose estimate was too low, or None if there are none.
+
+    `known_bytes` is what the run needs at least: its state, and the buffer that could not be allocated.
+    """
+    estimated = _needed_bytes(config)
+    # The estimate has to shrink at least by the factor by which the known need exceeds the memory.
+    target = estimated * min(1, (available or estimated) / known_bytes)
+    # Settings with room to spare are preferred, but any that need less are worth naming.
+    return (
+        what_fits(config, _SAFE_SHARE * target)
+        or what_fits(config, _SAFE_SHARE * estimated)
+        or what_fits(config, estimated - 1)
+    )
 
 
 def _requested_bytes(message: str) -> float:

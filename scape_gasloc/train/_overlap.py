@@ -28,9 +28,14 @@ def hidden_secs(config: Config, exchange_secs: float, compute_secs: float, on_gp
 
 
 def exposed_despite_delay(config: Config) -> float:
-    """Returns the share of a round's exchange that `outer.delay` cannot hide: XLA overlaps only one of its collectives."""
+    """Returns the fraction of a round's exchange that `outer.delay` cannot hide behind local steps.
+
+    XLA overlaps only one of the exchange's collectives with the computation, so of n collectives, n - 1 stay
+    exposed.
+    """
     pool = make_outer(config).pool(config.mesh.worker)
-    # Nothing overlaps if a conditional chooses the peers, or if the message has to wait for int4's sample.
+    # Nothing overlaps if a conditional chooses among several graphs, or if the message depends on an earlier collective,
+    # as that of modulo quantization (int4) does.
     if len(pool.graphs) > 1 or config.outer._is_modulo:
         return 1.0
     if pool.all_reduce and config.outer.payload_density == 1:

@@ -35,20 +35,24 @@ def clocked_optimizer(config: Config, schedule: Schedule, settling_steps: int) -
 
     def optimizer_at(now: Any) -> Any:
         def rate(updates: jax.Array) -> jax.Array:
-            # A worker that began with the run has made `now` updates, so for it this factor is 1.
-            settled = jnp.minimum(1.0, (updates + 1) / jnp.minimum(now + 1, settling_steps))
-            return schedule(now) * settled
+            # `updates` is the worker's own count. If it began with the run, that equals `now`, and the factor is 1.
+            warmup_factor = jnp.minimum(1.0, (updates + 1) / jnp.minimum(now + 1, settling_steps))
+            return schedule(now) * warmup_factor
 
         return plain if now is None else make_optimizer(config, rate, AXIS_NAME)
 
-    def method(name: str) -> Callable[..., Any]:
+    def with_now_argument(name: str) -> Callable[..., Any]:
         return lambda *args, now=None, **extra: getattr(optimizer_at(now), name)(*args, **extra)
 
-    return plain.with_fields(update=method("update"), apply=method("apply"))
+    return plain.with_fields(update=with_now_argument("update"), apply=with_now_argument("apply"))
 
 
 def clocked_step(tx: Any, step_of: Callable[[Any], gasloc_jax.LocalStep]) -> gasloc_jax.LocalStep:
-    """Builds a local step that passes the batch's CLOCK entry to a `clocked_optimizer`."""
+    """Builds a local step that passes the run's step, if the batch has it under CLOCK, to the optimizer as
+    `now`.
+
+    `tx` is a `clocked_optimizer`, and `step_of` builds the ordinary local step for an optimizer.
+    """
     plain = step_of(tx)
 
     @functools.wraps(plain.step)

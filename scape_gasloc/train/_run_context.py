@@ -55,7 +55,7 @@ def begin_run(
         progress.note(f"stopping after this {unit}; once more to leave at once, unsaved")
         stop.request_stop(number)
 
-    def leave(number: int) -> None:
+    def exit_unsaved(number: int) -> None:
         """Exits without saving. Until one step is done, everything is on disk already or can be made again."""
         try:
             hint = resume_hint(folder)
@@ -68,11 +68,11 @@ def begin_run(
             os._exit(128 + number)
 
     signals = StopSignals(on_signal, on_second=lambda: progress.console.show_cursor(True))
-    stop = StopCoordinator(signals, others, leave)
-    stop.nothing_to_save(True)
+    stop = StopCoordinator(signals, others, exit_unsaved)
+    stop.nothing_to_save(True)  # Until the first step is done, a signal calls `exit_unsaved`.
     progress.console.at_closed_pipe = lambda: signals.request(SIGPIPE)  # so that the run is saved
-    hang = HangReporter(others, lambda: stop.passed)
-    watchdog = stack.enter_context(Watchdog(hang.report, least_secs=config.run.hang_secs))
+    hang_reporter = HangReporter(others, lambda: stop.passed)
+    watchdog = stack.enter_context(Watchdog(hang_reporter.report, least_secs=config.run.hang_secs))
     stack.enter_context(signals)
     return Run(setup, folder, locked, progress, stop, watchdog)
 

@@ -36,7 +36,9 @@ def prepare_for(config: Config, processes: int = 1, cpu_devices: int | None = No
 
 
 def _prepare_own_devices(config: Config, processes: int) -> None:
-    """Prepares devices of its own for each worker. Raises ValueError if there are too few, or they do not fit."""
+    """Prepares separate devices for each worker. Raises ValueError if they are too few or do not divide among
+    the processes.
+    """
     mesh = config.mesh
     with_replicas = mesh.replicas * mesh.devices_of_worker
     try:
@@ -49,7 +51,7 @@ def _prepare_own_devices(config: Config, processes: int) -> None:
         )
     except TooFewDevices as error:
         raise ValueError(f"{error} {_why_not_shared(config, processes)}") from None
-    # The devices of a tensor axis have the same part of the batch, so a process must have whole parts.
+    # All devices along the tensor axis read the same rows of the batch, so they must be in one process.
     if mesh.batch_parts % processes:
         raise ValueError(
             f"mesh.tensor must divide the {mesh.devices // processes} devices of a process, got {mesh.tensor}. Start "
@@ -97,27 +99,27 @@ def devices_for(config: Config, available: int) -> int:
     Raises:
       ValueError: the workers cannot be spread evenly, or are configured to share devices and cannot.
     """
-    mesh, size = config.mesh, config.linked_workers
+    mesh, count = config.mesh, config.linked_workers
     name = "mesh.data" if config.outer.name == "none" else "mesh.worker"  # what is spread over the devices
     _check_may_share(config, processes=1)
     if mesh.workers_per_device == 1 or _needs_own_devices(config, processes=1):
         return mesh.devices
-    if mesh.workers_per_device:
-        possible = [mesh.workers // devices for devices in range(size, 0, -1) if size % devices == 0]
+    if mesh.workers_per_device:  # The user has fixed the load of a device; 0 leaves it open.
+        even_loads = [mesh.workers // devices for devices in range(count, 0, -1) if count % devices == 0]
         per_device = min(mesh.workers_per_device, mesh.workers)
-        if per_device not in possible:
+        if per_device not in even_loads:
             raise ValueError(
-                f"mesh.workers_per_device must spread {name} = {size} evenly over the devices, got {per_device}. Use one of "
-                f"{', '.join(map(str, sorted({1, *possible})))}."
+                f"mesh.workers_per_device must spread {name} = {count} evenly over the devices, got {per_device}. "
+                f"Use one of {', '.join(map(str, sorted({1, *even_loads})))}."
             )
         return mesh.workers // per_device
     if available >= mesh.workers:
         return mesh.workers
-    fitting = largest_divisor(size, available)
-    if fitting < available:
+    usable = largest_divisor(count, available)
+    if usable < available:
         raise ValueError(
-            f"{name} must be divisible by the {available} devices that its workers share, got {size}. Use --{name} "
-            f"{-(-size // available) * available}, or --mesh.workers_per_device {mesh.workers // fitting} for {fitting} of "
+            f"{name} must be divisible by the {available} devices that its workers share, got {count}. Use --{name} "
+            f"{-(-count // available) * available}, or --mesh.workers_per_device {mesh.workers // usable} for {usable} of "
             "the devices."
         )
     return available
@@ -134,7 +136,11 @@ def devices_in_use(config: Config) -> int:
 
 
 def vmaps_workers(config: Config, on_gpu: bool) -> bool:
-    """Returns whether a device's workers compute at once, by default where that was measured to be faster."""
+    """Returns whether the workers that share a device compute at once, under vmap, rather than in turns.
+
+    Unless `mesh.together` says so, they do only where that was measured to be faster: on a CPU, without
+    rounds, and with few activations.
+    """
     if config.mesh.together is not None:
         return config.mesh.together
     model, tokens = config.model.build(), config.tokens_per_step // config.data.accumulate

@@ -102,7 +102,10 @@ def _make_loader(setup: Setup) -> BatchLoader:
 
 
 def _load_pretrained(folder: Place, setup: Setup, loader: BatchLoader) -> tuple[Any, str]:
-    """Loads the parameters of a run or Hugging Face model, and describes their source. Moves past what a run has read."""
+    """Returns the parameters of the run or Hugging Face model in `folder`, and a description of their source.
+
+    For a run, it also moves `loader` past the data that the run has read.
+    """
     if trained.is_hf(folder):
         for file in setup.data.train.files:
             trained.check_tokens(folder, file)
@@ -180,10 +183,12 @@ def _changed_settings(setup: Setup, saved: Restored) -> list[str]:
     is_same_text = saved.data_state["data"]["checksum"] == setup.data.train.checksum
     may_have_moved = ("data.cache", "data.source") if is_same_text else ("data.cache",)
     before, now = dotted(saved.config), dotted(setup.config)
-    # In a longer run, another fraction keeps the warm-up as it was.
+    # An extended run has another warm-up fraction, which is no change if it gives the same number of steps.
     is_same_warmup = saved.config._density_warmup_steps == setup.config._density_warmup_steps
-    kept = ("optimizer.density_warmup_fraction",) if is_same_warmup else ()
-    changes = describe_changes(before, now, _AFFECT_THE_RESULT, may_have_moved + kept + SET_BY_RESUME)
+    same_in_effect = ("optimizer.density_warmup_fraction",) if is_same_warmup else ()
+    changes = describe_changes(
+        before, now, _AFFECT_THE_RESULT, may_have_moved + same_in_effect + SET_BY_RESUME
+    )
     if not is_same_text and before["data.source"] == now["data.source"]:  # Only stdlib may change like that.
         changes.append("the built-in text is now that of this Python")
     return changes
@@ -198,11 +203,12 @@ def _seek_data(setup: Setup, loader: BatchLoader, saved: Restored, folder: Place
             f"data.skip_batches counts all batches that the run leaves out, which were {before.skip_batches} by step "
             f"{saved.step}. To skip {now.skip_batches} more, give {before.skip_batches + now.skip_batches}."
         )
+    # The fields of the loader's state that need not match the checkpoint's.
     may_change = ["global_batch", "shares"]
     known_checksums = str(saved.data_state.get("data", {}).get("checksum")).split()
     files = dict(zip(now.sources, setup.data.train.files, strict=True))
-    # Other tokens under an old name are an accident, such as a text that was prepared again. But the built-in text changes
-    # with Python, which must not end a run.
+    # The user may add or remove sources. But a source that keeps its name must keep its tokens, or it was prepared again
+    # by accident. The built-in text is exempt, since it changes with the version of Python.
     kept_names = (set(before.sources) & files.keys()) - {"stdlib"}
     if all(files[name].header.checksum in known_checksums for name in kept_names):
         may_change += ["checksum", "count"]
@@ -213,30 +219,31 @@ def _seek_data(setup: Setup, loader: BatchLoader, saved: Restored, folder: Place
 
 
 def _read_checkpoint(setup: Setup, method: Method, checkpoints: Checkpoints, step: int) -> Restored:
-    """Reads a checkpoint with the `optimizer.overlap` that saved it, and then converts it to this run's."""
+    """Reads checkpoint `step`, and converts its state if `optimizer.overlap` has been switched on or off since."""
     config = setup.config
     had_overlap = checkpoints.read_meta(step)["config"].get("optimizer.overlap", False)
-    like = method.abstract()
+    abstract_state = method.abstract()
     if had_overlap != config.optimizer.overlap:
         with contextlib.suppress(ValueError):  # other settings differ too, which `restore` will name
             config = update(config, {"optimizer.overlap": had_overlap})
     needs_conversion = config is not setup.config
-    if needs_conversion:
+    if needs_conversion:  # The state is read in the form of the step that saved it.
         _, old_step = make_step(config, setup.schedule, setup.step.workers)
         method = DataParallel(dataclasses.replace(setup, config=config, step=old_step))
-        like = method.abstract()
+        abstract_state = method.abstract()
 
-    def init() -> Any:
-        # The leaves that can restart do not depend on the parameters' values.
-        return method.begin(models.init_params(setup.model, 0, setup.param_shardings))[1]
+    def new_opt_state() -> Any:
+        """Supplies the leaves that the checkpoint lacks. These do not depend on the parameters' values."""
+        _, opt_state = method.begin(models.init_params(setup.model, 0, setup.param_shardings))
+        return opt_state
 
-    saved = checkpoints.restore(*like, config, step, method.resize, init)
+    saved = checkpoints.restore(*abstract_state, config, step, resize=method.resize, init=new_opt_state)
     if not needs_conversion:
         return saved
     if had_overlap:  # Its pending gradients are applied, and only the optimizer's own state goes on.
         params, state = old_step.flush(saved.params, saved.opt_state)
         return dataclasses.replace(saved, params=params, opt_state=state.optimizer)
-    params, state = setup.step.flush(saved.params, saved.opt_state)  # which adds what overlap keeps
+    params, state = setup.step.flush(saved.params, saved.opt_state)  # This adds the buffers of overlap.
     return dataclasses.replace(saved, params=params, opt_state=state)
 
 

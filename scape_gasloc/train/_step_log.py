@@ -72,12 +72,12 @@ class RunLog:
         in_flight: int = 2,  # enough to hide the host's work, few enough to stop quickly
         collect: Callable[[list[dict[str, Any]]], Collected],
         max_lead: int = 0,
-        peak_share: float | None = None,  # of one token a second
+        mfu_per_token: float | None = None,  # the model FLOPs utilization at one token a second
         clock: LinkClock | None = None,
         communication: CommunicationShare | None = None,
     ):
         self._writer, self._progress, self._max_in_flight = writer, progress, in_flight
-        self._collect, self._peak_share, self._clock = collect, peak_share, clock
+        self._collect, self._mfu_per_token, self._clock = collect, mfu_per_token, clock
         self._communication = communication
         self._sent: list[float] = []  # bytes of each exchange since `_line_start`
         self._simulated: dict[str, float] = {}  # as of the last completed step
@@ -85,21 +85,25 @@ class RunLog:
         self._in_flight: collections.deque[tuple[int, dict[str, Any], float]] = collections.deque()
         self._window: list[tuple[int, dict[str, Any]]] = []  # metrics not yet fetched
         self._fetched: list[dict[str, Any]] = []  # the same on the host, since the last line
-        self._due: dict[int, dict[str, Any]] = {}  # extra metrics of steps whose line is not written yet
+        # Extra metrics of steps whose line is not written yet.
+        self._requested_lines: dict[int, dict[str, Any]] = {}
         self._arriving: collections.deque[_Window] = collections.deque()
         self._advances, self._max_lead = 0, max_lead
         self._paused_secs = 0.0
-        self._seen_done: dict[int, float] = {}  # when steps in flight were found complete
+        self._finish_times: dict[int, float] = {}  # when steps in flight were found complete
         self.health = self._newest_health = Health(skipped, start_step)
         # Each entry has the number of its window's advances.
-        self._health_ahead: collections.deque[tuple[int, Health]] = collections.deque()
+        self._pending_health: collections.deque[tuple[int, Health]] = collections.deque()
         self._began = time.perf_counter()
         self._start = _Mark(start_step, self._began, 0)
         self._line_start: _Mark | None = None  # the last line's step, or the first step once that is done
         self._done = self._start  # the newest completed step
 
     def add(self, step: int, measured: dict[str, Any], sent_bytes: float = 0.0) -> None:
-        """Queues a 1-based step's metrics, or a round's under its last step, and waits if too many are in flight."""
+        """Queues the on-device metrics of `step`, and waits if too many steps are in flight.
+
+        Steps count from 1. A round is queued under its last step.
+        """
         self._in_flight.append((step, measured, sent_bytes))
         self._advances += 1
         if self._line_start is None:  # the first step of this process waits for the compiler
@@ -116,7 +120,7 @@ class RunLog:
 
     def line(self, step: int, known: Mapping[str, Any]) -> None:
         """Requests a log line for the step just added, with the extra metrics `known`, which may be on the device."""
-        self._due[step] = dict(known)
+        self._requested_lines[step] = dict(known)
         if step <= self._done.step:  # else `_await_oldest_step` ends the line
             self._end_line(step)
 
@@ -141,13 +145,15 @@ class RunLog:
         self._paused_secs += time.perf_counter() - began
 
     def _timestamp_completed(self, *, oldest: bool = False) -> None:
-        """Records the finish time of newly completed steps. If there are several, their times are spread evenly.
+        """Records the finish time of each step in flight that has completed since the last call, without
+        blocking.
 
-        With `oldest`, the oldest step in flight is known to be complete.
+        If there are several, their times are spread evenly over that interval. `oldest` says that the caller
+        has waited for the oldest step.
         """
         done = []
         for i, (step, measured, _) in enumerate(self._in_flight):
-            if step in self._seen_done:
+            if step in self._finish_times:
                 continue
             # A round has no loss here, and counts as complete only when it is the oldest.
             loss: Any = measured.get("loss")
@@ -156,10 +162,10 @@ class RunLog:
                 break
             done.append(step)
         if done:
-            last = max(self._seen_done.values(), default=self._done.secs)
+            last = max(self._finish_times.values(), default=self._done.secs)
             now = time.perf_counter() - self._paused_secs
             for i, step in enumerate(done):
-                self._seen_done[step] = last + (now - last) * (i + 1) / len(done)
+                self._finish_times[step] = last + (now - last) * (i + 1) / len(done)
 
     def _await_oldest_step(self) -> None:
         """Waits for the oldest step in flight, advances the clocks, and writes the step's line if one is due."""
@@ -167,7 +173,7 @@ class RunLog:
         self._timestamp_completed(oldest=True)
         step, measured, sent_bytes = self._in_flight.popleft()
         tokens = measured.get(NEW_TOKENS, self._tokens_per_step)
-        now = self._seen_done.pop(step)
+        now = self._finish_times.pop(step)
         is_first = self._line_start is None  # The first step's time and bytes do not count for a rate.
         if self._clock is not None:
             secs = None if is_first else now - self._done.secs
@@ -176,17 +182,19 @@ class RunLog:
             self._sent.append(sent_bytes)
         self._done = _Mark(step, now, self._done.tokens + tokens)
         self._window.append((step, measured))
-        if step in self._due:
+        if step in self._requested_lines:
             self._end_line(step)
 
     def _end_line(self, step: int) -> None:
-        """Collects the metrics for the line of `step`, and starts the next interval."""
+        """Closes the logging interval that ends at `step`, whose line is written once its metrics reach the
+        host.
+        """
         _, measured = self._window[-1]
-        self._window[-1] = step, measured | self._due.pop(step)
+        self._window[-1] = step, measured | self._requested_lines.pop(step)
         since = self._line_start or self._start
         if since.step == step:  # the first step has no other before it: its time includes the compilation
             since = self._start
-        secs = max(self._done.secs - since.secs, 1e-9)  # It is a divisor.
+        secs = max(self._done.secs - since.secs, 1e-9)  # Rates divide by it.
         tokens = self._done.tokens - since.tokens
         self._collect_window(_Interval(step - since.step, secs, tokens, self._sent, self._simulated))
         self._line_start, self._sent = self._done, []
@@ -200,23 +208,28 @@ class RunLog:
             self._window = []
 
     def _receive(self, lead: int) -> None:
-        """Processes the metric windows that have arrived, and blocks for those sent at least `lead` advances ago."""
+        """Takes in the metrics that have reached the host: it updates the run's health, and writes the lines
+        that they end.
+
+        It blocks for the metrics that were collected at least `lead` steps or rounds ago, so 0 waits for all
+        of them.
+        """
         due, windows = self._advances - lead, self._arriving
         while windows and (windows[0].advances <= due or windows[0].metrics.has_arrived()):
             window, health = windows.popleft(), self._newest_health
             records = window.metrics.records()  # With a `max_lead`, only rank 0 gets any.
             for step, measured in zip(window.steps, records, strict=bool(records)):
                 health = health.after(step, measured)
-            if self._max_lead:  # So the others take its result.
+            if self._max_lead:  # The other ranks take rank 0's result.
                 health = Health(*json.loads(broadcast_text("health", json.dumps(health))))
             self._newest_health = health
-            self._health_ahead.append((window.advances, health))
+            self._pending_health.append((window.advances, health))
             self._fetched += records
             if records and window.interval:
                 self._write_record(window.steps[-1], window.interval)
         # A result takes effect only when it is due, so that all processes act on it after the same advance.
-        while self._health_ahead and self._health_ahead[0][0] <= due:
-            _, self.health = self._health_ahead.popleft()
+        while self._pending_health and self._pending_health[0][0] <= due:
+            _, self.health = self._pending_health.popleft()
 
     def _write_record(self, step: int, interval: _Interval) -> None:
         """Writes the line of `step` from the metrics since the last line."""
@@ -233,8 +246,8 @@ class RunLog:
             **last,
             **interval.simulated,
         }
-        if self._peak_share is not None:
-            record["flops_utilisation"] = record["tokens_per_sec"] * self._peak_share
+        if self._mfu_per_token is not None:
+            record["flops_utilisation"] = record["tokens_per_sec"] * self._mfu_per_token
         record = {name: value.item() if hasattr(value, "item") else value for name, value in record.items()}
         if self._communication and interval.sent:
             record |= self._communication.metrics(record, interval.steps, interval.secs, interval.sent)

@@ -29,11 +29,12 @@ def commands(config: Config, arguments: Sequence[str]) -> str:
     trials = _trial_settings(config, has_data=source is None)
     trial = next((x for x in trials if fits_with_checkpoint(update(config, x))), None)
     if trial is not None:
-        now = dotted(config)
+        current = dotted(config)
         flags = [
             f"--{key}" if value == () else f"--{key} {shlex.quote(str(value))}"
             for key, value in trial.items()
-            if value != now[key] or key == _END  # which may otherwise follow the peak
+            # The end rate is always given, since it may otherwise be derived from the new peak rate.
+            if value != current[key] or key == _END
         ]
         command = " ".join([here("scape-gasloc train"), *map(shlex.quote, arguments), *flags])
         text = "" if source is None else ", on the built-in text"
@@ -46,7 +47,7 @@ def _trial_settings(config: Config, has_data: bool) -> Iterator[dict[str, Any]]:
     in_rounds, layers = config.outer.name != "none", config.model.build().n_layers
     short: dict[str, Any] = {} if has_data else {"data.source": "stdlib", "data.weights": ()}
     short |= {"run.steps": _STEPS, "log.every": 1, "eval.final_batches": 1}
-    # So few steps have no warm-up, and the peak would make the loss jump.
+    # So few steps have no warm-up, and the peak rate would make the loss jump. The trial uses the end rate throughout.
     if config.schedule.end_learning_rate:
         short["schedule.learning_rate"] = short[_END] = config.schedule.end_learning_rate
     short |= {"run.folder": ""}  # The real run still needs its folder.

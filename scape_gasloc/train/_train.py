@@ -13,7 +13,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 
 from _scape_common.hosts.texts import of_all
 from scape_gasloc import _json, report
@@ -38,6 +38,17 @@ from scape_gasloc.train._state import SkipStreak, State, restore, start
 from scape_gasloc.train.summary import BEFORE, summarise
 
 NOT_WRITTEN = 74  # exit code: EX_IOERR of sysexits.h
+
+
+class _Finished(NamedTuple):
+    """Holds the result of a run that took all its steps, and whose summary is yet to be written."""
+
+    state: State
+    evaluation: Evaluation
+
+
+# How training ended. It is an `Outcome` if no summary is to be written: the run stopped early, or had finished before.
+_Ending = _Finished | Outcome
 
 
 def train(
@@ -76,13 +87,12 @@ def train(
                     result = _attempt(run, resume=True, streak=result)
             except NotWritten as error:
                 # The error names the intact checkpoint itself.
-                return _write_failure_outcome(folder, (), error)
+                return _write_failure_outcome(folder, steps=(), error=error)
         return _write_results(run, result)
 
 
-def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outcome:
-    """Writes the report, and the summary if all steps were taken."""
-    files = run.locked.files
+def _write_results(run: Run, result: _Ending) -> Outcome:
+    """Writes the report, and the summary if the run has just finished. Returns the outcome, a failure if a write fails."""
     if isinstance(result, Outcome):
         outcome = result
     else:
@@ -90,31 +100,37 @@ def _write_results(run: Run, result: Outcome | tuple[State, Evaluation]) -> Outc
         outcome = _final_outcome(run.folder, step=state.step, loss=evaluation.loss)
     try:
         if not isinstance(result, Outcome):
-            summary = from_first(
-                lambda: _json.dumps(
-                    summarise(run.setup, state, evaluation, metrics._stream_records(files)), indent=2
-                )
-            )
-            outcome = dataclasses.replace(outcome, summary=_json.loads(summary) if is_first() else None)
-            LogMirror(files, run.locked.disks).update()
-            if run.locked.disks.is_primary:
-                write_atomically(files / report.SUMMARY_FILE, f"{summary}\n".encode())
-                report.write_report(files)
+            outcome = dataclasses.replace(outcome, summary=_write_summary_and_report(run, state, evaluation))
         elif run.locked.disks.is_primary:
-            try_write_report(files)
+            try_write_report(run.locked.files)
         if is_first():
-            run.locked.publish(final=True)
+            run.locked.publish(final=True)  # This uploads the files if the run is in a bucket.
     except OSError as error:
         return _write_failure_outcome(run.folder, [outcome.step], error)
     return outcome
 
 
+def _write_summary_and_report(run: Run, state: State, evaluation: Evaluation) -> dict[str, Any] | None:
+    """Computes the summary on rank 0, and writes it and the report to every disk. Only rank 0 returns it."""
+    files = run.locked.files
+
+    def summary_as_json() -> str:
+        return _json.dumps(summarise(run.setup, state, evaluation, metrics._stream_records(files)), indent=2)
+
+    text = from_first(summary_as_json)
+    LogMirror(files, run.locked.disks).update()
+    if run.locked.disks.is_primary:
+        write_atomically(files / report.SUMMARY_FILE, f"{text}\n".encode())
+        report.write_report(files)
+    return _json.loads(text) if is_first() else None
+
+
 def _final_outcome(folder: Place, step: int, loss: float, summary: dict[str, Any] | None = None) -> Outcome:
     """Returns the outcome of a run that took all its steps, which is a failure if the loss is not finite."""
     if math.isfinite(loss):
-        return Outcome(folder, step, summary, 0)
+        return Outcome(folder, step, summary, exit_code=0)
     failure = f"the run diverged: its validation loss is {loss}. Start again with a smaller --schedule.learning_rate."
-    return Outcome(folder, step, summary, 1, failure)
+    return Outcome(folder, step, summary, exit_code=1, failure=failure)
 
 
 def _write_failure_outcome(folder: Place, steps: Sequence[int], error: OSError) -> Outcome:
@@ -150,13 +166,14 @@ def _require_steps(total: int, taken: int) -> None:
 
 def _attempt(
     run: Run, resume: bool, streak: SkipStreak | None = None, rewind_to: int | None = None
-) -> Outcome | SkipStreak | tuple[State, Evaluation]:
-    """Trains from the start or a checkpoint, which after a `streak` of skipped steps is one from before it.
+) -> _Ending | SkipStreak:
+    """Sets up the state, and trains until the run ends or has to be rolled back.
 
-    Returns the last state with its evaluation, the skipped steps that call for a rollback, or why the run ends without.
+    For a rollback it returns the streak of skipped steps that calls for it. The caller passes that back as `streak`, and
+    the next attempt starts from a checkpoint before those steps. `rewind_to` is the step of a checkpoint to start from.
     """
     began = time.perf_counter()
-    config, note, total = run.setup.config, run.progress.note, run.setup.config.run.steps
+    config, note = run.setup.config, run.progress.note
     is_new = not resume and not finished_steps(run.folder)
     with _discard_if_refused(run, is_new):
         keep, keep_every = _checkpoints_to_keep(run, rewind_to), config.checkpoint.keep_every
@@ -171,31 +188,51 @@ def _attempt(
             else:
                 state = start(run.setup, run.note)
         stack.callback(state.loader.close)
-        _require_steps(total, state.step)
-        # A run that was stopped after its last step lacks the summary, and goes on to write it.
-        summary = _read_summary(run.locked.files) if state.step == total else {}
-        if summary.get("steps") == total:
-            note(f"{run.folder} is finished at step {total}; a larger --run.steps continues it.")
-            return _final_outcome(
-                run.folder, total, summary["validation_loss"], summary if is_first() else None
-            )
+        _require_steps(config.run.steps, state.step)
+        if outcome := _outcome_if_finished_before(run, state.step):
+            return outcome
+
         stack.callback(state.method.leave)
         with _discard_if_refused(run, is_new):
             state.method.enter(state.params, state.opt_state, note, run.watchdog.waiting)
-        try:
+        with _explain_write_errors(run.folder, checkpoints):
             _update_folder(run, state, resume)
             writer = _open_metrics(run, state, began, stack) if is_first() else metrics.NoWriter()
-            loop = Loop(run, state, checkpoints, writer, began)
-            streak = loop.steps()
-            if streak is not None and loop.can_roll_back(streak):
-                state.params = state.opt_state = None  # free their memory before the saved ones are read
-                return streak
-            end = loop.end(streak)
-        except BrokenPipeError:  # raised by the output, not by the folder
-            raise
-        except OSError as error:
-            raise explain_save_error(run.folder, checkpoints.steps, error) from error
-    return end if isinstance(end, Outcome) else (state, end)
+            return _run_loop(Loop(run, state, checkpoints, writer, began), state)
+
+
+def _outcome_if_finished_before(run: Run, step: int) -> Outcome | None:
+    """Returns the stored outcome of a run that was restored at `step`, or None if it has work left.
+
+    A run that was stopped after its last step has no summary yet, and must go on to write it.
+    """
+    total = run.setup.config.run.steps
+    summary = _read_summary(run.locked.files) if step == total else {}
+    if summary.get("steps") != total:
+        return None
+    run.progress.note(f"{run.folder} is finished at step {total}; a larger --run.steps continues it.")
+    return _final_outcome(run.folder, total, summary["validation_loss"], summary if is_first() else None)
+
+
+def _run_loop(loop: Loop, state: State) -> _Ending | SkipStreak:
+    """Takes the steps, saves and evaluates. If it can roll back after too many skipped steps, it returns those instead."""
+    streak = loop.steps()
+    if streak is not None and loop.can_roll_back(streak):
+        state.params = state.opt_state = None  # This frees their memory before the saved ones are read.
+        return streak
+    end = loop.end(streak)
+    return end if isinstance(end, Outcome) else _Finished(state, evaluation=end)
+
+
+@contextlib.contextmanager
+def _explain_write_errors(folder: Place, checkpoints: Checkpoints) -> Iterator[None]:
+    """Replaces an OSError by one that names the last checkpoint and says how to resume."""
+    try:
+        yield
+    except BrokenPipeError:  # raised by the output, not by the folder
+        raise
+    except OSError as error:
+        raise explain_save_error(folder, checkpoints.steps, error) from error
 
 
 def _checkpoints_to_keep(run: Run, rewind_to: int | None) -> int:
@@ -213,7 +250,10 @@ def _checkpoints_to_keep(run: Run, rewind_to: int | None) -> int:
 
 
 def _check_starting_point(run: Run, checkpoints: Checkpoints, resume: bool, rewind_to: int | None) -> None:
-    """Raises ValueError if a resumed run cannot start from the checkpoint that it asks for."""
+    """Raises ValueError if a resumed run cannot start from the checkpoint that it asks for.
+
+    If the run has no checkpoint at all, this prepares its folder for a start from step 0.
+    """
     if rewind_to is not None:
         from_first(lambda: str(require_step(run.folder, rewind_to)))
         _require_steps(run.setup.config.run.steps, rewind_to)
@@ -223,7 +263,7 @@ def _check_starting_point(run: Run, checkpoints: Checkpoints, resume: bool, rewi
     if resume and not checkpoints.steps:  # the run was stopped before its first checkpoint
         run.progress.note(f"no checkpoint in {checkpoints.folder}: starting from the beginning")
         # This sets all steps aside, since another disk may have committed its part of the first.
-        checkpoints.set_aside(-1, run.progress.note)
+        checkpoints.set_aside(after=-1, note=run.progress.note)
 
 
 def _update_folder(run: Run, state: State, resume: bool) -> None:
@@ -233,7 +273,7 @@ def _update_folder(run: Run, state: State, resume: bool) -> None:
         origin = trained.origin_in(config.checkpoint.parameters_from) if state.source else None
         _run_tokenizer.keep(config, files, run.progress.note, origin)
     copy_tokenizer(files, run.locked.disks)
-    # Not before the state is restored: some settings may be new, and the checkpoint had to fit them.
+    # The stored settings are replaced only now, when the restore has shown that the checkpoint fits the new ones.
     if resume and run.locked.disks.is_primary:
         for outdated in (report.SUMMARY_FILE, report.REPORT_FILE):
             run.locked.remove(outdated)

@@ -24,7 +24,11 @@ from scape_gasloc.train._state import State
 def validate(
     setup: Setup, state: State, batches: int, should_stop: Callable[[], bool] = lambda: False
 ) -> Evaluation | None:
-    """Evaluates the mean model and the workers' spread on `batches` batches (0: all). Returns None if interrupted."""
+    """Evaluates the model on `batches` validation batches, or on all if that is 0. Returns None if
+    interrupted.
+
+    In rounds, the model is the workers' mean, and the result also says how far their models are apart.
+    """
     method = state.method
     local_rows = _validation_batches(setup, batches, jax.process_index(), jax.process_count())
     params = method.model(state.params, state.opt_state)

@@ -40,7 +40,12 @@ class WorkerMetrics:
         return self.program(per_worker, state.steps, state.skipped, skipped_steps(state))
 
     def collect(self, window: list[dict[str, Any]], note: Callable[[str], Any]) -> Collected:
-        """Sends the rounds' metrics to rank 0. `note` is called when a worker first drops a round or skips steps."""
+        """Starts to send this process's metrics of the rounds in `window` to rank 0, and returns a handle for
+        the result.
+
+        On rank 0 that gives one record per round, and on other ranks none. `note` is called when a worker
+        first drops a round or skips steps.
+        """
         local = [{key: jax.tree.map(_by_worker, x[key]) for key in _PER_WORKER if key in x} for x in window]
         gathering = Gathering("metrics", json.dumps(local))
 
@@ -58,7 +63,12 @@ class WorkerMetrics:
     def _reduce_round(
         self, measured: dict[str, Any], parts: Sequence[Any], unhealthy: set[int], note: Callable[[str], Any]
     ) -> dict[str, Any]:
-        """Returns a round's record from the `parts` of all processes, and adds to the window's `unhealthy` workers."""
+        """Reduces the per-worker metrics of one round to a log record.
+
+        `measured` has this process's measurements, and `parts` the per-worker ones of each process. A worker
+        is unhealthy if its round was dropped, its metrics are not finite, or it made no update. Those are
+        added to the set `unhealthy`, which accumulates over the rounds of one call of `collect`.
+        """
         metrics, telemetry, times = (_join_workers([x.get(key, {}) for x in parts]) for key in _PER_WORKER)
         healthy = _healthy_workers(metrics)
         if self._updates is not None:

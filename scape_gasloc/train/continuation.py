@@ -19,7 +19,11 @@ _MIN_WARMUP = 100  # steps; a schedule may have no warm-up of its own
 
 
 def continuation(before: Config, now: Config, step: int) -> dict[str, Any]:
-    """Returns the derived settings of a run that goes on with `now` from checkpoint `step`, which `before` saved."""
+    """Returns the settings that let a resumed run go on smoothly from checkpoint `step`.
+
+    `before` has the checkpoint's settings, and `now` the new ones. The result says where a new optimizer took
+    over and how it warms up, and how the learning rate passes from the old schedule to the new one.
+    """
     switch = {_SWITCH: before.optimizer.switched_at, _RESTARTED: before.schedule.restarted}
     if restarts_optimizer(before, now):
         switch = {_SWITCH: step, _RESTARTED: (step, _warmup_length(now, step))}
@@ -37,7 +41,12 @@ def describe_rates(config: Config, step: int) -> str:
 
 
 def _transition(before: Config, now: Config, step: int) -> tuple[float, ...]:
-    """Returns `schedule.resumed`: the step, the rate to start from, and the steps of a warm-up or 0."""
+    """Returns the value of `schedule.resumed`, which leads the learning rate from the schedule `before` to
+    that of `now`.
+
+    It is (step, the rate at that step, the steps of a warm-up to the new schedule), or () if no transition is
+    needed. A warm-up of 0 steps means that the rate only decays from there.
+    """
     if now.schedule.learning_rate != before.schedule.learning_rate:  # A new peak is meant to apply at once.
         return ()
     is_same_schedule = now.schedule == dataclasses.replace(before.schedule, resumed=())
@@ -57,19 +66,18 @@ def _rest_of_warmup(config: Config, step: int) -> int:
 
 
 def _only_decays(before: Config, now: Config, step: int) -> bool:
-    """Returns whether the rest of the run is a cooldown, whose rate must never rise, rather than an extension."""
+    """Returns whether the learning rate should only decay after `step`, rather than warm up to the new schedule."""
     schedule, last = now.schedule, now.schedule.end_step or now.run.steps
-    if _rest_of_warmup(now, step):
+    has_no_decay_left = step + 1 >= last or _rate(now, step) <= schedule.end_learning_rate
+    if _rest_of_warmup(now, step) or has_no_decay_left:
         return False
-    if step + 1 >= last or _rate(now, step) <= schedule.end_learning_rate:  # no decay is left to scale
-        return False
-    is_longer = last > (before.schedule.end_step or before.run.steps)
-    has_room = _rate(before, step) > (1 + _MIN_CHANGE) * schedule.end_learning_rate
-    if not is_longer:
+    is_extended = last > (before.schedule.end_step or before.run.steps)
+    if not is_extended:
         return True
-    # A longer run still cools down if the user has begun that earlier, or asks for it now by another shape.
-    was_cooling = before.schedule.resumed[2:] == (0,)  # a transition without a warm-up
-    return has_room and (was_cooling or schedule.name != before.schedule.name)
+    # An extended run warms up again, unless it was in a cooldown already or the user asks for another schedule.
+    was_cooling = before.schedule.resumed[2:] == (0,)  # an earlier transition with a warm-up of 0 steps
+    is_above_end_rate = _rate(before, step) > (1 + _MIN_CHANGE) * schedule.end_learning_rate
+    return is_above_end_rate and (was_cooling or schedule.name != before.schedule.name)
 
 
 def _warmup_length(config: Config, step: int) -> int:

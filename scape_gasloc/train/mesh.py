@@ -43,6 +43,7 @@ def prepare_devices(
       ValueError: there are too few devices, or those of the platform do not work.
     """
     devices = workers * islands * devices_of_worker
+    # The processes divide the outermost mesh axis: each has several of its entries, or several share one entry.
     size, name = (workers, "mesh.data") if islands == 1 else (islands, "mesh.worker")
     spreads_whole = size % processes == 0
     spreads_in_parts = processes % size == 0 and devices % processes == 0

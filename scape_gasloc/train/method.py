@@ -202,7 +202,12 @@ class DataParallel(Method):
         return params, opt_state, metrics
 
     def _prepare_programs(self, params: Params, opt_state: OptState, batch: Batch) -> None:
-        """Announces a step that compiles. Starts the final density's program before the first step, or else the second."""
+        """Before each step, tells the user if it will compile, and starts a background compilation when that
+        is due.
+
+        A run with a density warm-up needs a second program for the final density. That starts to compile
+        before the first step, or before the second if the warm-up is long.
+        """
         left, self._steps_to_compile_for = self._steps_to_compile_for, 0
         if left and self._can_defer_compile(left):  # the first step, with a long density warm-up ahead
             self._note("compiling the step ...")

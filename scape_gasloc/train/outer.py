@@ -21,7 +21,11 @@ from scape_jax import step_stats
 def make_round(
     config: Config, schedule: Schedule, mesh: Workers, workers: Any = None, settling_steps: int = 1
 ) -> tuple[scape_jax.Optimizer, gasloc_jax.Round]:
-    """Builds the inner optimizer and the round that applies it. `workers` exchange, by default those of the mesh."""
+    """Builds the inner optimizer, and the round of local steps and one outer step that applies it.
+
+    `workers` replaces the mesh as the group that exchanges, as in a swarm. The learning rate of a worker that
+    joins late warms up for `settling_steps`.
+    """
     replica = replica_of(config, mesh)
     tx = clocked_optimizer(config, schedule, settling_steps)
     if replica is not None:
@@ -30,7 +34,7 @@ def make_round(
     step_of = functools.partial(local_step, loss_fn, accumulate=config.data.accumulate)
     outer = make_outer(config)
     if stability := stability_of(outer):
-        # The library can skip its check: `check_stable` does it, which knows the rounds and can name flags.
+        # Mark the library's stability check as done. The trainer has its own, `check_stable`, whose errors name flags.
         stability.checked.add(config.mesh.worker)
     run_round = gasloc_jax.make_round(
         clocked_step(tx, step_of),
@@ -46,7 +50,8 @@ def make_round(
     )
     rounds = config.run.steps // config.outer.steps_per_round
     warmup = math.ceil(config.schedule.warmup_fraction * rounds)
-    # The payload is checked only while the learning rate is neither warming up nor nearly decayed.
+    # The round checks its payload's compression only in the first half of the rounds after the warm-up, when the learning
+    # rate is still high.
     run_round._payload_check.rounds = range(warmup, (warmup + rounds) // 2)
     return tx, run_round
 

@@ -52,33 +52,38 @@ def _missing_files(source: str) -> list[str]:
 
 
 def missing_data(config: Config) -> str | None:
-    """Returns an error message if a folder of `data.source` lacks token files."""
+    """Returns an error message that says how to prepare the data if a folder of `data.source` lacks token
+    files, or None.
+    """
     source = lacking_source(config)
     if source is None:
         return None
     folder, missing, vocabulary = place(source), _missing_files(source), config.model.build().vocab_size
-    others = _unprepared_files(folder) if isinstance(folder, Path) else []
-    if others:
+    unprepared = _unprepared_files(folder) if isinstance(folder, Path) else []
+    if unprepared:
         command = f"scape-gasloc prepare --source {quote_path(folder)} --out {quote_path(f'{folder}-tokens')}"
         return (
-            f"--data.source must be a folder that scape-gasloc prepare made, but {folder} has {list_names(others)}"
+            f"--data.source must be a folder that scape-gasloc prepare made, but {folder} has {list_names(unprepared)}"
             ".\n    Convert text, or the token files of nanoGPT, llm.c or Megatron, "
             f"with a --tokenizer of at most {vocabulary} ids, and then name the result:\n    {here(command)}"
         )
     if isinstance(folder, Path):
-        out, copy = quote_path(folder), ""
+        out, copy_advice = quote_path(folder), ""
     else:  # `prepare` cannot write into a bucket.
-        out, copy = "FOLDER", f" Then copy FOLDER to {folder}."
+        out, copy_advice = "FOLDER", f" Then copy FOLDER to {folder}."
     command = here(f"scape-gasloc prepare --source TEXT --out {out}")
     return (
         f"there is no {' and no '.join(missing)} in {folder}, which --data.source names.\n    "
-        f"Make the token files from your text: {command}, with a --tokenizer of at most {vocabulary} ids.{copy}\n    "
+        f"Make the token files from your text: {command}, with a --tokenizer of at most {vocabulary} ids.{copy_advice}\n    "
         "Or point --data.source to a folder that has them; --data.source stdlib takes the built-in text."
     )
 
 
 def _unprepared_files(source: Path) -> list[str]:
-    """Lists the files at a path or prefix, unless it is a folder that `prepare` has written to."""
+    """Lists the names of the files that the user may have meant by `source`, for an error message.
+
+    It returns none for a folder that `prepare` has written to.
+    """
     if not source.is_dir():  # It may be a file, or the common prefix by which Megatron names its files.
         matches = source.parent.glob(f"{glob.escape(source.name)}*")
         return sorted(x.name for x in matches if x == source or x.suffix == ".bin")

@@ -132,26 +132,35 @@ class Rounds(Method):
         return min(self._outer.steps_per_round, self._config.run.steps - step)
 
     def read(self, loader: BatchLoader, steps: int) -> Any:
-        """Reads a round's batches with the fixed shape (W, H, rows, length + 1). Unused rows stay zero."""
+        """Reads the batches of a round of `steps` steps, and places them on the devices.
+
+        Each array has the fixed shape (W, steps of a full round, rows of a worker, ...), so that a shorter round does not
+        recompile. The unused steps are zeros.
+        """
         self._counts = [min(count, steps) for count in self._pace.steps_of_next_round()]
         if steps != self._outer.steps_per_round and self._step + steps == self._config.run.steps:
             self._note(f"the last round takes the {steps} steps that are left")
-        longest = max(self._counts)
-        max_steps, local_workers = self._outer.steps_per_round, self._local_workers
-        batches = self._next_batches(loader, longest)
-        rows = len(batches[0]["tokens"]) // local_workers  # of one worker in one step
+        most_steps = max(self._counts)
+        batches = self._next_batches(loader, most_steps)
+        rows = len(batches[0]["tokens"]) // self._local_workers  # of one worker in one step
+        # Each row then carries the run's step, by which the worker looks up its learning rate.
         if self._is_clocked:
             clocks = spread_steps(self._step, steps, self._counts)[:, self._local_slice].astype(np.int32)
             batches = [x | {CLOCK: np.repeat(now, rows)} for x, now in zip(batches, clocks, strict=True)]
-        steps_left_out = self._workers * longest - sum(self._counts)
+        # A worker that takes fewer steps than the others leaves the rest of its rows unused.
+        steps_left_out = self._workers * most_steps - sum(self._counts)
         self._left_out += steps_left_out * self._config.data.global_batch // self._workers
-        sharding = sharding_of_batches(self._round)
+        return self._stack_and_place(batches, rows)
+
+    def _stack_and_place(self, batches: list[dict[str, np.ndarray]], rows: int) -> dict[str, jax.Array]:
+        """Stacks this process's batches, which have `rows` rows per worker, and pads them to the steps of a full round."""
+        sharding, workers = sharding_of_batches(self._round), self._local_workers
         placed = {}
         for name, like in batches[0].items():
-            of_round = np.zeros((local_workers, max_steps, rows, *like.shape[1:]), like.dtype)
-            for i, batch in enumerate(batches):
-                of_round[:, i] = batch[name].reshape(local_workers, rows, *like.shape[1:])
-            placed[name] = jax.make_array_from_process_local_data(sharding, of_round)
+            stacked = np.zeros((workers, self._outer.steps_per_round, rows, *like.shape[1:]), like.dtype)
+            for step, batch in enumerate(batches):
+                stacked[:, step] = batch[name].reshape(workers, rows, *like.shape[1:])
+            placed[name] = jax.make_array_from_process_local_data(sharding, stacked)
         return placed
 
     def _next_batches(self, loader: BatchLoader, count: int) -> list[dict[str, np.ndarray]]:
@@ -160,6 +169,7 @@ class Rounds(Method):
     def advance(
         self, params: Params, opt_state: OptState, batch: Batch, steps: int
     ) -> tuple[Any, Any, dict[str, Any]]:
+        """Runs one round, and returns the new params and opt_state and the round's measurements."""
         if self._compiles:
             self.before_first(params, opt_state, batch, steps)
             self._compiles = False
@@ -168,10 +178,10 @@ class Rounds(Method):
         if self._blocks_on_results:
             jax.block_until_ready(metrics)
         tokens = sum(counts) * self._config.tokens_per_step // self._workers
-        known = {METRICS: metrics, "local_steps": counts, NEW_TOKENS: tokens}
+        measurements = {METRICS: metrics, "local_steps": counts, NEW_TOKENS: tokens}
         if self._is_clocked:  # for the logged learning rate
-            known["updates"] = self._step + steps
-        return *split(state), known
+            measurements["updates"] = self._step + steps
+        return *split(state), measurements
 
     def before_first(self, params: Params, opt_state: OptState, batch: Batch, left: int) -> None:
         self._note("compiling the round ...")
@@ -261,6 +271,9 @@ class Rounds(Method):
     def disagreement(
         self, params: Params, opt_state: OptState, batches: Batch, should_stop: Callable[[], bool]
     ) -> dict[str, float] | None:
+        """Returns the consensus distance, and with `outer.evaluate_workers` the lowest and highest loss of
+        single workers.
+        """
         state = opt_state._replace(params=params)
         spread = {"consensus_distance": float(self._round.consensus_distance(state))}
         if self._outer.evaluate_workers:
@@ -288,13 +301,17 @@ class Rounds(Method):
         self._last_steps = state["last_steps"]
 
     def resume(self, saved: Restored) -> tuple[Any, Any]:
-        """Adapts to a checkpoint with other local steps or another payload, if need be by averaging the workers."""
+        """Returns a checkpoint's (params, opt_state), adapted to the outer settings that have changed since.
+
+        Other settings for the local steps discard the measured pace. A switch from sparse gossip to an
+        all-reduce first averages the workers.
+        """
         state, outer = saved.opt_state._replace(params=saved.params), self._round.worker.outer
         pool = outer.pool(self._workers)
         before, now = ((x.local_steps, x.adapt, x.fewest_steps) for x in (saved.config.outer, self._outer))
         if before != now:  # The adapted steps of the checkpoint were for other settings.
             self._pace = Pace(self._outer, pool, self._local_slice)
-        # Workers whose step counts differ from the run's need the run's clock for their schedules (_run_clock.py).
+        # If a worker's own step count differs from the run's, the learning rate must follow the run's (_run_clock.py).
         self._is_clocked |= bool(np.any(all_gather(local_int32(state.steps)) != saved.step))
         # Sparse gossip (outer.payload_density) leaves the workers' parameters unequal. An all-reduce of pseudo-gradients
         # would keep that difference for ever.
@@ -329,8 +346,8 @@ def _island_telemetry(parts: Any, inner: Any) -> dict[str, Any]:
     return add_leading_axis(scape_jax.telemetry(drop_leading_axis(inner), AXIS_NAME, parts))
 
 
-def sharding_of_batches(whole: gasloc_jax.Round) -> NamedSharding:
+def sharding_of_batches(run_round: gasloc_jax.Round) -> NamedSharding:
     """Returns the sharding of batches (W, H, rows, length + 1) that puts each row on the device that reads it."""
-    if whole.replica is None:
-        return whole.batch_sharding
-    return NamedSharding(whole.mesh, PartitionSpec(WORKER_AXIS, None, (AXIS_NAME, FSDP_AXIS)))
+    if run_round.replica is None:
+        return run_round.batch_sharding
+    return NamedSharding(run_round.mesh, PartitionSpec(WORKER_AXIS, None, (AXIS_NAME, FSDP_AXIS)))

@@ -37,9 +37,9 @@ def startup_text(setup: Setup, folder: Place, state: State, disk_share: float = 
     # Islands of one worker do not use the configured bits, so the title leaves them out.
     optimizer = dataclasses.replace(config.optimizer, bits=config._bits_in_use)._title + density
     devices = _describe_devices(setup)
-    start = config.checkpoint.parameters_from
-    name = start or config.model.preset
-    dtype = f", computed in {setup.model.dtype}" if start else ""
+    pretrained = config.checkpoint.parameters_from
+    name = pretrained or config.model.preset
+    dtype = f", computed in {setup.model.dtype}" if pretrained else ""
     rows = [
         ("run", f"{folder}" + (f", resuming from step {step}" if step else "")),
         ("model", f"{name}, {setup.parameters:,} parameters{dtype}"),
@@ -92,15 +92,15 @@ def _describe_length(setup: Setup, state: State) -> str:
 def _describe_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[str, str]]:
     """Returns the startup rows on islands, rounds and the outer optimizer, with warnings about conflicting settings."""
     config, outer = setup.config, setup.config.outer
-    workers, data = config.mesh.worker, config.mesh.data
+    workers, island_size = config.mesh.worker, config.mesh.data
     params, steps = models.abstract_params(setup.model), outer.steps_per_round
-    wire = setup.tx.wire(params, num_workers=data, step=config.run.steps)
-    sent = f"{amount(wire.total_bytes)} per device and step" if data > 1 else "no exchange"
+    wire = setup.tx.wire(params, num_workers=island_size, step=config.run.steps)
+    sent = f"{amount(wire.total_bytes)} per device and step" if island_size > 1 else "no exchange"
     length = f"{steps if isinstance(outer.local_steps, int) else outer.local_steps} steps a round"
     adapted = f", adapted from {outer.fewest_steps} to {steps}" if outer.adapt else ""
     graph = "" if workers == 1 else f"; {make_outer(config).describe(params, workers)}"
     rows = [
-        ("workers", f"{workers} islands of {data}{devices}"),
+        ("workers", f"{workers} islands of {island_size}{devices}"),
         ("inner", f"{optimizer}, {sent} inside an island"),
         ("outer", f"{outer.name}, {length}{adapted}{graph}"),
     ]
@@ -111,7 +111,7 @@ def _describe_rounds(setup: Setup, devices: str, optimizer: str) -> list[tuple[s
     rows += [("WARNING", warning) for warning in (growth_warning(config), outer.step_warning()) if warning]
     inner = config.optimizer
     is_dense_scape = inner.name == "scape" and inner.density >= 1
-    if data == 1 and inner.has_density and not is_dense_scape:
+    if island_size == 1 and inner.has_density and not is_dense_scape:
         warning = (
             f"in islands of one device nothing is sent inside, so {inner.name} holds entries back and saves "
             "no bytes. Use --optimizer.name adamw, or islands of more devices (--mesh.data)."
@@ -158,15 +158,16 @@ def summarise(
     """Returns the results of a finished run. The training loss is the mean over the last 5 % of the steps."""
     config = setup.config
     last, logged = _training_columns(records)
-    # If the log ends early, another host has been rank 0 since, and has the last steps. A jump also leaves such a gap.
+    # A log that ends early says nothing about the run's end: another host was rank 0 then, and has the rest. A member of
+    # a swarm may have such a gap because it jumped ahead.
     if last and last["step"] < state.step - config.log.every and not state.method.may_jump:
         last = {}
     losses = zip(logged["step"], logged["loss_mean"], strict=True)
-    tail = [loss for step, loss in losses if step > 0.95 * state.step]
+    final_losses = [loss for step, loss in losses if step > 0.95 * state.step]
     sent, validation = state.method.sent_per_step(state.step), setup.data.validation
     return {
         "steps": state.step,
-        "train_loss": statistics.fmean(tail or [last["loss_mean"]]) if last else None,
+        "train_loss": statistics.fmean(final_losses or [last["loss_mean"]]) if last else None,
         **({BEFORE: state.totals[BEFORE]} if BEFORE in state.totals else {}),
         "validation_loss": final.loss,
         "validation_data": [validation.checksum, [round(x, 6) for x in validation.shares]],
