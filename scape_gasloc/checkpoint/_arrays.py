@@ -72,7 +72,10 @@ def block_of(index: Any, shape: tuple[int, ...]) -> Block:
 
 @contextlib.contextmanager
 def open_item(item: Place) -> Iterator[Callable[[str, tuple[int, ...], np.dtype], StoredArray]]:
-    """Yields a function from the path, the saved shape and the dtype of an item's array to its reader."""
+    """Yields a function that takes an array's path, saved shape and dtype, and returns a reader for it.
+
+    `item` is the folder of one saved tree, such as params. Nothing is opened before the first read.
+    """
 
     @functools.cache
     def database() -> ts.KvStore:
@@ -111,7 +114,11 @@ def _ocdbt_names(names: Iterable[str]) -> list[str]:
 
 
 def _merge_databases(spec: Mapping[str, Any], names: Iterable[str]) -> tuple[ts.KvStore, ts.KvStore]:
-    """Returns the union of the per-process databases and its in-memory index files. No array is read or copied."""
+    """Merges the OCDBT databases in the subfolders `names` of the key-value store `spec`, without copying any
+    array.
+
+    Returns the merged database, and the in-memory store that holds its index files.
+    """
     context, memory = ts.Context(), {"driver": "memory"}
     layers = [{"base": {**spec, "path": f"{spec['path']}{name}/"}, "prefix": f"{name}/"} for name in names]
 

@@ -56,7 +56,12 @@ def require_step(run: Place, step: int | None) -> int:
 
 @contextlib.contextmanager
 def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
-    """Makes `run.folder` a run at `step` of `origin`, and takes that back if it is refused. All processes must call it."""
+    """Copies checkpoint `step` of the run `origin`, by default its newest, into a new run in `run.folder`,
+    and yields that.
+
+    If the block raises ValueError because the new run refuses to start, the copy is removed. All processes
+    must call it.
+    """
     folder = place(config.run.folder)
     branch_step = int(from_first(lambda: str(require_step(origin, step))))
     source, store = origin / CHECKPOINT_FOLDER / str(branch_step), open_store(folder / CHECKPOINT_FOLDER)
@@ -80,6 +85,7 @@ def branch(origin: Place, step: int | None, config: Config) -> Iterator[Place]:
         runs.save_config(config, folder)
         (folder / _UNFINISHED).unlink()
 
+    # A scattered checkpoint has its shards on the disks of several hosts.
     is_scattered = from_first(lambda: "yes" if SHARDS in json.loads((source / META).read_bytes()) else "")
     from_first(claim)
     disks = find_disks(folder)

@@ -137,19 +137,21 @@ class Checkpoints:
         check = functools.cache(lambda saved: verify(saved, self._disks, self._verifiers, parameters_only))
         # `check` gives one result for each disk, of which the first process's decides.
         newest, problems = newest_intact(self.folder, steps, lambda saved: check(saved)[0])
-        step, lacking = newest_common(self.folder, [x for x in steps if x <= newest], self._disks, check)
-        if step < newest:
+        step, receivers, lacking_newest = newest_common(
+            self.folder, [x for x in steps if x <= newest], self._disks, check
+        )
+        if lacking_newest:
             problems.append(
-                f"the checkpoint of step {newest} is missing or damaged on the disk of {format_ranks(lacking)}"
+                f"the checkpoint of step {newest} is missing or damaged on the disk of {format_ranks(lacking_newest)}"
             )
         for text in problems:
             note(f"{text}; resuming from step {step} instead")
-        if step == newest and lacking:
+        if receivers:
             note(
-                f"no intact checkpoint of step {step} for {format_ranks(lacking)}: sending it over the network"
+                f"no intact checkpoint of step {step} for {format_ranks(receivers)}: sending it over the network"
             )
-            if jax.process_index() in lacking:
-                self._not_on_this_disk.add(step)
+        if jax.process_index() in receivers:
+            self._not_on_this_disk.add(step)
         return step
 
     def go_on_from(self, step: int, note: Callable[[str], Any] = print) -> None:
@@ -173,24 +175,24 @@ class Checkpoints:
         assert self._locked is not None
         run, files = self.folder.parent, self._locked.files
 
-        def name_folder() -> str:
+        def next_folder_number() -> str:
             """Returns the N of the folder, or "" if nothing comes after `step`."""
             has_more = self.steps[-1] > step or metrics._goes_beyond(files, step)
             return first_unused(run / _REWOUND_FOLDER).name if has_more else ""
 
-        def copy() -> None:
+        def copy_run() -> None:
             copy_history(files, aside, sys.maxsize)  # all of the metrics
             # Without a later checkpoint the undo needs this one, which the run is going to prune.
             if self._store.committed_steps()[-1:] == [step]:
                 open_store(aside / CHECKPOINT_FOLDER).copy_in(self.folder / str(step), step)
             write_atomically(aside / CONFIG_FILE, (files / CONFIG_FILE).read_bytes())
 
-        number = from_first(name_folder)
+        number = from_first(next_folder_number)
         if not number:
             return
         aside = run / _REWOUND_FOLDER / number
         with self._writer.explaining_errors(then=_REPEAT):  # A resume would go on without the rewind.
-            self._disks.on_each(copy)
+            self._disks.on_each(copy_run)
         self._set_aside(step, note, aside, lambda later: aside / CHECKPOINT_FOLDER / str(later))
 
     def _set_aside(
@@ -202,8 +204,8 @@ class Checkpoints:
             return
 
         def move() -> str:
-            # What a disk has in place of the resumed checkpoint may be another run's, and must not be pruned.
-            # With --hosts, its earlier ones are this run's, from before the host was away.
+            # If this disk lacks an intact copy of the resumed checkpoint, its checkpoints may be another run's, and are
+            # all moved so that none is pruned. With --hosts, the earlier ones are this run's, and stay.
             first = after + 1
             if after in self._not_on_this_disk:
                 first = after if supervised_members() else 0
@@ -244,8 +246,8 @@ class Checkpoints:
           NotWritten: this checkpoint or the one before cannot be written.
         """
         # The last checkpoint is written again if the hosts may have changed since, so that each of them has the result.
-        is_renewed = step == config.run.steps and (self._disks.are_separate or self._was_scattered)
-        if step in self.steps and not (is_renewed and isinstance(self.folder, Path)):
+        must_rewrite = step == config.run.steps and (self._disks.are_separate or self._was_scattered)
+        if step in self.steps and not (must_rewrite and isinstance(self.folder, Path)):
             return  # the same state is already there: a signal right after a regular save
         arrays = {"params": by_path(params), "opt_state": by_path(opt_state)}
         if mean and self._disks.are_separate:
@@ -304,10 +306,11 @@ class Checkpoints:
           ValueError: the checkpoint does not fit; then nothing is allocated.
         """
         saved, wanted = self._load_metadata(step), {"params": params, "opt_state": opt_state}
-        # A state in the layout of a removed option is read as it is, for its own workers, and converted afterwards.
+        # `stored_rule` marks a legacy layout of SCAPE's state, which is read unchanged and converted afterwards.
         stored_rule = None if saved.restarts_optimizer(config) else saved.meta.get("stored_rule")
         if stored_rule:
             wanted["opt_state"], resize, init = to_stored_layout(opt_state, stored_rule), None, None
+        # For sharded workers, only the leaves with a copy per worker are resized. `_validate` lets the others restart.
         if resize and saved.restarts_shards(config) and not saved.workers:
             resize = keep_means(opt_state)
         to_resize = self._validate(saved, wanted, config, resize)
@@ -331,11 +334,8 @@ class Checkpoints:
             restored["opt_state"] = unflatten_like(opt_state, by_path(restored["opt_state"]) | restarted)
             if saved.changes_workers(config):
                 notes.append(saved.resize_note(config))
-        # A run that switches to SCAPE keeps its momentum. `saved` was adapted above, so the metadata is read anew.
         if saved.restarts_optimizer(config) and config.optimizer.name == "scape":
-            with self._explain_read_errors(saved.step):
-                as_saved = self._open(self._load_metadata(saved.step))
-                restored["opt_state"] = as_saved.carry_momentum(params, restored["opt_state"])
+            restored["opt_state"] = self._with_saved_momentum(saved.step, params, restored["opt_state"])
         return Restored(
             step=saved.step,
             **restored,
@@ -345,10 +345,21 @@ class Checkpoints:
             config=saved.config,
         )
 
+    def _with_saved_momentum(self, step: int, params: Params, opt_state: OptState) -> OptState:
+        """Returns a new state of SCAPE with the first moment of the optimizer that saved checkpoint `step`."""
+        with self._explain_read_errors(step):
+            # The metadata is read anew, since `_validate` has replaced its leaves by those of the new optimizer.
+            return self._open(self._load_metadata(step)).carry_momentum(params, opt_state)
+
     def _validate(
         self, saved: Saved, wanted: Mapping[str, Any], config: Config, resize: Resize | None
     ) -> dict[str, Any] | None:
-        """Adapts a checkpoint's metadata to changed settings, and validates it. Returns any trees to resize."""
+        """Adapts the metadata `saved` to the settings that may change, and raises ValueError unless it then
+        fits `wanted`.
+
+        `wanted` has this run's abstract params and opt_state. If the state must go through `resize`, this
+        returns those trees with the saved shapes, and otherwise None.
+        """
         if saved.restarts_optimizer(config):
             saved.restart_optimizer(wanted["opt_state"])
         elif saved.switches_bits(config):
@@ -368,7 +379,11 @@ class Checkpoints:
         return to_resize
 
     def restore_params(self, params: Params, config: Config, step: int | None = None) -> Any:
-        """Restores only the parameters, with the shapes and shardings of `params`; see `_parameters.restore`."""
+        """Restores only the parameters, with the shapes and shardings of `params`.
+
+        From a run in rounds they are those of `checkpoint.parameters_worker`, or by default the workers'
+        mean.
+        """
         saved = self._load_metadata(step)
         saved.check_worker(config.checkpoint.parameters_worker)
         reader = self._open(saved)
@@ -377,7 +392,7 @@ class Checkpoints:
 
         def read(item: str, leaves: dict[str, Any], workers: range | None) -> dict[str, Any]:
             with self._explain_read_errors(saved.step):
-                return reader.read(item, leaves, {}, workers)
+                return reader.read(item, leaves, given={}, workers=workers)
 
         return _parameters.restore(saved, read, params, config)
 

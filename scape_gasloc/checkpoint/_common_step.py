@@ -48,7 +48,12 @@ class Save(NamedTuple):
         return {GENERATION: self.generation + 1, LINEAGE: lineage}
 
     def has_forked_from(self, other: Save) -> bool:
-        """Returns whether the two have trained on apart. Of the two it is true for one that a person has started anew."""
+        """Returns whether this checkpoint and `other` come from histories that have diverged, with neither an
+        ancestor.
+
+        Of two such checkpoints, it is true only for the one with the greater lineage, which a person has
+        started anew.
+        """
         # If `other` is an ancestor of this one, it has all of this one's starts up to its own generation.
         starts_until_other = [start for start in self.lineage if start[0] <= other.generation]
         return self.lineage > other.lineage and starts_until_other != other.lineage
@@ -96,7 +101,10 @@ def verify(saved: Place, disks: Disks, ranks: Sequence[int], parameters_only: bo
 
 
 def require_first_is_newest(folder: Place, steps: Sequence[int], disks: Disks) -> None:
-    """Raises ValueError if another disk is ahead of rank 0's `steps` by more than an interrupted commit."""
+    """Raises ValueError if another disk has an intact checkpoint that is newer than all of rank 0's `steps`.
+
+    One that rank 0 was about to commit when the run died does not count.
+    """
     newest = max(steps, default=-1)
 
     def step_ahead() -> str:
@@ -124,39 +132,46 @@ def require_first_is_newest(folder: Place, steps: Sequence[int], disks: Disks) -
         )
 
 
+class ResumeStep(NamedTuple):
+    """Says from which checkpoint the hosts resume. At most one of the two lists has any ranks."""
+
+    step: int
+    receivers: list[int]  # the ranks that lack `step`, and get it over the network
+    # The ranks that lack rank 0's newest checkpoint, so that `step` is an earlier one.
+    lacking_newest: list[int]
+
+
 def newest_common(
     folder: Place, steps: Sequence[int], disks: Disks, problems: Callable[[Place], list[str]]
-) -> tuple[int, list[int]]:
-    """Returns the newest of `steps` that is intact on all disks, or else the last, and the ranks that lack the last.
+) -> ResumeStep:
+    """Chooses the checkpoint to resume from among rank 0's `steps`, of which the newest must be intact there.
 
-    `steps` are those of rank 0, whose last is intact. That one is also taken if it was saved to a single disk, or
-    with --hosts. `problems` calls `verify`.
+    If some disks lack the newest, it goes back to one that is intact on all of them. It stays with the newest if that can
+    be sent to them, or if there is no recent common one. `problems` gives each rank's damage of a checkpoint, or "".
     """
-    if not disks.are_separate:
-        return steps[-1], []
-
-    def identify(saved: Place, problem: str) -> str:
-        return "" if problem else identity_of(_read_meta(saved))
-
-    lacking: dict[int, list[int]] = {}
-    of_first: dict[int, str] = {}  # the identity of each step on rank 0's disk
     newest = steps[-1]
-    for step in reversed(steps):
+    if not disks.are_separate:
+        return ResumeStep(newest, receivers=[], lacking_newest=[])
+
+    def compare_disks(step: int) -> tuple[str, list[int]]:
+        """Returns the identity of rank 0's checkpoint, "" if damaged, and the ranks without an intact one that matches."""
         saved = folder / str(step)
-        own_problem = problems(saved)[jax.process_index()]
-        identities = disks.on_each(functools.partial(identify, saved, own_problem))
-        of_first[step] = identities[0]
-        lacking[step] = [rank for rank, x in enumerate(identities) if not x or x != of_first[step]]
-        # It is sent to those that lack it if it is complete on a single disk (see `identity_of`), or if they have been away.
-        can_be_sent = of_first[step].startswith("whole") or bool(supervised_members())
-        if step == newest and (not lacking[step] or can_be_sent):
-            break
-        is_of_earlier_attempt = of_first[step] not in ("", of_first[newest])
-        if is_of_earlier_attempt and step not in steps[-2:]:
-            break  # a host that was away since then must not take the run back that far
-        if not lacking[step]:
-            return step, lacking[newest]
-    return newest, lacking[newest]
+        is_damaged = problems(saved)[jax.process_index()]
+        identities = disks.on_each(lambda: "" if is_damaged else identity_of(_read_meta(saved)))
+        return identities[0], [rank for rank, x in enumerate(identities) if not x or x != identities[0]]
+
+    newest_identity, lacking_newest = compare_disks(newest)
+    # It can be sent if it was saved to a single disk, which has all of it. With --hosts, those who lack it were away.
+    can_be_sent = newest_identity.startswith("whole") or bool(supervised_members())
+    if lacking_newest and not can_be_sent:
+        for step in reversed(steps[:-1]):
+            identity, lacking = compare_disks(step)
+            is_of_earlier_start = identity not in ("", newest_identity)
+            if is_of_earlier_start and step != steps[-2]:
+                break  # A host that has been away since then must not take the run back that far.
+            if not lacking:
+                return ResumeStep(step, receivers=[], lacking_newest=lacking_newest)
+    return ResumeStep(newest, receivers=lacking_newest, lacking_newest=[])
 
 
 def identity_of(meta: Mapping[str, Any]) -> str:

@@ -51,10 +51,10 @@ class Disks:
 
 
 def find_disks(folder: Place) -> Disks:
-    """Groups the processes by the marker files that they see, and makes the folder where a host has none.
+    """Finds out which processes share the run's folder, and makes the folder where a host has none.
 
-    Raises:
-      ValueError: a process cannot write there, or sees another bucket. All raise the same.
+    Each process writes a marker file, and belongs to the disk of the lowest rank whose marker it sees. All
+    processes raise the same ValueError if one cannot write there, or sees another bucket.
     """
     if jax.process_count() == 1:
         return Disks()

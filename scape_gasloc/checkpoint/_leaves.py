@@ -40,7 +40,12 @@ def parse_shape(text: str) -> tuple[int, ...]:
 
 
 def parse_leaf(leaf: Any, text: str) -> jax.ShapeDtypeStruct:
-    """Parses a string from `shapes` into an abstract leaf, resharded on its first divisible axis if the shape differs."""
+    """Returns an abstract array with the dtype and shape in `text`, such as "float32[5, 8]", and the sharding
+    of `leaf`.
+
+    If the shape is not that of `leaf`, it is instead sharded over the whole mesh along its first axis that
+    divides evenly.
+    """
     dtype, shape = text.partition("[")[0], parse_shape(text)
     sharding, mesh = leaf.sharding, getattr(leaf.sharding, "mesh", None)
     if mesh is not None and shape != leaf.shape:

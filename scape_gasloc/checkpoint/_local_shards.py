@@ -26,6 +26,7 @@ def write(
     index = jax.process_index()
     leaves = [x for item in arrays.values() for x in item.values()]
     if disks.are_separate:
+        # The metadata lists the shards on this disk. Arrays that a lower rank on it has already are left to that rank.
         ranks = disks.ranks_with(index)
         shards = {
             name: {p: sorted(blocks_of(x, ranks)) for p, x in xs.items()} for name, xs in arrays.items()
@@ -74,7 +75,7 @@ def _not_written_by(
 
 
 def _array_handler(
-    arrays: Sequence[jax.Array], alone: ocp.options.MultiprocessingOptions, replica: int | None
+    arrays: Sequence[jax.Array], single_process: ocp.options.MultiprocessingOptions, replica: int | None
 ) -> ocp.PyTreeCheckpointHandler:
     """Returns an Orbax handler that writes one replica of each shard.
 
@@ -87,10 +88,10 @@ def _array_handler(
     types = ocp.type_handlers
     handlers = {kind: types.get_type_handler(kind) for kind in types.supported_types()}
     handlers[jax.Array] = types.ArrayHandler(
-        primary_host=alone.primary_host, replica_id=replica, use_replica_parallel=False
+        primary_host=single_process.primary_host, replica_id=replica, use_replica_parallel=False
     )
     registry = types.create_type_handler_registry(*handlers.items())
-    options: dict[str, Any] = {"multiprocessing_options": alone, "type_handler_registry": registry}
+    options: dict[str, Any] = {"multiprocessing_options": single_process, "type_handler_registry": registry}
     # The outer handler takes whole gigabytes only.
     writer = ocp.BasePyTreeCheckpointHandler(
         **options, save_concurrent_bytes=max_bytes, use_ocdbt=True, use_zarr3=False

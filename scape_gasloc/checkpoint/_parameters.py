@@ -25,7 +25,11 @@ Read = Callable[[str, dict[str, Any], range | None], dict[str, Any]]
 
 
 def restore(saved: Saved, read: Read, params: Params, config: Config) -> Any:
-    """Restores parameters shaped and sharded like `params`: of checkpoint.parameters_worker, or the workers' mean."""
+    """Restores one model's parameters with the shapes and shardings of `params`.
+
+    A run in rounds has saved them with a leading axis of workers. This takes `checkpoint.parameters_worker`,
+    or by default the mean over that axis.
+    """
     workers, worker = saved.workers, config.checkpoint.parameters_worker
     wanted = by_path(params)
     sharded = are_sharded(saved.meta)
@@ -71,25 +75,26 @@ def _restore_masters(read: Read, meta: Mapping[str, Any], params: Mapping[str, A
     Those that decay are stored divided by one common scale.
     """
     saved = meta["leaves"]["opt_state"]
-    paths = {path: name for path in params for name in saved if name.endswith(f"master/{path}")}
-    if not paths:
+    master_paths = {path: name for path in params for name in saved if name.endswith(f"master/{path}")}
+    if not master_paths:
         return {}
+    # The common scale is the state's only float32 scalar of that name.
     (scale,) = (name for name in saved if name.split("/")[-1] == "scale" and "float32[]" == saved[name])
     any_param = next(iter(params.values()))  # for its mesh
-    wanted = {name: parse_leaf(params[path], saved[name]) for path, name in paths.items()}
+    wanted = {name: parse_leaf(params[path], saved[name]) for path, name in master_paths.items()}
     wanted[scale] = parse_leaf(any_param, saved[scale])
     arrays = read("opt_state", wanted, None)
     config = meta["config"]
     skips_decay = path_predicate(tuple(config["optimizer.no_decay"]))
-    decaying = [path for path in paths if not skips_decay(path)]
-    shardings = {path: params[path].sharding for path in paths}
-    full_shapes = {path: params[path].shape for path in paths}
-    splits = _saved_splits(config, paths)
+    decaying = [path for path in master_paths if not skips_decay(path)]
+    shardings = {path: params[path].sharding for path in master_paths}
+    full_shapes = {path: params[path].shape for path in master_paths}
+    splits = _saved_splits(config, master_paths)
 
     @functools.partial(jax.jit, out_shardings=shardings)
     def assemble(arrays: dict[str, jax.Array]) -> dict[str, jax.Array]:
         result = {}
-        for path, name in paths.items():
+        for path, name in master_paths.items():
             master = _unshard_rows(arrays[name], full_shapes[path], splits[path])
             result[path] = arrays[scale] * master if path in decaying else master
         return result
@@ -116,7 +121,13 @@ def _saved_splits(saved: Mapping[str, Any], paths: Iterable[str]) -> dict[str, S
 
 
 def _unshard_rows(rows: jax.Array, shape: tuple[int, ...], splits: Splits) -> jax.Array:
-    """Reassembles a parameter from its sharded rows, of shape (W, devices * rows per owner)."""
+    """Reassembles a parameter of `shape` from its master weights `rows`, as the sharded optimizer stores
+    them.
+
+    A worker's devices each have a shard of the parameter, as `splits` describes. Each shard is flattened,
+    padded, and divided among the W workers, its owners. So `rows` has the shape (W, shards * entries of a
+    shard per owner).
+    """
     shards = [n for _, n in splits]
     local = list(shape)  # the shape of one device's shard
     for axis, n in splits:

@@ -29,6 +29,7 @@ class Reader:
         self._lost: list[str] = []  # of the optimizer's leaves, which restart
         if scattered is None:
             return
+        # A leaf is lost if one of its shards is on no disk. Lost parameters that cannot be replaced are an error later.
         for item in ("params", "opt_state"):
             lost = set(scattered.lost_paths(item))
             for path, stored in saved.stored_paths[item].items():
@@ -100,7 +101,12 @@ class Reader:
     def read(
         self, item: str, tree: PyTree, given: Mapping[str, jax.Array], workers: range | None = None
     ) -> Any:
-        """Reads an item with the shapes and shardings of `tree`, except for the `given` leaves; see `assemble`."""
+        """Reads the saved tree `item`, such as "params", with the shapes and shardings of the abstract
+        `tree`.
+
+        The leaves in `given`, by path, are taken from there and not read. With `workers`, the saved arrays
+        have a leading axis of workers, and the result is the mean over that range of it.
+        """
         arrays, default = dict(given), jax.sharding.make_single_device_sharding(jax.local_devices()[0])
         with _arrays.open_item(self._saved.folder / item) as open_array:
             for path, leaf in by_path(tree).items():
@@ -112,6 +118,7 @@ class Reader:
                 saved_shape = parse_shape(self._saved.leaves[item][path])
                 shape = saved_shape + raw.shape[leaf.ndim :]
                 wanted = jax.ShapeDtypeStruct(raw.shape, raw.dtype, sharding=leaf.sharding or default)
+                # `readers` has the ranks that can read each saved shard.
                 stored, readers = open_array(name, shape, raw.dtype), self._readers(item, name, shape)
                 if (item, name) in self._replaced:
                     stored, readers = replace_lost_workers(stored, saved_shape, readers)

@@ -18,7 +18,12 @@ Resize = Callable[[Any, Any], tuple[Any, Any]]
 
 
 def make_resize(resize: Resize, saved: Mapping[str, Any], wanted: Mapping[str, Any]) -> tuple[Any, Any]:
-    """Returns the abstract items to read in place of `saved`, and the program that turns those into `wanted`."""
+    """Returns the padded abstract trees to read from the checkpoint, and a jitted function that converts them
+    to `wanted`.
+
+    `saved` and `wanted` map "params" and "opt_state" to abstract trees, for the old and the new number of
+    workers.
+    """
     padded = jax.tree.map(_pad, saved, wanted)
 
     def unpad(x: jax.Array, old: Any, read: Any) -> jax.Array:

@@ -21,14 +21,17 @@ from scape_gasloc.data.tokenizer import KEPT_FOLDER, Tokenizer, get_tokenizer, t
 
 
 def keep(config: Config, folder: Path, note: Callable[[str], Any], origin: Path | None = None) -> None:
-    """Copies the data's tokenizer into the run's folder once, or tells `note` why not. `origin` is the base model."""
+    """Copies the tokenizer of the run's data into the run's folder, unless it is there already.
+
+    If it cannot, `note` is told why. `origin` is the folder of the model that the run starts from, if any.
+    """
     kept, partial = folder / KEPT_FOLDER, folder / f".{KEPT_FOLDER}"
     if kept.is_dir():
         return
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir()
     sources = [local_tokens_folder(source, config.data.cache) for source in config.data.sources]
-    was_saved = _save_prompting(sources, origin, partial, note)
+    was_saved = _save_with_prompt_format(sources, origin, partial, note)
     problem = "" if was_saved else _copy_tokenizer(sources[0], partial)
     if problem:
         shutil.rmtree(partial)
@@ -50,10 +53,14 @@ def of_run(config: Config, folder: Place) -> Tokenizer:
     return tokenizer_of(source)
 
 
-def _save_prompting(sources: list[str], origin: Path | None, to: Path, note: Callable[[str], Any]) -> bool:
-    """Saves the chat template and special tokens, unless the model is new and saw only plain text.
+def _save_with_prompt_format(
+    sources: list[str], origin: Path | None, to: Path, note: Callable[[str], Any]
+) -> bool:
+    """Saves the tokenizer in `to` with the chat template and special tokens by which the model is prompted.
 
-    Returns whether it did.
+    These come from the token folders `sources` if those define them, and otherwise from the base model
+    `origin`. Returns whether it has saved anything, which it does not for a new model that sees only plain
+    text.
     """
     files = [open_tokens(Path(x) / "train.tokens", verify=False) for x in sources if x != "stdlib"]
     # The template that made the chats counts, whichever the model had before.

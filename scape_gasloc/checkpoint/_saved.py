@@ -83,7 +83,12 @@ class Saved:
         return MEAN in self.leaves and config.checkpoint.parameters_worker is None
 
     def trees_to_resize(self, wanted: Mapping[str, Any], config: Config) -> dict[str, Any] | None:
-        """Returns `wanted` with the saved shapes if only the worker count or a residual's padding differs, or else None."""
+        """Returns the abstract trees `wanted` with the shapes that the checkpoint has, if the state needs a
+        resize, or None.
+
+        It needs one if the number of workers changes, or if a new payload format takes over the outer
+        residual, whose padding may differ.
+        """
         saved = self.leaves
         leaves = {name: by_path(tree) for name, tree in wanted.items()}
         keeps_residual = self.switches_payload(config) and self._keeps_residual(config)
@@ -137,23 +142,23 @@ class Saved:
         return bool(self.config._bits_in_use) != bool(config._bits_in_use)
 
     def switch_bits(self, opt_state: OptState, config: Config) -> None:
-        """Renames the saved leaves to those of `opt_state`, which has gained or lost the state of `compress`.
+        """Renames the saved leaves to those of `opt_state`, after `optimizer.bits` was switched on or off.
 
-        With bits, the pair of that state (PREFIX0/) and the optimizer's (PREFIX1/) stands in the optimizer's place (PREFIX).
+        With bits, the optimizer is chained after a quantizer. Its leaf PREFIX/mu then becomes PREFIX/1/mu, and the
+        quantizer's state is under PREFIX/0/. That state starts anew, or is dropped.
         """
         saved, wanted = self.meta["leaves"]["opt_state"], by_path(opt_state)
-        with_bits = wanted if config._bits_in_use else saved
-        prefix = next(path for path in with_bits if path.endswith(_COMPRESS_LEAF)).removesuffix(
-            _COMPRESS_LEAF
-        )
+        paths_with_bits = wanted if config._bits_in_use else saved
+        prefix = next(x for x in paths_with_bits if x.endswith(_COMPRESS_LEAF)).removesuffix(_COMPRESS_LEAF)
         stored, added = {}, {}
-        for path in with_bits:
-            if not path.startswith(f"{prefix}0/"):  # a leaf of the optimizer, which both runs have
-                dense = prefix + path.removeprefix(f"{prefix}1/") if path.startswith(prefix) else path
-                new, old = (path, dense) if config._bits_in_use else (dense, path)
+        for path in paths_with_bits:
+            is_of_quantizer = path.startswith(f"{prefix}0/")
+            if not is_of_quantizer:
+                without_bits = prefix + path.removeprefix(f"{prefix}1/") if path.startswith(prefix) else path
+                new, old = (path, without_bits) if config._bits_in_use else (without_bits, path)
                 stored[new] = old
-            # A new leaf is added as if the saved islands had had it, so that their number may change too.
             elif config._bits_in_use:
+                # A new leaf gets the saved number of workers, like all others, so that they can be resized together.
                 shape = (self.workers, *wanted[path].shape[1:]) if self.workers else wanted[path].shape
                 added[path] = jax.ShapeDtypeStruct(shape, wanted[path].dtype)
         self.stored_paths["opt_state"] = stored
@@ -168,7 +173,12 @@ class Saved:
         self.stored_paths["opt_state"], self.leaves["opt_state"] = {}, shapes(by_path(opt_state))
 
     def match_scalars(self, opt_state: OptState) -> None:
-        """Follows the scalars that come, go or move when `skip_spike` or the weight decay is switched on or off."""
+        """Adapts the saved leaves to `opt_state` after the weight decay or `skip_spike` was switched on or
+        off.
+
+        The first moves the schedule's step count to another path, and the second adds or removes a moving
+        average.
+        """
         leaves, stored = self.leaves["opt_state"], self.stored_paths["opt_state"]
         wanted = shapes(by_path(opt_state))
         # Weight decay shifts the schedule's count to another position in the same chain of transformations.
@@ -193,16 +203,18 @@ class Saved:
         return self.switches_payload(config) or is_or_was_alone
 
     def _keeps_residual(self, config: Config) -> bool:
-        """Returns whether the outer residuals of both runs differ only in the padding at their end.
+        """Returns whether the run can take over the saved error-feedback residual of the outer exchange.
 
-        SPICE's residual is no quantization error, and the shards of a sharded worker are padded one by one.
+        Both runs must have one, and unsharded workers, so that it differs only in the padding at its end.
+        They must also both be sparse or both dense, since the residual of sparse gossip is no quantization
+        error.
         """
         runs = self.config, config
         have_flat_residuals = all(
             x.outer.has_residual and x.mesh.worker > 1 and x.mesh.devices_of_worker == 1 for x in runs
         )
-        was_spice, is_spice = (x.outer.payload_density < 1 for x in runs)
-        return have_flat_residuals and was_spice == is_spice
+        was_sparse, is_sparse = (x.outer.payload_density < 1 for x in runs)
+        return have_flat_residuals and was_sparse == is_sparse
 
     def switch_payload(self, opt_state: OptState, config: Config) -> None:
         """Lets the outer residual restart with the shapes of `opt_state`, unless the new payload can take it over."""
@@ -233,33 +245,38 @@ class Saved:
         return notes
 
     def check_sharding(self, config: Config) -> None:
-        """Raises ValueError if the state depends on the sharding within a worker, and that sharding has changed.
-
-        Masks, rows, factors of matrices and quantization residuals are all per device.
-        """
-        has_residual = config.outer.has_residual
-        # Master weights cannot restart, and neither can what the devices of an island hold.
-        ties_workers = config.optimizer.sharded or self.workers
-        keys = ("mesh.fsdp", "mesh.tensor", *(["mesh.data"] if ties_workers else []))
+        """Raises ValueError if the run changes mesh axes to which the saved optimizer state is tied."""
+        keys = ["mesh.fsdp", "mesh.tensor"]
+        # State that depends on mesh.data can restart, except for sharded master weights and that of islands in rounds.
+        if config.optimizer.sharded or self.workers:
+            keys.append("mesh.data")
         before, now = (tuple(settings[key] for key in keys) for settings in (self.settings, dotted(config)))
-        is_sharded = self.config.mesh.devices_of_worker > 1 or config.mesh.devices_of_worker > 1
-        keeps_optimizer = not self.restarts_optimizer(config)
-        is_per_device = keeps_optimizer and all(
-            x.optimizer._depends_on_sharding for x in (self.config, config)
-        )
-        if before != now and is_sharded and (has_residual or is_per_device):
+        if before != now and self._has_state_per_device(config):
             raise ValueError(
                 f"{', '.join(keys)} cannot change from {before} to {now}, since the optimizer state in {self._name} is "
                 "tied to its sharding (nothing was loaded). Resume with the old values, or start from its parameters: "
                 f"--checkpoint.parameters_from {quote_path(self.run)}."
             )
 
+    def _has_state_per_device(self, config: Config) -> bool:
+        """Returns whether the run takes over state that was computed for each shard of the model, such as masks."""
+        runs = self.config, config
+        if all(x.mesh.devices_of_worker == 1 for x in runs):  # Neither run shards the model.
+            return False
+        if config.outer.has_residual:
+            return True
+        return not self.restarts_optimizer(config) and all(x.optimizer._depends_on_sharding for x in runs)
+
     def restarts_shards(self, config: Config) -> bool:
         """Returns whether sharded workers change in number. What each device owned of the others' state then restarts."""
         return config.mesh.devices_of_worker > 1 and self.changes_workers(config)
 
     def restart_shards(self, opt_state: OptState) -> None:
-        """Lets the leaves restart whose shape depends on the number of workers, unless each worker has a whole copy."""
+        """Marks the optimizer's leaves that are sharded over the workers to start anew, if their shape in
+        `opt_state` differs.
+
+        Leaves with a whole copy for each worker stay, since those can be resized.
+        """
         leaves, stored = self.leaves["opt_state"], self.stored_paths["opt_state"]
         for path, wanted in shapes(by_path(opt_state)).items():
             if self.workers:  # In rounds all else has a copy for each worker.
@@ -280,18 +297,19 @@ class Saved:
 
     def check_settings(self, config: Config) -> None:
         """Raises ValueError if other settings would give the same buffers another meaning, which no shape shows."""
-        free: tuple[str, ...] = _MAY_CHANGE + _PAYLOAD
+        may_change: tuple[str, ...] = _MAY_CHANGE + _PAYLOAD
         if self.switches_bits(config):
-            free += ("optimizer.dense",)  # bits allow only its default
+            may_change += ("optimizer.dense",)  # bits allow only its default
         if config.optimizer.name != "scape":
-            free += ("optimizer.rule",)
-        if not config.optimizer.sharded:  # whose master weights may be stored divided by their decay
-            free += ("optimizer.no_decay",)
+            may_change += ("optimizer.rule",)
+        # Sharded master weights may be stored divided by their decay, which fixes the leaves that decay.
+        if not config.optimizer.sharded:
+            may_change += ("optimizer.no_decay",)
         sections = ("model.",) if self.restarts_optimizer(config) else ("model.", "optimizer.", "outer.")
-        if found := describe_changes(self.settings, dotted(config), sections, free):
+        if changes := describe_changes(self.settings, dotted(config), sections, may_change):
             raise ValueError(
-                f"{self._name} was made with other settings (nothing was loaded), checkpoint -> now:{_indent_lines(found)}\n"
-                f"{_RESUME}"
+                f"{self._name} was made with other settings (nothing was loaded), checkpoint -> now:"
+                f"{_indent_lines(changes)}\n{_RESUME}"
             )
 
     def check_worker(self, worker: int | None) -> None:

@@ -63,17 +63,19 @@ class Scattered:
 def replace_lost_workers(
     stored: StoredArray, shape: tuple[int, ...], readers: Mapping[Block, Sequence[int]]
 ) -> tuple[StoredArray, dict[Block, Sequence[int]]]:
-    """Returns an array of all workers, and its readers, in which those that are left take the places of the lost ones.
+    """Returns a view of the array `stored` (W, ...) in which surviving workers fill all W rows, and the
+    readers of that view.
 
-    They come in the order of the ranks that can read them, so that a rank finds its new workers on its own disk.
+    A worker is lost if its shards are on no disk. `readers` has the ranks that can read each saved shard. The
+    survivors are repeated in the order of those ranks, so that a rank finds its new workers on its own disk.
     """
-    left = workers_left(shape, readers)
-    size = left[0][1] - left[0][0]  # workers in a shard
+    survivors = workers_left(shape, readers)
+    workers_per_shard = survivors[0][1] - survivors[0][0]  # workers in a shard
     # The shards that are left fill the places in turn.
-    origins = [left[place % len(left)] for place in range(shape[0] // size)]
+    origins = [survivors[slot % len(survivors)] for slot in range(shape[0] // workers_per_shard)]
     new_readers = {
-        ((place * size, (place + 1) * size), *block[1:]): ranks
-        for place, origin in enumerate(origins)
+        ((slot * workers_per_shard, (slot + 1) * workers_per_shard), *block[1:]): ranks
+        for slot, origin in enumerate(origins)
         for block, ranks in readers.items()
         if block[0] == origin
     }
@@ -145,14 +147,19 @@ def assemble(
 def _transfers(
     leaf: Any, readers: Mapping[Block, Sequence[int]], workers: range | None
 ) -> Iterator[_Transfer]:
-    """Yields the transfers that fill all ranks' shards, each after those that it depends on."""
-    targets = collections.defaultdict(set)
+    """Yields the transfers that fill every rank's shards of the abstract array `leaf`, each after those that
+    it depends on.
+
+    `readers` has the ranks that can read each saved shard. With `workers`, that range of the saved leading
+    axis is summed.
+    """
+    ranks_by_block = collections.defaultdict(set)
     for device, index in leaf.sharding.devices_indices_map(leaf.shape).items():
-        targets[block_of(index, leaf.shape)].add(device.process_index)
+        ranks_by_block[block_of(index, leaf.shape)].add(device.process_index)
     saved = list(readers)
     # The bounds of all saved shards, each as (shards, axes), are compared with a block at once.
     starts, stops = np.array(saved, int).reshape(len(saved), -1, 2).transpose(2, 0, 1)
-    for block, ranks in targets.items():
+    for block, ranks in ranks_by_block.items():
         needed = ((workers.start, workers.stop), *block) if workers else block
         start, stop = np.array(needed, int).reshape(-1, 2).T
         overlapping = np.flatnonzero(((starts < stop) & (start < stops)).all(axis=1))
@@ -176,12 +183,19 @@ def _plan_transfers(
 
 
 def _all_reduce(block: Block, ranks: list[int], parts: Mapping[Block, Sequence[int]]) -> Iterator[_Transfer]:
-    """Lets each replica sum a share of the workers. One adds up the sums and broadcasts, so that all get the same bits."""
+    """Plans how all `ranks` get the sum over workers of a block. `parts` has the ranks that can read each
+    saved part of it.
+
+    Each rank sums a share of the workers. The first rank adds up these sums and broadcasts the total, so that
+    all get the same bits.
+    """
     for ((start, stop), *rest), sources in parts.items():
-        sharing = sorted(set(ranks).intersection(sources)) or ranks  # by preference those that can read it
-        share = math.ceil((stop - start) / len(sharing))
-        for first in range(start, stop, share):
-            rank, rows = sharing[first // share % len(sharing)], (first, min(first + share, stop))
+        # Ranks that can read the part themselves are preferred.
+        summing_ranks = sorted(set(ranks).intersection(sources)) or ranks
+        workers_per_rank = math.ceil((stop - start) / len(summing_ranks))
+        for first in range(start, stop, workers_per_rank):
+            rank = summing_ranks[first // workers_per_rank % len(summing_ranks)]
+            rows = first, min(first + workers_per_rank, stop)
             yield _Transfer(_source_for(rank, sources), rank, (rows, *rest), block, adds=True)
     # The sums go up the tree of a broadcast, and their total comes down again.
     tree = list(_broadcast(block, ranks[:1], ranks))

@@ -138,15 +138,16 @@ class BucketStore:
     def commit(self, step: int, sums_by_rank: Sequence[Sums]) -> None:
         """Marks a checkpoint as complete, if the bucket still has all that the processes delivered."""
         staged = self.staging_dir(step, 0)
-        # `deliver` held Orbax's mark back. Once that is read the local copy can go, so a failure below leaves none behind.
-        last = {name: (staged / name).read_bytes() for name in sums_by_rank[0] if name == ORBAX_DONE}
+        # Orbax's mark of a finished checkpoint is uploaded last. It is read now, so that the staged files can be removed
+        # before anything below fails.
+        done_mark = {name: (staged / name).read_bytes() for name in sums_by_rank[0] if name == ORBAX_DONE}
         shutil.rmtree(staged)
         target = self.folder / str(step)
-        missing = {name for sums in sums_by_rank for name in sums} - {*target.names(), *last}
+        missing = {name for sums in sums_by_rank for name in sums} - {*target.names(), *done_mark}
         if missing:
             cause = "by another program or by a lifecycle rule"
             raise BucketError(errno.ENOENT, f"{target / min(missing)} was deleted after its upload, {cause}")
-        _finalize(target, sums_by_rank, last)
+        _finalize(target, sums_by_rank, done_mark)
 
     def remove(self, step: int) -> None:
         folder = self.folder / str(step)
@@ -192,7 +193,9 @@ def open_store(folder: Place, attempt: str = "") -> FolderStore | BucketStore:
 
 
 def _finalize(folder: Place, sums_by_rank: Sequence[Sums], last: Mapping[str, bytes] | None = None) -> None:
-    """Adds the index of each item, then the files `last`, then the checksums of everything."""
+    """Completes a checkpoint: it writes each item's merged index, then the files `last` by name, then all
+    checksums.
+    """
     sums = {name: pair for rank_sums in sums_by_rank for name, pair in rank_sums.items()}
     files: dict[str, bytes] = {}
     items_with_arrays = {name.partition("/")[0] for name in sums if f"/{_arrays.PART}" in name}

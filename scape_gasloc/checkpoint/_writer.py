@@ -46,7 +46,11 @@ class NotWritten(OSError):
 def explain_save_error(
     folder: Place, steps: Sequence[int], error: BaseException, then: str = ""
 ) -> NotWritten | LostPeer:
-    """Turns any error of a save into a clear one. `steps` are the folder's checkpoints. `then` replaces the resume."""
+    """Returns an error for the user that says why the run cannot be saved, and how to go on.
+
+    `steps` are the checkpoints that the run has. `then` replaces the default advice to continue with
+    --resume.
+    """
     if isinstance(error, NotWritten | LostPeer):
         return error
     problem = lost_peer(error) if jax.process_count() > 1 else None
@@ -175,7 +179,6 @@ class Writer:
         store, disks = self._store, self._disks
         ranks = disks.ranks_with(jax.process_index())
         process = ranks.index(jax.process_index())  # counted on this disk
-        is_other_primary = disks.is_primary and not is_first()
         if disks.are_separate:
             meta = {**meta, "attempt": self._attempt}  # by which a resume knows the parts of one checkpoint
         try:
@@ -188,23 +191,32 @@ class Writer:
             gather = of_all if disks.are_separate else gather_text  # to all primaries, or to rank 0
             texts = gather("checkpoint", json.dumps(sums))
             sums_by_rank = [json.loads(texts[rank]) for rank in ranks] if disks.is_primary else []
-            # Rank 0 commits last and prunes first, so that every disk has its checkpoints whenever the run is killed.
-            if is_other_primary:
-                store.commit(step, sums_by_rank)
-            if disks.are_separate:
-                gather_text("checkpoint", "committed")  # Rank 0 waits here for the others.
-            if is_first():
-                if self._locked is not None:  # a run that resumes from here finds its metrics up to this step
-                    self._locked.publish(self._retry_timeout)
-                store.commit(step, sums_by_rank)
-                self._unfinished = None
-                self._prune(also_keep)
-            broadcast_text("checkpoint", "counts")  # The others wait here for rank 0.
-            self._unfinished = None
-            if is_other_primary:
-                self._prune(also_keep)
+            self._commit_and_prune(step, sums_by_rank, also_keep)
         except BaseException as error:  # `check` raises it in the training thread
             self._error = error
+
+    def _commit_and_prune(
+        self, step: int, sums_by_rank: Sequence[_integrity.Sums], also_keep: Collection[int]
+    ) -> None:
+        """Commits the checkpoint and removes old ones, on each disk by its lowest rank. All processes must call it.
+
+        Rank 0 commits last and prunes first, so that whenever the run is killed, every disk has rank 0's checkpoints.
+        """
+        leads_other_disk = self._disks.is_primary and not is_first()
+        if leads_other_disk:
+            self._store.commit(step, sums_by_rank)
+        if self._disks.are_separate:
+            gather_text("checkpoint", "committed")  # Rank 0 waits here for the others.
+        if is_first():
+            if self._locked is not None:  # a run that resumes from here finds its metrics up to this step
+                self._locked.publish(self._retry_timeout)
+            self._store.commit(step, sums_by_rank)
+            self._unfinished = None
+            self._prune(also_keep)
+        broadcast_text("checkpoint", "counts")  # The others wait here for rank 0.
+        self._unfinished = None
+        if leads_other_disk:
+            self._prune(also_keep)
 
     def _prune(self, also_keep: Collection[int]) -> None:
         """Removes all checkpoints but the newest `keep`, the milestones of `keep_every` and those in `also_keep`."""

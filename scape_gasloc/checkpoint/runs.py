@@ -185,7 +185,12 @@ def _locate_stdlib(cache: str, checksums: set[str]) -> str:
 
 
 def _locate_data_source(folder: Path, source: str, checksums: set[str]) -> str:
-    """Returns the path of one source: as it is, or below a parent of the run's `folder` if its tokens are there."""
+    """Returns where the token folder `source` is now, if its path is relative to a working directory of the
+    past.
+
+    It looks in the current directory first, and then in those above the run's `folder`. The tokens must have
+    one of the checkpoint's `checksums`. If nothing matches, it returns `source` unchanged.
+    """
     if Path(source).is_absolute() or not isinstance(place(source), Path):
         return source
     parents = [*folder.absolute().parents, *folder.resolve().parents]
@@ -194,8 +199,8 @@ def _locate_data_source(folder: Path, source: str, checksums: set[str]) -> str:
         if _read_checksum(Path(source)) in checksums:
             return source
         candidates = {x for x in candidates if _read_checksum(x) in checksums}
-    # Without checksums, only the single place that has the source can be taken for it.
     elif Path(source, "train.tokens").is_file() or len(candidates) > 1:
+        # Without checksums a match must be unique.
         return source
     return str(min(candidates)) if candidates else source
 
@@ -212,7 +217,11 @@ def _read_metadata(folder: Place, step: int) -> Any:
 
 
 def saved_config(folder: Place, step: int | None) -> Reached | None:
-    """Returns the settings and length of a checkpoint, by default the newest that is readable. A restore reports others."""
+    """Returns the settings, step and token count of checkpoint `step`, by default of the newest that can be
+    read.
+
+    Returns None if there is no such checkpoint, and leaves it to the restore to report that.
+    """
     candidates = reversed(finished_steps(folder)) if step is None else [step]
     for candidate in candidates:
         with contextlib.suppress(OSError, ValueError):

@@ -155,29 +155,26 @@ def _exit_code(error: Exception) -> int:
 def _start_devices(
     request: _resolver.Request, resumed: Place | None, step: int | None, processes: int
 ) -> tuple[settings.Config, settings.Config]:
-    """Starts JAX's devices, and returns the final settings for the hosts that are present, and those for all --hosts.
+    """Starts JAX's devices, and completes the settings with what depends on the data, the devices or the checkpoint.
 
-    A new run's settings are fitted to its text and devices.
+    `resumed` is the folder of the run to resume from checkpoint `step`, or None for a new run. Returns the settings to
+    train with, and those to store. They differ only with --hosts, where the first are cut down to the hosts present.
     """
     members = supervised_members()
     resolution, lay_out_nodes = _resolver.resolve(request), None
-    if not resumed:
-        resolution = _finetuning.set_up_data(resolution, processes)
-        if resolution.preset not in _PAPER_RECIPES:
-            lay_out_nodes = node_rule(resolution, processes)
-            resolution = lay_out_nodes(resolution)
-    config = _finetuning.configure_resume(resolution.config, resumed) if resumed else resolution.config
-    if resumed and members:
-        require_survivable(config, len(members))
-    stored_cpu_devices = runs.cpu_devices(resumed) if resumed and processes == 1 else None
-    prepare_for(for_members(config, members), processes, stored_cpu_devices)
-    if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
-        _silence_native_stdout()
-    require_same_devices()
     if resumed:
+        config = _finetuning.configure_resume(resolution.config, resumed)
+        if members:
+            require_survivable(config, len(members))
+        _prepare_devices(config, processes, cpu_devices=runs.cpu_devices(resumed) if processes == 1 else None)
         derived = from_first(lambda: json.dumps(_continue_from(resumed, step, config)))
         config = settings.update(config, json.loads(derived))
     else:
+        resolution = _finetuning.set_up_data(resolution, processes)
+        if resolution.preset not in _PAPER_RECIPES:  # These keep the mesh of their paper.
+            lay_out_nodes = node_rule(resolution, processes)
+            resolution = lay_out_nodes(resolution)
+        _prepare_devices(resolution.config, processes, cpu_devices=None)
         resolution = _finetuning.fit_to_devices(resolution)
         config = resolution.config
         # A resume only warns of them, since a batch script may repeat the flags that an earlier release accepted.
@@ -187,6 +184,7 @@ def _start_devices(
             require_survivable(config, len(members))
     if is_first():
         _explain(request, resolution, lay_out_nodes)
+    # Both turn on the compilation cache.
     if processes > 1:
         compile_once(PROGRAMS)
     else:
@@ -194,8 +192,20 @@ def _start_devices(
     return for_members(config, members), config
 
 
+def _prepare_devices(config: settings.Config, processes: int, cpu_devices: int | None) -> None:
+    """Starts the devices of the hosts that are present, and checks that all processes have the same kind."""
+    prepare_for(for_members(config, supervised_members()), processes, cpu_devices)
+    if processes > 1 and sys.stdout is not None and jax.default_backend() == "cpu":
+        _silence_native_stdout()
+    require_same_devices()
+
+
 def _continue_from(run: Place, step: int | None, config: settings.Config) -> dict[str, Any]:
-    """Returns the settings that follow from checkpoint `step`, by default the newest. Prints a changed schedule."""
+    """Returns the settings that let the learning rate go on smoothly from checkpoint `step`, by default the
+    newest.
+
+    If the schedule has changed, it prints how the rate goes on.
+    """
     saved = runs.saved_config(run, step)
     if saved is None:
         return {}
@@ -320,15 +330,17 @@ def _facts_to_compare(
     config: settings.Config | None, resumed: Place | None, arguments: _Arguments
 ) -> dict[str, object]:
     """Returns what this process compares with the others when it joins them. A host without the run has no `config`."""
-    resume = {"--resume": resumed is not None, "the step of --resume": arguments.checkpoint_step}
-    # Process 0 derives the settings of a resume anew, whatever an earlier start has left on each disk.
+    resume_facts = {"--resume": resumed is not None, "the step of --resume": arguments.checkpoint_step}
+    # The settings that a resume derives may differ between disks, and process 0 derives them anew.
     if config:
-        return {key: x for key, x in settings.dotted(config).items() if key not in SET_BY_RESUME} | resume
+        return {
+            key: x for key, x in settings.dotted(config).items() if key not in SET_BY_RESUME
+        } | resume_facts
     facts: dict[str, object] = {NO_SETTINGS: True}
     is_branch = any(flag.startswith("--run.folder") for flag in arguments.flags)
     if not is_branch:  # else the others' run.folder is the new one
         facts["run.folder"] = resumed
-    return facts | resume
+    return facts | resume_facts
 
 
 def parse(arguments: list[str]) -> tuple[settings.Config, Place | None]:
@@ -348,7 +360,7 @@ def parse_flags(arguments: Sequence[str], **for_help: Any) -> dict[str, Any]:
             use_underscores=True,
             **for_help,
         )
-        problems.clear()
+        problems.clear()  # They are found again when the resolver checks all settings together.
     return {key: x for key, x in settings.dotted(parsed).items() if key in map(flag_name, arguments)}
 
 
@@ -416,9 +428,15 @@ def _refuse_other_parameters(asked: dict[str, Any], stored: settings.Config, fol
 def _explain(
     request: _resolver.Request, now: Resolution, lay_out: Callable[[Resolution], Resolution] | None = None
 ) -> None:
-    """Prints what was derived and why, and warns of settings that do nothing, or more than they say."""
+    """Prints which settings were derived and why, and warns of those that have no effect or an unexpected
+    one.
+
+    `now` is the resolved `request`. `lay_out` is the rule by which its mesh was fitted to the nodes, if there
+    was one.
+    """
 
     def without(keys: Collection[str]) -> Resolution:
+        """Resolves the request as if the user had not given `keys`."""
         other = _resolver.resolve(request.without(keys))
         return lay_out(other) if lay_out else other
 
@@ -471,7 +489,8 @@ def command() -> int:
 
     At a regular exit JAX would wait for the other processes, which wait for this one.
     """
-    code, reason = 2, "its settings, data or memory, as it printed"  # The code also stands if `main` raises.
+    # `code` stays 2 if `main` raises. After a failure, the other processes print `reason` and exit with `peers_code`.
+    code, reason = 2, "its settings, data or memory, as it printed"
     try:
         code = peers_code = main()
         if code == NOT_WRITTEN:
