@@ -48,14 +48,17 @@ def note_consent(config: Config, folder: Place) -> None:
 
 
 def _outward_settings(config: Config, folder: Place) -> dict[str, list[str]]:
-    """Returns the settings that import code or reach a server other than the run's bucket, each with a list of values."""
+    """Returns the settings in use that need the user's consent, each with its values as the words of a flag.
+
+    They import code, read secrets, listen on a port, or reach a server other than the run's own bucket.
+    """
     values = dotted(config)
     keys = [key for section in config._sections for key in section.outward_keys()]
     if any(_is_other_bucket(place(source), folder) for source in config.data.sources):
         keys.append("data.source")
-    start = place(values[_PARAMETERS_FROM])
-    may_be_on_hub = isinstance(start, Path) and not start.exists()
-    if may_be_on_hub or _is_other_bucket(start, folder):
+    pretrained = place(values[_PARAMETERS_FROM])
+    may_be_on_hub = isinstance(pretrained, Path) and not pretrained.exists()
+    if may_be_on_hub or _is_other_bucket(pretrained, folder):
         keys.append(_PARAMETERS_FROM)
     given = {key: values[key] for key in keys if values[key]}
     return {key: [x] if isinstance(x, str) else list(x) for key, x in given.items()}

@@ -37,9 +37,12 @@ def _print_on_rank_zero(text: str) -> None:
 
 
 def with_model(base: Config, source: str, is_finetune: bool) -> Config:
-    """Returns `base` with the architecture of `source`, a Hugging Face model or a run.
+    """Returns `base` with the model settings of `source`, the Hugging Face model or run whose parameters it
+    starts from.
 
-    A run gives its whole shape only for `finetune`, Mistral and Qwen, and otherwise only what no array's shape reveals.
+    The whole architecture is taken from a Hugging Face model, for the `finetune` preset, and from a run that
+    names a `model.family`, such as Mistral. From other runs, only the settings that no parameter's shape
+    reveals are taken.
     """
     if source and trained.is_hf(source):
         return trained.start_from(place(source), base)
@@ -47,7 +50,7 @@ def with_model(base: Config, source: str, is_finetune: bool) -> Config:
     if not source or not (run / CONFIG_FILE).is_file():
         return base
     model = runs.load_config(run).model
-    # A Mistral's parameters would fit a Llama, without its window.
+    # With a family, shapes are no safeguard: a Mistral's parameters would fit a Llama, which lacks its sliding window.
     if not is_finetune and model.family is None:
         # Copy these settings, since a mismatch changes the model's output without changing any parameter's shape.
         current, saved = base.model.build(), model.build()
@@ -66,22 +69,23 @@ def set_up_data(settings: Resolution, processes: int, gpu: Device | None = None)
     It runs before the devices start. A run that is only planned, for the card `gpu`, needs no text.
     """
     config, is_finetune = settings.config, settings.preset == "finetune"
-    source = config.checkpoint.parameters_from
+    pretrained = config.checkpoint.parameters_from
+    # `has_text` is false while the data is still the preset's default.
     has_text = "data.source" in settings.given if is_finetune else config.data.sources != ("stdlib",)
-    if is_finetune and not (source and (has_text or gpu)):
+    if is_finetune and not (pretrained and (has_text or gpu)):
         example = f"scape-gasloc train --config finetune {trained.FLAG} HuggingFaceTB/SmolLM2-135M --data.source FOLDER"
         raise ValueError(f"finetune needs a model to start from, and a text: {here(example)}")
-    if not source:
+    if not pretrained:
         return settings
-    if not trained.is_hf(source):
-        runs.load_config(trained._run_and_step(source).run)  # raises a clear error if this is no run
+    if not trained.is_hf(pretrained):
+        runs.load_config(trained._run_and_step(pretrained).run)  # raises a clear error if this is no run
     if has_text or not gpu:
-        config = tokenize_sources(config, source, must_exist=is_finetune)
+        config = tokenize_sources(config, pretrained, must_exist=is_finetune)
     if preflight.lacking_source(config) is None:
         for name in config.data.sources:
             if name != "stdlib":
                 path = os.path.join(local_tokens_folder(name, config.data.cache), "train.tokens")
-                trained.check_tokens(place(source), open_tokens(path, verify=False))
+                trained.check_tokens(place(pretrained), open_tokens(path, verify=False))
     of_all("tokenized", "")  # a barrier, since starting devices wait only two minutes for a slower host
     settings = settings.set(changes(settings.config, config), "derived")
     if not is_finetune:
@@ -96,7 +100,7 @@ def fit_to_devices(settings: Resolution, gpu: Device | None = None) -> Resolutio
 
 def _fit_preset(settings: Resolution, gpu: Device | None) -> Resolution:
     """Adjusts a preset's masking to the tokens, and its recomputation and dtype to the devices."""
-    config, source = settings.config, settings.config.checkpoint.parameters_from
+    config, pretrained = settings.config, settings.config.checkpoint.parameters_from
     prompts = (place(x) / f"train{PROMPTS}" for x in config.data.sources if x != "stdlib")
     if not preflight.missing_data(config) and any(path.is_file() for path in prompts):
         reason = "chats, which never attend to each other"
@@ -107,7 +111,7 @@ def _fit_preset(settings: Resolution, gpu: Device | None) -> Resolution:
         if json.loads(fits):
             settings = settings.derive(_KEEP_ACTIVATIONS, "a card that has room for all activations")
     is_narrow_by_default = config.model.dtype is None and config.model.build().dtype != "float32"
-    if source and is_narrow_by_default and _on_cpu(gpu) and trained.is_hf(source):
+    if pretrained and is_narrow_by_default and _on_cpu(gpu) and trained.is_hf(pretrained):
         settings = settings.set({"model.dtype": "float32"}, "derived", "a CPU")
     return settings
 
@@ -162,7 +166,12 @@ def configure_resume(config: Config, folder: Place) -> Config:
 def tokenize_sources(
     config: Config, model: str, *, must_exist: bool = False, known: Collection[str] = ()
 ) -> Config:
-    """Tokenizes the text sources with a model's tokenizer, and returns the config that points at the results."""
+    """Tokenizes the text sources with the tokenizer of `model`, and returns the config that points at the
+    results.
+
+    With `must_exist`, a local source that is missing is an error. `known` has the token folders that a
+    resumed run already uses.
+    """
     # Imported lazily, since most runs read no text.
     from scape_gasloc.commands.prepare_data import ProgressLine, show_result
     from scape_gasloc.prepare._auto_tokenize import is_text, tokenize_cached

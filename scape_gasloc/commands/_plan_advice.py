@@ -29,7 +29,9 @@ def describe_advice(
     if machines > 1:
         gpu_text += f", {gpus / machines:g} in each of {machines} machines"
         disk_text += ", on each machine"
-    alone = [f", and {total_time(x)} on one machine" for x in runs if x.name == ALONE and x is not best]
+    time_on_one_machine = [
+        f", and {total_time(x)} on one machine" for x in runs if x.name == ALONE and x is not best
+    ]
     rows = [
         ("GPUs", gpu_text),
         ("method", _describe_method(config)),
@@ -38,7 +40,7 @@ def describe_advice(
         ("rate", f"{config.schedule.learning_rate:g} at its peak"),
         *_memory_row(config, search),
         ("disk", disk_text),
-        ("time", total_time(best) + "".join(alone)),
+        ("time", total_time(best) + "".join(time_on_one_machine)),
     ]
     return [
         f"Take {best.name}:",

@@ -69,43 +69,62 @@ class Search:
         config, nodes = self.plan.config, self.plan.num_links
         if nodes == 1 or config.mesh.workers_per_device > 1:  # such a run uses no link
             return []
-        name = "adamw" if config.optimizer._method.compresses else config.optimizer.name
+        dense_optimizer = "adamw" if config.optimizer._method.compresses else config.optimizer.name
         if self._train_arguments.resume is not None:
-            return self._variants_of_resume(name)
-        runs = list(self._variants_of(name))
-        if not runs:  # AdamS has less state, and may fit.
-            runs = list(self._variants_of("adams"))
-        if not any(x.config.optimizer.bits for x in runs):  # no quantized run fits
-            runs += self._with_method(str(LITTLE_STATE["optimizer.name"]), nodes, LITTLE_STATE)
+            return self._variants_of_resume(dense_optimizer)
+        runs = [*self._dense_and_quantized(dense_optimizer), *self._sparse()]
+        return runs + self._users_run_unless_among(runs)
+
+    def _dense_and_quantized(self, optimizer: str) -> list[Candidate]:
+        """Returns the variants of a dense optimizer that can run. Where none can, it tries optimizers with less state."""
+        runs = list(self._variants_of(optimizer)) or list(self._variants_of("adams"))
+        if not any(x.config.optimizer.bits for x in runs):
+            # LITTLE_STATE has the settings of a method that compresses its exchange and needs little memory.
+            runs += self._with_method(str(LITTLE_STATE["optimizer.name"]), self.plan.num_links, LITTLE_STATE)
+        return runs
+
+    def _sparse(self) -> Iterator[Candidate]:
+        """Yields the runs with SCAPE at each of `_DENSITIES`."""
         for density in _DENSITIES:
             scape = {"optimizer.name": "scape", "optimizer.rule": "compensated", "optimizer.density": density}
-            runs += self._with_method(f"scape_d{density:g}", nodes, scape)
-        # The user's own run comes last, unless it is among the others.
-        workers = {key: dotted(config)[key] for key in ("mesh.worker", "mesh.data")}
-        steps = {"run.steps": steps_to_loss(config, config.run.steps)}
-        label = _method_name(config, {*self.left_out, *(x.name for x in runs)})
-        as_given = self._try(label, self.arguments, workers | steps)
-        return runs + [x for x in as_given if all(x.config != other.config for other in runs)]
+            yield from self._with_method(f"scape_d{density:g}", self.plan.num_links, scape)
+
+    def _users_run_unless_among(self, others: Sequence[Candidate]) -> list[Candidate]:
+        """Returns the user's own run with enough steps for the dense loss, or [] if it is among `others` or cannot run."""
+        config = self.plan.config
+        changes = {key: dotted(config)[key] for key in ("mesh.worker", "mesh.data")}
+        changes["run.steps"] = steps_to_loss(config, config.run.steps)
+        label = _method_name(config, taken={*self.left_out, *(x.name for x in others)})
+        runs = self._if_runnable(label, self.arguments, changes)
+        return [x for x in runs if all(x.config != other.config for other in others)]
 
     def _variants_of_resume(self, name: str) -> list[Candidate]:
-        """Returns the resumed run as it is, and with other bits or with overlap, which keep its optimizer's state."""
+        """Returns the resumed run as it is, and with the changes that keep its optimizer's state: other bits,
+        or overlap.
+
+        `name` is that of the dense optimizer, with which the labels of these variants begin.
+        """
         config, bits = self.plan.config, self.plan.config.optimizer.bits
         with_other_bits: dict[str, Changes] = {}
         if config.outer.name == "none":
             for label, other_bits in ((name, 0), (f"{name}_2bit", 2)):
-                if other_bits != bits:  # `_try` leaves it out if the run's method takes no bits
+                if other_bits != bits:  # `_if_runnable` leaves it out if the run's method takes no bits
                     with_other_bits[label] = {"optimizer.bits": other_bits}
         own_label = _method_name(config, with_other_bits.keys())
         variants = {own_label: Changes()} | with_other_bits
         if bits and not config.optimizer.overlap:
             steps = round(EXTRA_STEPS * config.run.steps)  # Overlap needs more steps for the same loss.
             variants[f"{name}_{bits}bit_overlap"] = {"optimizer.overlap": True, "run.steps": steps}
-        return [x for label, changes in variants.items() for x in self._try(label, self.arguments, changes)]
+        return [
+            x
+            for label, changes in variants.items()
+            for x in self._if_runnable(label, self.arguments, changes)
+        ]
 
     def as_configured(self) -> list[Candidate]:
         """Returns the user's own run, in micro-batches that fit, or nothing if there are none."""
         label = _method_name(self.plan.config, ())
-        return dataclasses.replace(self, left_out={})._try(label, self.arguments, {})
+        return dataclasses.replace(self, left_out={})._if_runnable(label, self.arguments, {})
 
     def _variants_of(self, name: str) -> Iterator[Candidate]:
         """Yields the runs of optimizer `name`: on one machine, dense, compressed, and in rounds of several lengths."""
@@ -133,7 +152,11 @@ class Search:
                 yield from runs
 
     def _with_method(self, label: str, nodes: int, method: Changes) -> list[Candidate]:
-        """Tries the run on `nodes` nodes with this optimizer and exchange, in place of those that the user gave."""
+        """Returns the user's run on `nodes` nodes with the optimizer and exchange settings `method`, as a
+        list of one.
+
+        The list is empty if that cannot run, and `left_out[label]` then gives the reason.
+        """
         config, mesh, current = self.plan.config, self.plan.config.mesh, dotted(self.plan.config)
         devices_per_node = mesh.workers * mesh.replicas // self.plan.num_links
         layout = node_layout(nodes, devices_per_node, "outer.name" in method)
@@ -148,37 +171,47 @@ class Search:
         # The steps depend only on the method and the islands. Any batch that these divide makes a valid config.
         islands = {"mesh.worker": layout["mesh.worker"], "data.global_batch": nodes}
         changes["run.steps"] = steps_to_loss(update(Config(), method | islands), config.run.steps)
-        runs = self._try(label, arguments, changes)
+        runs = self._if_runnable(label, arguments, changes)
         if runs or self.left_out[label] == _TOO_LARGE:
             return runs
-        # It was refused. A preset or a file may have settings of its own method, which only flags can take back.
+        # `train` has refused it, perhaps for settings of another method in a preset or file. Reset these by flags.
         resets = {key: _DEFAULTS[key] for key in replaced if current[key] != _DEFAULTS[key]}
-        return self._try(label, arguments, resets | changes)
+        return self._if_runnable(label, arguments, resets | changes)
 
-    def _try(self, label: str, arguments: list[str], changes: Changes) -> list[Candidate]:
-        """Returns [the run with these changes, in micro-batches that fit], or [] with the reason noted in `left_out`."""
-        current = dotted(self.plan.config)
-        # Flags that change nothing would only lengthen the advised command.
-        at_default = {key for key, x in changes.items() if x == current[key] == _DEFAULTS[key]}
-        changes = {key: x for key, x in changes.items() if key in _ALWAYS_GIVEN or key not in at_default}
-        if self._train_arguments.config == "finetune":
-            picked = {key: current[key] for key in _PICKED}
-            changes = picked | {"model.remat": self.plan.config.model.build().remat} | changes
+    def _if_runnable(self, label: str, arguments: list[str], changes: Changes) -> list[Candidate]:
+        """Times the run that `arguments` start with these changed settings, and returns it as a list of one.
+
+        A run that is too large for the GPU gets more micro-batches or recomputation. If it still does not fit, or if `train`
+        refuses it, the list is empty, and `left_out[label]` gives the reason.
+        """
+        changes = self._flags_for(changes)
         replaced = [*changes, "run.tokens"] if "run.steps" in changes else changes
         arguments = [*_without(arguments, replaced), *shlex.split(as_flags(changes))]
         try:
             config = config_on(self.gpu, arguments)
             if self.hosts and label != ALONE:
                 require_survivable(config, self.hosts)
-        except ValueError as error:  # `train` refuses this method with the user's other settings
-            self.left_out[label] = str(error).partition(". ")[0]
+        except ValueError as error:
+            self.left_out[label] = str(error).partition(". ")[0]  # its first sentence
             return []
         if self.gpu and _needed_bytes(config, self.gpu) > (room := usable_bytes(self.gpu.memory_bytes)):
-            split = what_fits(config, room, self.gpu)
+            savings = what_fits(config, room, self.gpu)
             self.left_out[label] = _TOO_LARGE
-            return self._try(label, arguments, changes | split) if split else []
+            return self._if_runnable(label, arguments, changes | savings) if savings else []
         self.left_out.pop(label, None)
         return [Candidate(label, arguments, config, self.plan.for_config(config).predict_configured())]
+
+    def _flags_for(self, changes: Changes) -> Changes:
+        """Returns the settings that a command has to give in order to make these changes to the user's run."""
+        current = dotted(self.plan.config)
+        # Flags that change nothing would only lengthen the advised command.
+        at_default = {key for key, x in changes.items() if x == current[key] == _DEFAULTS[key]}
+        flags = {key: x for key, x in changes.items() if key in _ALWAYS_GIVEN or key not in at_default}
+        if self._train_arguments.config != "finetune":
+            return flags
+        # That preset would pick these anew for another mesh, so they are fixed at the values that were timed.
+        picked = {key: current[key] for key in _PICKED}
+        return picked | {"model.remat": self.plan.config.model.build().remat} | flags
 
 
 def _method_name(config: Config, taken: Collection[str]) -> str:

@@ -23,13 +23,14 @@ def advice(
 ) -> str:
     """Suggests flags for a run that needs more than `room` bytes per device.
 
-    run_with: returns the config that further flags give, with its automatic settings, and all flags that `train` needs.
+    `run_with` takes changed settings. It returns the config that they result in, and all flags that `train`
+    needs for it.
     """
     for changes in _changes_to_try(config):
         with contextlib.suppress(ValueError):  # The trainer refuses these settings.
             run, flags = run_with(changes)
-            if _needed_bytes(run, gpu) > room and (split := what_fits_best(run, room, gpu)):
-                run, flags = run_with(changes | split)
+            if _needed_bytes(run, gpu) > room and (micro_batching := what_fits_best(run, room, gpu)):
+                run, flags = run_with(changes | micro_batching)
             if (needed := _needed_bytes(run, gpu)) <= room:
                 devices = f" on each of {run.mesh.devices} devices" if "mesh.fsdp" in changes else ""
                 return f"With {as_flags(flags)} it fits ({amount(needed)}{devices})."

@@ -32,7 +32,7 @@ def supervise(arguments: list[str], parse: Callable[[list[str]], Config]) -> int
     parser.add_argument("--processes")
     parser.add_argument("--config")
     parser.add_argument("--run.folder", dest="folder")
-    given, settings = parser.parse_known_args(arguments)
+    given, other_flags = parser.parse_known_args(arguments)
     if given.coordinator or given.processes:
         raise ValueError("--hosts replaces --coordinator and --processes. Leave these out.")
     addresses = read_addresses(given.hosts)
@@ -40,15 +40,15 @@ def supervise(arguments: list[str], parse: Callable[[list[str]], Config]) -> int
     if given.folder:
         new_run_flags += ["--run.folder", given.folder]
     if given.resume is None:
-        folder = _new_folder(parse([*new_run_flags, *settings]))
+        folder = _new_folder(parse([*new_run_flags, *other_flags]))
     else:
         folder = _resumed_folder(given.resume, new_run_flags)
     if given.start_timeout:  # It is for the trainers, but `parse` would not know it.
-        settings += ["--start-timeout", given.start_timeout]
+        other_flags += ["--start-timeout", given.start_timeout]
 
     def arguments_of_trainer(resumes: bool) -> list[str]:
         start = ["--resume", str(folder)] if resumes or given.resume else new_run_flags
-        return [*start, *settings]
+        return [*start, *other_flags]
 
     return Supervisor(addresses, _own_index(addresses, given.process), folder, arguments_of_trainer).run()
 

@@ -229,15 +229,16 @@ def table(results: dict[str, Any]) -> Table:
     columns = [entry["scores"] for entry in results.values()]
     accuracies = []
     for task, scores in columns[0].items():
-        main = main_metric(scores)
+        main_name = main_metric(scores)
         # The last model may have failed before this task.
         by_model = [column.get(task, {}) for column in columns]
-        is_fraction = all(main in x and not x[main] > 1 for x in by_model)  # Some tasks give per cent.
-        if main.partition(",")[0] in _ACCURACY_METRICS and is_fraction:
-            accuracies.append([x[main] for x in by_model])
-        for metric in _shown_metrics(scores, main):
+        # Some tasks give per cent.
+        all_have_fractions = all(main_name in x and not x[main_name] > 1 for x in by_model)
+        if main_name.partition(",")[0] in _ACCURACY_METRICS and all_have_fractions:
+            accuracies.append([x[main_name] for x in by_model])
+        for metric in _shown_metrics(scores, main_name):
             cells = (f"{x[metric]:.4f}" if metric in x else "-" for x in by_model)
-            scores_table.add_row(task if metric == main else "", metric, *cells)
+            scores_table.add_row(task if metric == main_name else "", metric, *cells)
     if len(accuracies) > 1:
         means = [sum(shares) / len(accuracies) for shares in zip(*accuracies, strict=True)]
         scores_table.add_section()

@@ -56,6 +56,7 @@ class Settings:
 
 
 def main(settings: Settings) -> None:
+    """Exports the model of a run, unless --out holds a model that is no earlier export of that run."""
     if trained.is_hf(settings.run):
         raise ValueError(
             f"{place(settings.run)} is in Hugging Face format already. Name the folder of a run to export."

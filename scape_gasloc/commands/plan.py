@@ -123,7 +123,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _show_plan(
     arguments: list[str], options: Settings, config: settings.Config, added: Changes, console: Console
 ) -> None:
-    """Prints the candidates' times to the loss, the advice, and each method's step time. `added` is from `_parse`."""
+    """Prints the advice, each candidate's time to the loss, the memory, and each method's step time.
+
+    `added` has the settings that the plan's options imply, and that `train` would need as further flags.
+    """
     plan, assumed = make_plan(config, options)
     if options.curve:
         check_folder(options.out)
@@ -254,9 +257,10 @@ def _split_arguments(arguments: Sequence[str]) -> tuple[Settings, list[str]]:
 
 
 def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Changes, Changes]:
-    """Returns the setting for the number of workers, and all settings that --workers and --nodes change.
+    """Translates --workers and --nodes into settings of `train`.
 
-    For example, --workers 48 gives mesh.data = 48, and rounds a batch of 1,024 rows up to 1,056.
+    Returns the one setting that holds the number of workers, and all settings that differ from the request as
+    a result. For example, --workers 48 gives mesh.data = 48, and rounds a batch of 1,024 rows up to 1,056.
     """
     asked, typed = _resolver.apply_remedies(_resolver.stack_layers(request)), request.flags
     config, before = asked.unchecked, settings.dotted(asked.unchecked)
@@ -272,7 +276,7 @@ def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Change
     adds_rounds = in_rounds and without_flags.outer.name == "none"
     resets_other_axis = options.workers and adds_rounds and other_axis not in typed
     wanted[other_axis] = 1 if resets_other_axis else before[other_axis]
-    # The batch is rounded up to equal shards. These settings are not checked yet, and may be 0.
+    # The batch is rounded up to equal shards. The settings are not checked yet, so `max` guards against a 0.
     shards = max(1, workers * wanted[other_axis] * config.mesh.replicas * config.mesh.fsdp)
     if "data.accumulate" in typed:
         shards *= max(1, config.data.accumulate)
@@ -285,7 +289,10 @@ def _worker_flags(options: Settings, request: _resolver.Request) -> tuple[Change
 
 
 def _parse(arguments: Sequence[str], explains: bool = False) -> tuple[Settings, settings.Config, Changes]:
-    """Parses the arguments into plan options, the run's config, and the extra flags that `train` would need."""
+    """Returns the plan's options, the run's config on the planned GPU, and the further flags that `train` needs for it.
+
+    With `explains`, it prints which settings were derived, and why.
+    """
     options, rest = _split_arguments(arguments)
     request, resumed = pretrain._request(pretrain._read_arguments(rest))
     gpu = _gpu_spec(options) or DEVICES["gh200"]  # The default stands in for an unknown card.
@@ -333,7 +340,7 @@ def make_plan(config: settings.Config, options: Settings) -> tuple[planning.Plan
             f"{options.device} at {options.utilisation:.0%} of {device.flops / 1e12:.0f} TFLOP/s (assumed, not measured), "
             f"{quantity(1 / token_secs)} tokens/s of one worker; updates at 80 % of its memory bandwidth"
         )
-    # Only a single worker may lack one, and sends nothing.
+    # The bandwidth is optional only for a single worker, which sends nothing, so any value will do.
     bits = parse_bandwidth(options.bandwidth or "1gbit")
     network = Network(upload_bits=bits, upload_latency_secs=parse_latency(options.latency))
     plan = planning.Plan(config=config, workers=workers, network=network, token_secs=token_secs,
