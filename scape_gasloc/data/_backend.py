@@ -54,7 +54,7 @@ class Backend:
             first_not_ended = np.searchsorted(span_ends, starts, "right")
             next_start = span_starts[first_not_ended]
             ids.append(window_ids.astype(np.uint32))
-            # The offsets of mere blanks may be trimmed to nothing.
+            # The second condition is for a token of blanks, whose offsets may be trimmed to an empty range.
             inside.append((ends > next_start) | (starts >= next_start))
         return np.concatenate(ids), np.concatenate(inside)
 
@@ -69,15 +69,20 @@ class Backend:
         return ids, inside
 
     def _count_tokens(self, ids: NDArray[np.uint32], prefix: str) -> tuple[int, int]:
-        """Returns how many of a text's ids end within its `prefix`, and how many begin within it."""
-        alone = self.encode(prefix)
-        shared = min(len(alone), len(ids))
-        count = int(np.argmax(np.append(alone[:shared] != ids[:shared], True)))  # up to the first difference
-        if count == len(alone):
+        """Returns how many of a text's tokens `ids` end within its `prefix`, and how many begin within it.
+
+        The two differ by one if a token straddles the end of the prefix.
+        """
+        prefix_ids = self.encode(prefix)
+        shorter = min(len(prefix_ids), len(ids))
+        differences = np.flatnonzero(prefix_ids[:shorter] != ids[:shorter])
+        count = int(differences[0]) if differences.size else shorter
+        if count == len(prefix_ids):
             return count, count
-        # The end of the prefix is cut otherwise when it stands alone. Both are measured after normalization.
-        decoded = self.decode(alone)
-        while count < len(ids) and len(self.decode(ids[: count + 1])) <= len(decoded):
+        # The end of the prefix has other tokens when it stands alone. So go on by the lengths of the decoded texts, which
+        # are both normalized.
+        prefix_length = len(self.decode(prefix_ids))
+        while count < len(ids) and len(self.decode(ids[: count + 1])) <= prefix_length:
             count += 1
-        has_straddling_token = len(self.decode(ids[:count])) < len(decoded)
+        has_straddling_token = len(self.decode(ids[:count])) < prefix_length
         return count, count + has_straddling_token

@@ -78,6 +78,9 @@ def lock_folder(folder: Path) -> Iterator[None]:
 
 
 def _download(source: BucketPath, to: Path, version: str) -> None:
+    """Downloads a file. A token file comes in parallel pieces, and is refused if it no longer has this `version`
+    afterwards.
+    """
     if not source.name.endswith(".tokens"):
         write_atomically(to, source.read_bytes())
         return

@@ -71,8 +71,8 @@ class FastTokenizer:
         kind = str(json.loads(text)["model"].get("type") or "bpe").lower()
         checksum = digest(self._files[FILE], end)
         # An export changes the file but not the ids, so the tokenizer keeps its name.
-        names = json.loads(self._files.get(CONFIG, b"{}")).get(NAME_KEY) or {}
-        self.name = str(names.get(checksum) or f"{kind}-{self.vocab_size}-{checksum}")
+        name_before_export = json.loads(self._files.get(CONFIG, b"{}")).get(NAME_KEY) or {}
+        self.name = str(name_before_export.get(checksum) or f"{kind}-{self.vocab_size}-{checksum}")
         self._files.setdefault(CONFIG, config_of(end))
         settings: dict[str, Any] = {}
         for sidecar in reversed(SIDECARS):  # tokenizer_config.json comes last, and overrides the others.
@@ -286,26 +286,32 @@ def from_hub(name: str) -> FastTokenizer:
 
 
 def train(texts: Iterable[str], vocab_size: int) -> FastTokenizer:
-    """Trains a byte-level BPE like GPT-2's, whose token 0 is <|endoftext|>."""
+    """Trains a byte-level BPE tokenizer like GPT-2's. Its ids are <|endoftext|>, then the 256 bytes, then the learned
+    tokens.
+    """
     import_tokenizers()  # A missing one should not show only after the training.
     trainer = import_extra("rustbpe", "data", "new tokenizers").Tokenizer()
     if not 257 <= vocab_size <= 2**20:
         raise ValueError(
             f"a trained vocabulary must have 257 (bytes and end of text) to 2**20 ids, got {vocab_size}. Use 32000."
         )
-    # The time for a word grows with the square of its length: one of a million characters would take hours.
+    # Long words are cut and long runs of blanks shortened, since the time for a word grows with the square of its length.
     short_words = (_LONG_SPACE.sub("\n", _LONG_WORD.sub(r"\g<0>\n", text)) for text in texts)
     # The end-of-text token is added below, and the first 256 ranks are the bytes.
     trainer.train_from_iterator(short_words, vocab_size - 1, buffer_size=256, pattern=GPT2_PATTERN)
-    spelling = byte_characters()
-    learned = ["".join(map(spelling.__getitem__, token)) for token, _ in trainer.get_mergeable_ranks()[256:]]
-    vocabulary = {token: id for id, token in enumerate([ENDS[0], *sorted(spelling.values()), *learned])}
+    character_of_byte = byte_characters()
+    learned = [
+        "".join(map(character_of_byte.__getitem__, token)) for token, _ in trainer.get_mergeable_ranks()[256:]
+    ]
+    vocabulary = {
+        token: id for id, token in enumerate([ENDS[0], *sorted(character_of_byte.values()), *learned])
+    }
     merges = [_last_merge(token, vocabulary) for token in learned]
     return FastTokenizer({FILE: byte_level_json(vocabulary, merges).encode()}, "training")
 
 
 def _last_merge(token: str, ranks: Mapping[str, int]) -> list[str]:
-    """Returns the two parts from which BPE makes a token."""
+    """Returns the two parts that BPE merges last to make `token`, by replaying the merges from its single characters."""
     parts = list(token)
     while len(parts) > 2:  # As BPE does, it merges the pair of the lowest rank.
         pair_ranks = [ranks.get(left + right, math.inf) for left, right in itertools.pairwise(parts)]
@@ -326,7 +332,11 @@ def _json_from_vocab_and_merges(vocabulary: pathlib.Path, merges: pathlib.Path) 
 
 
 def byte_level_json(vocabulary: Mapping[str, int], merges: list[list[str]], splits: bool = True) -> str:
-    """Returns a tokenizer.json like GPT-2's, with the bytes that `tokenizers` 0.23 writes, since they name the tokenizer."""
+    """Returns the text of a tokenizer.json for a byte-level BPE like GPT-2's. With `splits`, text is first split into
+    words.
+
+    The text must stay byte for byte what `tokenizers` 0.23 writes, since its digest is part of the tokenizer's name.
+    """
     flags = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": False, "special": True}
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": splits}
     unset = dict.fromkeys(("dropout", "unk_token", "continuing_subword_prefix", "end_of_word_suffix"))

@@ -62,9 +62,10 @@ def bos_tokens(origin: Path, tokenizer: Tokenizer) -> tuple[int, ...]:
 
 
 def save(origin: Path | None, tokenizer: Tokenizer, to: Path, stop: int | None = None) -> None:
-    """Saves the tokenizer and generation settings of a run that fine-tunes `origin` or trains a new model.
+    """Saves the tokenizer, its special token ids and the generation settings of a run in the folder `to`.
 
-    `stop` is a further token at which the model has learned to stop.
+    The ids and settings are those of `origin`, the model that the run fine-tunes, or defaults for a new model. `stop` is a
+    further token at which the model has learned to stop.
     """
     tokenizer.save(to)
     if origin:
@@ -105,21 +106,25 @@ def save_tokenizer(tokenizer: Tokenizer, folder: Path) -> None:
 
 
 def _save_pretrained_tokenizer(tokenizer: Tokenizer, folder: Path, bos_id: int | None) -> None:
-    """Saves a pretrained model's tokenizer, keeping the tokens that it adds."""
+    """Saves a pretrained model's tokenizer for export. It keeps adding special tokens to a prompt if it did so before."""
     content, settings = _write_tokenizer_files(tokenizer, folder)
-    # The tokenizer's own class may have had these as defaults.
+    # The export replaces the tokenizer's class, whose defaults may have named these tokens. So they are written out.
     ids = {"bos_token": bos_id, "eos_token": tokenizer.end_of_text}
     valid = {key: id for key, id in ids.items() if id is not None and id < tokenizer.vocab_size}
-    known = {key: _id_to_token(content, id) for key, id in valid.items()}
+    default_tokens = {key: _id_to_token(content, id) for key, id in valid.items()}
     adds_tokens = settings.get("add_bos_token") is not False  # transformers 5 goes by tokenizer.json alone.
     settings |= _rewrite_tokenizer(tokenizer, content, folder, adds_tokens=adds_tokens)
-    _write_settings(known | settings, folder)
+    _write_settings(default_tokens | settings, folder)
 
 
 def _rewrite_tokenizer(
     tokenizer: Tokenizer, content: dict[str, Any], folder: Path, *, adds_tokens: bool
 ) -> dict[str, Any]:
-    """Rewrites tokenizer.json for other readers, if needed. Returns the settings that preserve the tokenizer's name."""
+    """Rewrites the tokenizer.json in `folder`, whose JSON is `content`, where other programs need it changed.
+
+    Without `adds_tokens`, it loses the steps that add special tokens. A change alters the digest in the tokenizer's name,
+    so this returns the entry of tokenizer_config.json that maps the new digest to the old name, or {}.
+    """
     changed = dict(content)
     if "merges" in content["model"]:  # Files as old as GPT-2's leave out the type, which llama.cpp needs.
         changed["model"] = {"type": "BPE"} | content["model"]

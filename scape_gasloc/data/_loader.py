@@ -111,11 +111,7 @@ class BatchLoader(Closing, Iterator[Batch]):
         self._sizes = layout.sizes(short_rows=False)
         self.batches_per_epoch = sum(self._sizes) // identity["global_batch"]
         self._dropped: dict[str, Cursor] = {}  # of files that the run read before, which may come back
-        size, padded_rows = identity["global_batch"], np.arange(rows.start, rows.stop)
-        # The padded rows are spread evenly over the real ones. Where several fall on one, the last is real, and the
-        # others repeat it without weight.
-        source_rows = padded_rows * size // (size + padding)
-        is_real = (padded_rows + 1) * size // (size + padding) > source_rows
+        source_rows, is_real = _spread_padding(rows, identity["global_batch"], padding)
 
         def read(batch: int) -> Batch:
             files, windows = self._order(batch)
@@ -167,23 +163,14 @@ class BatchLoader(Closing, Iterator[Batch]):
         self._go_on_from(state)
 
     def _go_on_from(self, state: dict[str, Any], may_change: Collection[str] = (), skip: int = 0) -> None:
-        """Continues `skip` batches after a position, whose files, shares or batch differ if `may_change` names them.
+        """Continues `skip` batches after the saved position `state`.
 
-        Each file goes on with the first window that was not read from it.
+        The settings named in `may_change`, such as the files or the batch size, may differ from the saved ones. Each file
+        then goes on with the first window that was not read from it.
         """
-        step, saved = state.get("step"), state.get("data")
-        if not isinstance(step, int) or step < 0 or not isinstance(saved, dict):
-            raise ValueError(
-                f"the loader's saved position is malformed: its step is {step!r}, and its data are {saved!r}. Pass what "
-                "get_state returned."
-            )
-        now = self._identity
-        values = ((name, saved.get(name), now.get(name)) for name in sorted({*saved, *now} - {*may_change}))
-        if changed := [f"{name} was {old!r}, is {new!r}" for name, old, new in values if old != new]:
-            raise ValueError(
-                "a data position is valid only for the data and settings it was saved with; "
-                f"{'; '.join(changed)}. Resume with the saved settings, or start a new run."
-            )
+        self._check_position(state, may_change)
+        step, saved, now = state["step"], state["data"], self._identity
+        # An order is a cursor for each file, as of the batch `since` at which that order began.
         keys, since = _file_keys(now), state["order"]["since"]
         cursors = {key: Cursor(*x) for key, x in state["order"]["files"].items()}
         if saved != now:  # The new order starts where the old one has got to in each file.
@@ -194,11 +181,32 @@ class BatchLoader(Closing, Iterator[Batch]):
         kept = [cursors.get(key, cursor).with_size(size) for key, cursor, size in files]
         self._dropped = {key: cursor for key, cursor in cursors.items() if key not in keys}
         near = now.get("shuffle_near", 0)
-        self._order = Order(self._sizes, self._shares, now["global_batch"], now["seed"], near, kept, since)
+        self._order = Order(
+            self._sizes, self._shares, now["global_batch"], now["seed"], near=near, cursors=kept, since=since
+        )
         self._seek(step + skip)
 
+    def _check_position(self, state: dict[str, Any], may_change: Collection[str]) -> None:
+        """Raises ValueError if a saved position is malformed, or differs in a setting that is not in `may_change`."""
+        step, saved, now = state.get("step"), state.get("data"), self._identity
+        if not isinstance(step, int) or step < 0 or not isinstance(saved, dict):
+            raise ValueError(
+                f"the loader's saved position is malformed: its step is {step!r}, and its data are {saved!r}. Pass what "
+                "get_state returned."
+            )
+        values = ((name, saved.get(name), now.get(name)) for name in sorted({*saved, *now} - {*may_change}))
+        if changed := [f"{name} was {old!r}, is {new!r}" for name, old, new in values if old != new]:
+            raise ValueError(
+                "a data position is valid only for the data and settings it was saved with; "
+                f"{'; '.join(changed)}. Resume with the saved settings, or start a new run."
+            )
+
     def _go_on_after(self, state: dict[str, Any], skip: int) -> None:
-        """Continues from another run's loader `state`, if that shuffled some of the same files in the same order."""
+        """Continues after the data that another run has read, given its loader's `state`, so that none is repeated.
+
+        It does nothing if that run shuffled differently. If the two have no file in common, it only remembers that run's
+        positions, for a later run that returns to those files.
+        """
         saved, now = state["data"], self._identity
         is_same_order = all(saved.get(name) == now.get(name) for name in ("length", "seed", "shuffle_near"))
         if not is_same_order:
@@ -206,7 +214,7 @@ class BatchLoader(Closing, Iterator[Batch]):
         has_common_file = bool(state["order"]["files"].keys() & _file_keys(now))
         if has_common_file:
             self._go_on_from(state, ("global_batch", "shares", "checksum", "count"), skip)
-        else:  # A stage after this one may return to that run's files.
+        else:
             self._dropped = _cursors_reached(state)
 
     def _move(self, batches: int) -> None:
@@ -222,6 +230,17 @@ class BatchLoader(Closing, Iterator[Batch]):
     def close(self) -> None:
         """Ends the threads. The loader cannot be read afterwards."""
         self._batches.close()
+
+
+def _spread_padding(rows: slice, global_batch: int, padding: int) -> tuple[np.ndarray, np.ndarray]:
+    """Returns for these `rows` of a padded batch which row of the real batch each holds, and whether it counts.
+
+    The `padding` further rows are spread evenly. Each is a copy of the real row after it, and must get no weight.
+    """
+    padded_rows, padded_batch = np.arange(rows.start, rows.stop), global_batch + padding
+    source_rows = padded_rows * global_batch // padded_batch
+    is_last_copy = (padded_rows + 1) * global_batch // padded_batch > source_rows
+    return source_rows, is_last_copy
 
 
 def _cursors_reached(state: dict[str, Any]) -> dict[str, Cursor]:
@@ -298,10 +317,11 @@ class EvalBatches:
         counts = sizes
         if self.max_batches is not None:
             total = min(sum(sizes), self.max_batches * (self._counted_rows or self.global_batch))
-            ends = np.rint(np.cumsum(self.text.shares) * total).astype(int)  # Rounded so, the counts add up.
+            # Rounding the cumulative shares, and not each one, makes the counts add up to the total.
+            ends = np.rint(np.cumsum(self.text.shares) * total).astype(int)
             counts = np.clip(np.diff(ends, prepend=0), 1, sizes).tolist()  # at least one, and at most all
-        starts = [np.arange(k, dtype=np.int64) * n // k for n, k in zip(sizes, counts, strict=True)]
-        return np.repeat(np.arange(len(sizes)), counts), np.concatenate(starts)
+        windows = [np.arange(k, dtype=np.int64) * n // k for n, k in zip(sizes, counts, strict=True)]
+        return np.repeat(np.arange(len(sizes)), counts), np.concatenate(windows)
 
     def __len__(self) -> int:
         return -(-len(self._windows()[0]) // self.global_batch)
@@ -311,19 +331,22 @@ class EvalBatches:
         all_files, all_windows = self._windows()
         layout = RowLayout(self.text.files, self.length, self.end_of_text)
         all_starts = layout.starts(all_files, all_windows)
-        sizes = np.array([len(file) for file in self.text.files])
-        # Each file counts by its share, however many of its tokens are read.
-        file_targets = np.bincount(all_files, np.minimum(self.length, sizes[all_files] - 1 - all_starts))
+        file_lengths = np.array([len(file) for file in self.text.files])
+        # The weights make each file count by its share, however many of its targets are read.
+        file_targets = np.bincount(
+            all_files, np.minimum(self.length, file_lengths[all_files] - 1 - all_starts)
+        )
         file_weights = np.asarray(self.text.shares) * file_targets.sum() / file_targets
-        size = self.rows.stop - self.rows.start
+        num_rows = self.rows.stop - self.rows.start
         for first in range(0, len(all_starts), self.global_batch):
             batch = slice(first, first + self.global_batch)
             files, windows, starts = (x[batch][self.rows] for x in (all_files, all_windows, all_starts))
-            tokens = np.zeros((size, self.length + 1), np.int32)
-            weight = np.zeros((size, self.length), np.float32)
-            targets = np.minimum(self.length, sizes[files] - 1 - starts)
-            for count in np.unique(targets).tolist():  # All full windows at once, then the short ones.
-                rows = np.flatnonzero(targets == count)
+            tokens = np.zeros((num_rows, self.length + 1), np.int32)
+            weight = np.zeros((num_rows, self.length), np.float32)
+            targets_per_row = np.minimum(self.length, file_lengths[files] - 1 - starts)
+            # All full windows at once, then the short ones.
+            for count in np.unique(targets_per_row).tolist():
+                rows = np.flatnonzero(targets_per_row == count)
                 tokens[rows, : count + 1] = self.text.read_windows(files[rows], starts[rows], count + 1)
                 weight[rows, :count] = file_weights[files[rows], None]
             masks = layout(tokens, files, windows)

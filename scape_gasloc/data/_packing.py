@@ -65,7 +65,7 @@ class RowLayout:
         self._documents = {i: _open_index(files[i].path, ".documents") for i in self._chats}
         for i, file in enumerate(files):
             if end_of_text is not None and i not in self._chats:
-                # Tokens from `write_tokens` have none.
+                # A file from `write_tokens` has no index.
                 with contextlib.suppress(FileNotFoundError, ValueError):
                     self._documents[i] = _open_index(file.path, ".documents")
 
@@ -83,38 +83,52 @@ class RowLayout:
         """Returns the token offset of each row in its file."""
         starts = rows.astype(np.int64) * self._length
         for i, (bounds, _) in self._chats.items():
-            latest = max(0, len(self._files[i]) - self._length - 1)  # A row must not reach beyond its file.
-            starts[files == i] = np.minimum(bounds[rows[files == i], 0], latest)
+            # A row must not reach beyond its file.
+            last_start = max(0, len(self._files[i]) - self._length - 1)
+            starts[files == i] = np.minimum(bounds[rows[files == i], 0], last_start)
         return starts
 
     def __call__(
         self, tokens: NDArray[np.int32], files: NDArray[np.integer], rows: NDArray[np.integer]
     ) -> dict[str, np.ndarray]:
-        """Returns these rows' loss mask ("weight") and segment ids ("documents"), each only if the data needs it."""
+        """Returns a batch's loss mask ("weight") and segment ids ("documents"), each only if the data needs it.
+
+        `tokens` is (B, L + 1). `files` and `rows` (B,) have the file of each row, and its number in that file.
+        """
         extras: dict[str, np.ndarray] = {}
         if self._chats:
             extras["weight"] = np.ones(tokens[:, 1:].shape, np.float32)
             extras["documents"] = np.zeros(tokens[:, 1:].shape, np.int32)
-        if self._end_of_text is not None:
+        if self._end_of_text is not None:  # This holds for files without an index of their documents.
             extras["documents"] = np.cumsum(tokens[:, :-1] == self._end_of_text, axis=1, dtype=np.int32)
         if not extras:
             return extras
         for i, start in enumerate(self.starts(files, rows).tolist()):
             file = int(files[i])
-            # These are the positions of the row's targets in the file.
-            targets = np.arange(start + 1, start + tokens.shape[1], dtype=np.uint64)
+            target_positions = np.arange(start + 1, start + tokens.shape[1], dtype=np.uint64)  # in the file
             if file in self._chats:
-                bounds, prompts = self._chats[file]
-                first, last = bounds[rows[i]].tolist()
-                is_answer = np.searchsorted(prompts, targets, "right") % 2  # the pieces alternate
-                # What the row holds beyond its own bounds belongs to other rows, and has no weight here.
-                extras["weight"][i] = is_answer * (targets > first) * (targets <= last)
-            if (index := self._documents.get(file)) is not None:
-                # The token that ends a document stands before the next, but a chat begins with its own first token.
-                inputs = targets - np.uint64(file in self._chats)
-                before = np.searchsorted(index, np.uint64(start), "right")
-                extras["documents"][i] = np.searchsorted(index, inputs, "right") - before
+                extras["weight"][i] = self._loss_mask(file, rows[i], target_positions)
+            if file in self._documents:
+                extras["documents"][i] = self._segment_ids(file, start, target_positions)
         return extras
+
+    def _loss_mask(self, file: int, row: int, target_positions: NDArray[np.uint64]) -> np.ndarray:
+        """Returns 1 for the targets of a row of chats that are in an answer, and 0 for the others."""
+        bounds, prompt_edges = self._chats[file]
+        first, last = bounds[row].tolist()
+        # Answers and prompts alternate.
+        is_answer = np.searchsorted(prompt_edges, target_positions, "right") % 2
+        # Tokens beyond the row's own bounds only fill it up, and are learned in another row.
+        return is_answer * (target_positions > first) * (target_positions <= last)
+
+    def _segment_ids(self, file: int, start: int, target_positions: NDArray[np.uint64]) -> np.ndarray:
+        """Returns the document of each input token of the row that begins at `start`, counted from the row's first."""
+        document_starts = self._documents[file]
+        # In plain text an input counts to the document of its target, so the end-of-text token opens the next document.
+        # In chats it counts to its own, since each chat begins with its own first token.
+        positions = target_positions - np.uint64(1) if file in self._chats else target_positions
+        first_document = np.searchsorted(document_starts, np.uint64(start), "right")
+        return np.searchsorted(document_starts, positions, "right") - first_document
 
 
 def _open_index(tokens: Path, suffix: str) -> NDArray[np.uint64]:

@@ -23,7 +23,7 @@ class _Piece(NamedTuple):
 
 
 def _first_pieces(file: TokenFile, end: int) -> list[_Piece]:
-    """Cuts the tokens before `end` into prompts and learned text, up to a few more pieces than are shown."""
+    """Splits the tokens before `end` into alternating runs of learned text and prompts, at most 2 * `_PIECES`."""
     # The file of prompts lists the positions, from 0 on, at which learned text and prompts take turns.
     turns = np.zeros(1, np.uint64)
     if has_prompts(file):

@@ -63,35 +63,36 @@ class Order:
     ):
         self._sizes, self._batch, self._near = list(sizes), global_batch, near
         self.cursors, self.since = list(cursors) or new_cursors(sizes, global_batch, seed), since
-        self._turns, self._before = _interleave_files(shares)
-        self._turns_per_period = np.bincount(self._turns, minlength=len(sizes))
+        self._file_of_slot, self._index_of_slot = _interleave_files(shares)
+        self._slots_per_file = np.bincount(self._file_of_slot, minlength=len(sizes))
 
     def __call__(self, batch: int) -> tuple[NDArray[np.integer], NDArray[np.int64]]:
         """Returns the file of each row, and the window in that file."""
         rows = (batch - self.since) * self._batch + np.arange(self._batch)
         if len(self._sizes) > 1:
-            # Turns are regular: without a shuffle, all rows of a worker could come from the same file.
+            # The files take regular turns, so without a shuffle all rows of a worker could come from the same file.
             rows = np.random.default_rng((*(x.seed for x in self.cursors), batch)).permutation(rows)
+        # A fixed pattern of `_PERIOD` slots assigns the rows to the files, and repeats.
         period, slot = np.divmod(rows, _PERIOD)
-        files = self._turns[slot]
+        files = self._file_of_slot[slot]
         # For each row, count the windows that were read from its file before it.
-        numbers = period * self._turns_per_period[files] + self._before[slot]
-        windows = map(self._window, files.tolist(), numbers.tolist(), strict=True)
+        read_before = period * self._slots_per_file[files] + self._index_of_slot[slot]
+        windows = map(self._window, files.tolist(), read_before.tolist(), strict=True)
         return files, np.fromiter(windows, np.int64, len(files))
 
     def cursors_before(self, batch: int) -> list[Cursor]:
         """Returns how far each file has been read when this batch begins."""
         periods, place = divmod((batch - self.since) * self._batch, _PERIOD)
-        in_last_period = np.bincount(self._turns[:place], minlength=len(self._sizes))
-        counts = periods * self._turns_per_period + in_last_period
+        in_last_period = np.bincount(self._file_of_slot[:place], minlength=len(self._sizes))
+        counts = periods * self._slots_per_file + in_last_period
         return [x._replace(read=x.read + int(n)) for x, n in zip(self.cursors, counts, strict=True)]
 
     def _window(self, file: int, number: int) -> int:
         """Returns the `number`th window that is read from a file after its cursor, counted over all epochs."""
         size, (seed, epoch_size, rounds, read) = self._sizes[file], self.cursors[file]
         epoch, position = divmod(read + number, epoch_size)
-        if self._near:
-            # The remainder that is left out moves on from epoch to epoch.
+        if self._near:  # The file is read in order, and shuffled only within groups of that many windows.
+            # An epoch leaves out `size - epoch_size` windows. This shift makes them other ones each time.
             position = (position + epoch * (size - epoch_size)) % size
             group, position = divmod(position, self._near)
             first = group * self._near

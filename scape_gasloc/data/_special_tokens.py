@@ -79,7 +79,10 @@ class SpecialTokens:
         return self._tokenizer_with_special(self._all - {self._end})
 
     def _tokenizer_with_special(self, special: Collection[str]) -> Backend:
-        """Returns a tokenizer that finds these tokens. `Backend` reads special ones as text, so they lose that mark."""
+        """Returns a tokenizer that encodes the strings in `special` as single tokens.
+
+        `Backend` reads tokens that are marked as special as plain text, so this removes the mark from these.
+        """
         content = json.loads(self._file)
         for token in content.get("added_tokens") or ():
             if token["content"] in special:

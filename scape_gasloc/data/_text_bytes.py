@@ -19,7 +19,8 @@ class TextBytes:
         self._tokenizer = tokenizer
         self._borders = [tokenizer.end_of_text, *getattr(tokenizer, "beginning", ())]
         self._spelled = {id: token for token, id in getattr(tokenizer, "vocabulary", {}).items()}
-        # Inside a document, and at its beginning, where some tokenizers add a blank. -1 is not known yet.
+        # The bytes of each token, or -1 until it is measured. Row 0 is for inside a document, and row 1 for its first
+        # token, before which some tokenizers add a blank.
         self._sizes = np.full((2, tokenizer.vocab_size), 1 if isinstance(tokenizer, ByteTokenizer) else -1)
         self._sizes[:, self._borders] = 0
         if isinstance(tokenizer, FastTokenizer) and tokenizer.unknown is not None:
@@ -44,8 +45,8 @@ class TextBytes:
         options = with_special_tokens(self._tokenizer)
         once, twice = (self._tokenizer.decode([id] * count, **options) for count in (1, 2))
         token = self._spelled.get(id, "\ufffd")
-        if "\ufffd" in once and "\ufffd" not in token:  # It has a part of a character.
-            # Byte-level BPE spells a byte as one character.
+        if "\ufffd" in once and "\ufffd" not in token:  # The token is only a part of a character.
+            # It is spelled <0xAB> for one byte, or in byte-level BPE with one character for each byte.
             size = 1 if _ONE_BYTE.fullmatch(token) else len(token)
             return size, size
         # Decoding may strip a blank at the start of a text, so only the second copy has its size inside a document.

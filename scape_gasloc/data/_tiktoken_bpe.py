@@ -62,18 +62,19 @@ class ByteLevelEncoder:
 
 
 def byte_level_encoder(tokenizer: Any, file: str, dtype: np.dtype) -> ByteLevelEncoder | None:
-    """Builds a tiktoken encoder from the tokenizer.json `file`, or returns None if unsupported or tiktoken is missing.
+    """Builds a tiktoken encoder that gives the same ids as `tokenizer`, or returns None if it cannot be sure of that.
 
-    `tokenizer` must treat special tokens as plain text.
+    `file` is the text of the tokenizer.json. `tokenizer` must treat special tokens as plain text.
     """
     settings = json.loads(file)
     model, pattern = settings["model"], _split_pattern(settings.get("pre_tokenizer") or {})
     # An old file may leave the model's type out.
-    if pattern is None or model.get("type", "BPE") != "BPE" or model.get("dropout") or "merges" not in model:
+    is_plain_bpe = model.get("type", "BPE") == "BPE" and "merges" in model and not model.get("dropout")
+    if pattern is None or not is_plain_bpe:
         return None
-    special = {token["content"]: token["special"] for token in settings.get("added_tokens") or []}
-    added = [token for token in special if not special[token]]
-    # Added tokens are looked for in the raw text, but `tokenizers` may find them only after normalizing it.
+    is_special = {token["content"]: token["special"] for token in settings.get("added_tokens") or []}
+    added = [token for token in is_special if not is_special[token]]
+    # The encoder looks for added tokens in the raw text, but `tokenizers` may find them only after normalizing it.
     if _AMBIGUOUS.search(pattern) or (added and settings.get("normalizer")):
         return None
     # A merge is ["a", "b"], or "a b" in an old file.
@@ -83,15 +84,20 @@ def byte_level_encoder(tokenizer: Any, file: str, dtype: np.dtype) -> ByteLevelE
         encoder = ByteLevelEncoder(tokenizer, pattern, ids, added, dtype)
     except ImportError, KeyError, ValueError:  # no tiktoken, a byte without a token, or an unknown pattern
         return None
-    if model.get("ignore_merges") and model["vocab"].keys() - ids.keys() - special.keys():
-        return None  # Words that no merges lead to are tokens, too.
-    # tiktoken merges any two parts of a token, tokenizers only the pairs on its list. If that list leads to every token, no
-    # other two parts of one ever meet.
-    if any(len(tokenizer.model.tokenize(token)) != 1 for token in ids):
+    # With ignore_merges, `tokenizers` also finds whole words of the vocabulary that no merge leads to.
+    if model.get("ignore_merges") and model["vocab"].keys() - ids.keys() - is_special.keys():
         return None
-    # As a last check, both must cut a text of hard cases alike.
+    return encoder if _merges_alike(encoder, tokenizer, ids) else None
+
+
+def _merges_alike(encoder: ByteLevelEncoder, tokenizer: Any, tokens: Iterable[str]) -> bool:
+    """Returns whether tiktoken merges as `tokenizer` does, and cuts a text of hard cases into the same ids."""
+    # tiktoken merges any two parts that form a token, and `tokenizers` only the pairs on its list. The results are equal
+    # if that list turns the text of every token into that token.
+    if any(len(tokenizer.model.tokenize(token)) != 1 for token in tokens):
+        return False
     probe, expected = encoder.encode(PROBE), tokenizer.encode(PROBE, add_special_tokens=False).ids
-    return encoder if probe is not None and probe.tolist() == expected else None
+    return probe is not None and probe.tolist() == expected
 
 
 def _split_pattern(pre_tokenizer: dict[str, Any]) -> str | None:

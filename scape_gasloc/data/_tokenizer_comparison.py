@@ -82,15 +82,18 @@ def has_made(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> bo
 
 
 def round_trip(tokenizer: Tokenizer, samples: Sequence[NDArray[np.integer]]) -> float:
-    """Returns the fraction of adjacent id pairs that survive decoding and re-encoding."""
+    """Returns the fraction of adjacent id pairs in `samples` that survive decoding and encoding again.
+
+    It is near 1 for the tokenizer that made the ids.
+    """
     if any(ids.min() < 0 or int(ids.max()) >= tokenizer.vocab_size for ids in samples):
         return 0.0
-    borders = [tokenizer.end_of_text, *getattr(tokenizer, "beginning", ())]
+    document_markers = [tokenizer.end_of_text, *getattr(tokenizer, "beginning", ())]
     options = with_special_tokens(tokenizer)
     kept = total = 0
     for ids in samples:
-        for document in np.split(ids, np.flatnonzero(np.isin(ids, borders))):
-            document = document[~np.isin(document, borders)]
+        for document in np.split(ids, np.flatnonzero(np.isin(ids, document_markers))):
+            document = document[~np.isin(document, document_markers)]
             text = tokenizer.decode(document, **options)
             # The byte tokenizer would give back any small ids, so control bytes, which no text has, count as lost.
             if isinstance(tokenizer, ByteTokenizer):

@@ -10,7 +10,11 @@ WINDOW, _OVERLAP = 2**17, 2**12  # characters
 
 
 def encode_in_windows(tokenizer: Any, text: str) -> Iterator[NDArray[np.int64]]:
-    """Yields (3, n) arrays of ids, starts and ends. Windows are joined mid-overlap, and only where their tokens agree."""
+    """Encodes a text window by window, and yields arrays (3, n) of each token's id, first character and end.
+
+    Tokens near the edge of a window may be wrong. So neighbouring windows overlap, and are joined in the middle of the
+    overlap, provided that both have the same tokens around it.
+    """
 
     def encode_range(start: int, end: int) -> NDArray[np.int64]:
         encoded = tokenizer.encode(text[start:end], add_special_tokens=False)
@@ -28,8 +32,10 @@ def encode_in_windows(tokenizer: Any, text: str) -> Iterator[NDArray[np.int64]]:
         next_start = int(between(tokens, start, end - _OVERLAP)[1].max(initial=start))
         middle, margin = end - _OVERLAP // 2, _OVERLAP // 4
         following = encode_range(next_start, next_start + WINDOW)
-        ours, theirs = (between(x, middle - margin, middle + margin) for x in (tokens, following))
-        windows_agree = ours.size > 0 and np.array_equal(ours, theirs)
+        of_this_window, of_next_window = (
+            between(x, middle - margin, middle + margin) for x in (tokens, following)
+        )
+        windows_agree = of_this_window.size > 0 and np.array_equal(of_this_window, of_next_window)
         gets_further = next_start + WINDOW > end + _OVERLAP
         if windows_agree and gets_further:
             yield between(tokens, done, middle)

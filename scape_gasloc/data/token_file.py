@@ -174,7 +174,7 @@ class TokenFile:
 
 
 def open_tokens(path: str | os.PathLike[str], *, verify: bool = True) -> TokenFile:
-    """Opens a token file. The module's docstring says what `verify` checks.
+    """Opens a token file. With `verify`, a file of up to `AUTO_VERIFY_BYTES` has its checksum and all its ids checked.
 
     Raises FileNotFoundError if the file does not exist, and ValueError if it is damaged or not a token file.
     """
