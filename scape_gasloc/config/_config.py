@@ -60,7 +60,7 @@ class Config(Settings):
     swarm: SwarmConfig = dataclasses.field(default_factory=SwarmConfig)
 
     def check(self) -> None:
-        """Checks what must hold between sections. A section with a value of the wrong type is left out."""
+        """Checks what must hold between sections. It skips those that are not `well_typed`, which report that themselves."""
         run, data, outer, shape = self.run, self.data, self.outer, self.model.shape()
         if self.mesh.well_typed and data.well_typed:
             self._check_batch()
@@ -184,7 +184,11 @@ class Config(Settings):
 
     @property
     def _density_warmup_steps(self) -> int:
-        """Returns the steps in which the density falls to its final value, counted from `optimizer.switched_at`."""
+        """Returns the steps in which the density falls to its final value, counted from `optimizer.switched_at`.
+
+        `optimizer.density_warmup_fraction` decides, unless it is 0 and the run needs a warm-up: with SCAPE's compensated
+        rule, or after a switch to SCAPE. Then it is a default, for that rule at least until the learning rate has warmed up.
+        """
         optimizer, start = self.optimizer, self.optimizer.switched_at
         has_switched_to_scape = optimizer.name == "scape" and start != 0
         needs_warmup = optimizer._is_compensated or has_switched_to_scape
@@ -257,6 +261,7 @@ def restarts_optimizer(before: Config, now: Config) -> bool:
     """Returns whether a run goes on with another method, and can do so without losing parameters or gradients."""
 
     def method(optimizer: OptimizerConfig) -> tuple[str, bool, bool]:
+        """Returns the properties of an optimizer that determine the structure and meaning of its state."""
         is_sparse_scape = optimizer.name == "scape" and optimizer.density < 1
         return optimizer.name, optimizer._is_compensated, is_sparse_scape
 

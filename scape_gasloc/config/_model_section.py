@@ -67,15 +67,16 @@ class ModelConfig(Settings):
         base = self._lookup_preset()
         if base is None:
             return
-        known = {field.name for field in dataclasses.fields(base)}
+        fields_of_model = {field.name for field in dataclasses.fields(base)}
         if isinstance(base, models.LlamaConfig):
-            known |= {"family", "sliding_window"}  # `family` turns it into a class that has a window
+            # `family` turns it into a class that has a window.
+            fields_of_model |= {"family", "sliding_window"}
         valid = require(
             self.rope_scaling is None or len(self.rope_scaling) in (1, len(_SCALING) + 1),
             f"model.rope_scaling must be one factor or four numbers, got {self.rope_scaling}. Llama 3.1 has 8 1 4 8192: "
             "factor, low, high, original length.",
         )
-        # The loop below refuses a GPT's window.
+        # A GPT passes here, since the loop below refuses its window with a better message.
         valid &= require(
             self.sliding_window is None or base.family == "gpt" or self.family not in (None, "llama"),
             f"model.sliding_window must be left out for a Llama, got {self.sliding_window}. Add --model.family mistral, "
@@ -83,7 +84,7 @@ class ModelConfig(Settings):
         )
         for key, value in self._overrides().items():
             valid &= require(
-                _FIELD.get(key, key) in known,
+                _FIELD.get(key, key) in fields_of_model,
                 f"model.{key} cannot be set for {self.preset}, since a {base.family.upper()} has no such option. Leave it "
                 "out, or take a Llama preset.",
             )
@@ -134,10 +135,10 @@ def _parse_scaling(*numbers: float) -> models.RopeScaling:
 
 
 def section_for(model: models.Config, near: str) -> dict[str, Any]:
-    """Returns the `model` settings that reproduce an architecture, without compute options such as dtype and remat.
+    """Returns the `model` settings that reproduce an architecture, as a preset and its overrides.
 
-    near: the preset to start from. If it is of another class than the model, the first one of the right class is used.
-    A value of None keeps the preset's.
+    `near` is the preset to start from. If it is of another class than the model, the first one of the right class is used.
+    A value of None keeps the preset's. Compute options such as dtype and remat are left out.
     """
     if not isinstance(model, type(models.preset(near))):
         near = next(name for name in models.PRESETS if isinstance(model, type(models.preset(name))))

@@ -187,13 +187,16 @@ class OptimizerConfig(Settings):
         )
 
     def _check_by_library(self) -> None:
-        """Lets the optimizer check the settings that it takes. The others must still be ones that SCAPE could take."""
+        """Validates b1, b2, density and block_size by building the optimizer with them, and records its errors.
+
+        If this optimizer does not take one of the first three, it is validated by building SCAPE instead.
+        """
         method, common = self._method, ("b1", "b2", "density")
         taken = [key for key in (*common, "block_size") if method.takes(key)]
         not_taken = [key for key in common if not method.takes(key)]
-        when = "" if method.build is scape_jax.scape else f" with optimizer.name {self.name}"
+        error_context = "" if method.build is scape_jax.scape else f" with optimizer.name {self.name}"
         any_rate = 0.0
-        self._validate_with(functools.partial(method.build, any_rate), *taken, when=when)
+        self._validate_with(functools.partial(method.build, any_rate), *taken, when=error_context)
         self._validate_with(functools.partial(scape_jax.scape, any_rate), *not_taken)
 
     def _check_bits(self) -> None:

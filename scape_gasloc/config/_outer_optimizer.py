@@ -25,20 +25,21 @@ def make_outer(config: Config) -> gasloc_jax.OuterOptimizer:
         return gasloc_jax.diloco(settings.learning_rate, momentum, WORKER_AXIS, **exchange)
     if settings.name == "local_sgd":
         return gasloc_jax.local_sgd(WORKER_AXIS, **exchange)
-    # Below 8 bits, the complete graph carries pseudo-gradients, which local_dadam takes without an outer step.
+    # With fewer than 8 bits on the complete graph, workers send pseudo-gradients and not parameters. local_dadam then has
+    # no outer step, like the methods in WITHOUT_STEP.
     sends_pseudo_gradients = settings.payload_dtype in FEW_BITS and settings._averages_globally
     if settings.name in WITHOUT_STEP or (settings.name == "local_dadam" and sends_pseudo_gradients):
         return getattr(gasloc_jax, settings.name)(topology, WORKER_AXIS, **exchange)
     if settings.name == "local_dadam":
-        chain = optax.sgd(settings.learning_rate, momentum=settings.momentum, nesterov=True)
-        return gasloc_jax.local_dadam(topology, WORKER_AXIS, outer=chain, **exchange)
+        nesterov = optax.sgd(settings.learning_rate, momentum=settings.momentum, nesterov=True)
+        return gasloc_jax.local_dadam(topology, WORKER_AXIS, outer=nesterov, **exchange)
     if settings.name == "noloco":
         return gasloc_jax.noloco(
             settings.learning_rate, momentum, topology=topology, axis_name=WORKER_AXIS, **exchange
         )
-    chain = optax.sgd(settings.learning_rate, momentum=momentum, nesterov=True)
+    nesterov = optax.sgd(settings.learning_rate, momentum=momentum, nesterov=True)
     exchange |= {"payload_density": settings.payload_density, "group_size": settings.group_size}
-    return gasloc_jax.gasloc(chain, topology, WORKER_AXIS, **exchange)
+    return gasloc_jax.gasloc(nesterov, topology, WORKER_AXIS, **exchange)
 
 
 def make_topology(config: Config) -> gasloc_jax.Topology:
@@ -52,10 +53,10 @@ def make_topology(config: Config) -> gasloc_jax.Topology:
 
 
 def disagreement_growth(config: Config) -> float | None:
-    """Returns the per-round growth factor of the squared consensus distance, without local updates (`Pool.growth`).
+    """Returns the factor by which an outer step alone multiplies the workers' squared distance from their mean.
 
-    None if the workers take the mean of their neighbours as it is, which never lets the disagreement grow, and for
-    SPICE, whose mixing depends on the data.
+    Returns None for methods without an outer step, whose plain averaging never lets that distance grow, and for sparse
+    gossip, whose mixing depends on the data.
     """
     settings, workers, momentum = config.outer, config.mesh.worker, config.outer.momentum_in_use
     if settings.name in WITHOUT_STEP or settings.payload_density < 1:

@@ -172,6 +172,7 @@ class OuterConfig(Settings):
             )
 
     def _check_few_bits(self) -> None:
+        """Checks that a payload of fewer than 8 bits is possible: in a global average, or as int4 in dense gossip."""
         is_dense = require(
             self.payload_density == 1,
             f"outer.payload_dtype {self.payload_dtype} is too coarse for the parameters that SPICE sends. Use int8, or "
@@ -227,6 +228,7 @@ class OuterConfig(Settings):
         steps_between_exchanges = self.steps_per_round * self.fragments  # of any one parameter
         if self.name not in ("gasloc", "diloco") or steps_between_exchanges > 1:
             return None
+        # With a constant pseudo-gradient, momentum makes the outer step this many times as long.
         ratio = self.learning_rate / (1 - self.momentum_in_use)
         if ratio <= _RATIO_OF_ONE_STEP:
             return None

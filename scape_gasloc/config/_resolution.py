@@ -75,9 +75,10 @@ class Resolution:
     def side_effects(
         self, without: Callable[[Collection[str]], Resolution], keys: Collection[str]
     ) -> Iterator[str]:
-        """Warns of each of `keys` that changes other settings, although the run would have its value anyway.
+        """Yields a warning for each of the user's settings `keys` that changes other settings unexpectedly.
 
-        `without` resolves the same request without some keys.
+        Giving a setting turns off the rules that would derive it, and these may derive others too. That is a surprise if
+        the run would have had the given value anyway. `without` resolves the same request without some keys.
         """
         # The outer rate and momentum are picked together, so they are left out together.
         outer_step = [key for key in ("outer.learning_rate", "outer.momentum") if key in keys]
@@ -91,25 +92,29 @@ class Resolution:
                 continue
             affected = {key: x for key, x in differences.items() if key not in group}
             is_redundant = affected == differences  # The run would have the given value anyway.
-            # Any outer step turns the picked one off, which is as surprising next to the picked value as at it.
+            # For the outer rate and momentum it warns at any value, since a value near the derived one is as surprising.
             if affected and (is_redundant or group is outer_step):
                 undo = self._how_to_undo(group, differences, other)
                 yield f"giving {' and '.join(group)} also changes {', '.join(affected)}. To undo that, {undo}."
 
     def _how_to_undo(self, group: list[str], differences: dict[str, Any], other: Resolution) -> str:
-        """Says how to get back the `differences` that `other`, which was resolved without `group`, has from this."""
+        """Returns advice on how to undo the side effects of giving the settings `group`.
+
+        `other` is the request resolved without them, and `differences` has the values in which it differs from this one.
+        """
         current = dotted(self.config)
-        # The graph that suits the picked outer step can diverge with a distant one. A momentum may be None.
+        # Only the outer step can differ from its derived value here. If it is far off, the derived topology may diverge.
         for key in differences.keys() & group:
+            # A momentum may be None.
             if not math.isclose(current[key] or 0, differences[key] or 0, rel_tol=0.1):
                 return "leave the outer step to the run"
-        affected = {key: x for key, x in differences.items() if key not in group}
-        # What another rule derived in place of the one that is off would change again with these flags.
+        flags = {key: x for key, x in differences.items() if key not in group}
+        # A value that is now derived for another reason could change again with these flags, so it is given too.
         for key, value in other.values.items():
-            (_, why), (_, other_why) = self.origins[key], other.origins[key]
-            if why and why != other_why:
-                affected[key] = value
-        return f"add {as_flags(affected)}"
+            (_, reason), (_, other_reason) = self.origins[key], other.origins[key]
+            if reason and reason != other_reason:
+                flags[key] = value
+        return f"add {as_flags(flags)}"
 
 
 def changes(before: Config, after: Config) -> dict[str, Any]:

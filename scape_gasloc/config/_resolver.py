@@ -58,7 +58,10 @@ class Request(NamedTuple):
 
 
 def resolve(request: Request) -> Resolution:
-    """Applies all rules, and raises one ValueError that lists all problems."""
+    """Turns a request into the run's settings: it merges the layers, repairs clear conflicts, and derives the rest.
+
+    Raises one ValueError that lists all problems.
+    """
     settings, stored = apply_remedies(stack_layers(request)), request.stored
     if stored is not None:
         settings = _keep_batch(settings, stored)
@@ -79,7 +82,11 @@ def resolve(request: Request) -> Resolution:
 
 
 def _tune_peak_early(settings: Resolution, request: Request) -> Resolution:
-    """Sets the tuned peak rate if the only problem is a typed end rate above the preset's peak, which tuning may raise."""
+    """Derives the peak learning rate ahead of validation, if the only problem is that the user's end rate is above the
+    peak.
+
+    That peak is still the preset's, and the derived one may be high enough.
+    """
     at_fault = [_settings_at_fault(problem) for problem in settings.problems]
     if at_fault != [[_END]] or _END not in request.flags or _PEAK in settings.given:
         return settings
@@ -88,8 +95,12 @@ def _tune_peak_early(settings: Resolution, request: Request) -> Resolution:
 
 
 def _count_steps(settings: Resolution, request: Request) -> Resolution:
-    """Derives the steps from `run.tokens`, unless they were typed in a higher layer: the flags are above the file."""
-    config, reached = settings.config, request.reached
+    """Derives `run.steps` from `run.tokens`, if that is set.
+
+    If the user gave both, the one on the command line wins over the one in the settings file. Both in one place are an
+    error.
+    """
+    config, checkpoint = settings.config, request.reached
     if not config.run.tokens:
         return settings
     if _STEPS in settings.typed:
@@ -98,17 +109,21 @@ def _count_steps(settings: Resolution, request: Request) -> Resolution:
             raise ValueError(
                 "run.steps and run.tokens both set the length of the run. Leave one of them out."
             )
-        if steps_in_flags or not tokens_in_flags:
+        if steps_in_flags or not tokens_in_flags:  # The steps win.
             return settings.set({_TOKENS: 0.0}, "default")
     if request.stored is not None:  # A resume with the same tokens and batch keeps its length.
-        before = reached.config if reached else request.stored
+        before = checkpoint.config if checkpoint else request.stored
         if (before.run.tokens, before.tokens_per_step) == (config.run.tokens, config.tokens_per_step):
             return settings.set({_STEPS: before.run.steps}, "file")
-    if reached and config.run.tokens < reached.tokens:
+    if checkpoint and config.run.tokens < checkpoint.tokens:
         raise ValueError(
-            f"run.tokens must be at least the {reached.tokens:,.0f} that the run has trained on. Give more."
+            f"run.tokens must be at least the {checkpoint.tokens:,.0f} that the run has trained on. Give more."
         )
-    steps = config._steps_for_tokens(reached.step, reached.tokens) if reached else config._steps_for_tokens()
+    steps = (
+        config._steps_for_tokens(checkpoint.step, checkpoint.tokens)
+        if checkpoint
+        else config._steps_for_tokens()
+    )
     if steps == config.run.steps:
         return settings
     return settings.set({_STEPS: steps}, "derived", f"{config.run.tokens:,.0f} tokens")
@@ -123,7 +138,7 @@ def spread_batch(config: Config, shards: int) -> dict[str, int]:
 
 
 def _keep_batch(settings: Resolution, stored: Config) -> Resolution:
-    """Lets a run resume with workers that do not divide its batch."""
+    """Pads the batch and adjusts its micro-batches if a resumed run's new workers do not divide its unchanged batch size."""
     settings = settings.derive({"data.padding": 0}, "")  # The stored padding was for the earlier workers.
     mesh, data = settings.unchecked.mesh, settings.unchecked.data
     is_same_batch = data.global_batch == stored.data.global_batch
@@ -156,7 +171,10 @@ def _keep_density_warmup(settings: Resolution, stored: Config) -> Resolution:
 
 
 def _tune_preset(settings: Resolution) -> Resolution:
-    """Derives the settings of a new run that are tuned for its method, size and length, unless the user gave them."""
+    """Derives the settings of a new run that depend on its method, size and length. Those that the user gave stay.
+
+    In this order, they are SCAPE's density and its warm-up, the demo's gossip, the outer step, and the learning rate.
+    """
     # A preset's long density warm-up would send most of the bytes.
     if settings.config.optimizer._is_compensated and settings.values[_WARMUP]:
         settings = settings.derive({_WARMUP: 0.0}, "the rule, which has its own default")
@@ -165,10 +183,11 @@ def _tune_preset(settings: Resolution) -> Resolution:
         settings = settings.derive({"optimizer.density": 1.0}, "a worker that sends no gradients")
     if settings.preset == "gasloc-demo":
         settings = settings.derive(gossip_defaults(settings.config, settings.given), "gossip in the demo")
-    # A preset that has a momentum keeps its step.
+    # A preset that sets the outer momentum keeps its outer rate and momentum.
     if not settings.preset or preset(settings.preset).outer.momentum is None:
         outer_step = tuning.outer_step(settings.config, settings.given)
         settings = settings.derive(outer_step, "the length and number of the rounds")
+    # The presets in `_UNTUNED` take their hyperparameters from the rule for whitened optimizers.
     whitened = whitened_defaults(settings.config, settings.given) if settings.preset in _UNTUNED else {}
     # The scaling rule is for training from scratch, and yields to any other choice of the rate.
     has_rate = _PEAK in whitened or _PEAK in settings.given
@@ -179,16 +198,16 @@ def _tune_preset(settings: Resolution) -> Resolution:
 
 
 def stack_layers(request: Request) -> Resolution:
-    """Puts the defaults, the preset, the file, a pretrained model's shape and the flags on top of each other."""
-    below = _below_flags(request)
-    settings = below.set(request.flags, "flag")
+    """Merges the defaults, the preset or stored run, the file, a pretrained model's shape and the flags. Later ones win."""
+    without_flags = _below_flags(request)
+    settings = without_flags.set(request.flags, "flag")
     if request.stored is not None:
         settings = _drop_stale_weights(settings, request.stored)
     elif "optimizer.rule" in request.flags:
         settings = _choose_scape_for_rule(settings)
     # A run's config.json was valid when it was written. So a problem that it has both with and without the flags
     # means that the user has edited it, and its values then count as typed.
-    if request.file.is_run_config and set(_blamed_settings(below)) & set(_blamed_settings(settings)):
+    if request.file.is_run_config and set(_blamed_settings(without_flags)) & set(_blamed_settings(settings)):
         return dataclasses.replace(settings, typed=settings.given)
     return settings
 
@@ -209,7 +228,10 @@ def _choose_scape_for_rule(settings: Resolution) -> Resolution:
 
 
 def _below_flags(request: Request) -> Resolution:
-    """Returns all layers of `stack_layers` but the flags."""
+    """Merges the defaults, the preset or stored run, the settings file and a pretrained model's shape, in this order.
+
+    The flags are not applied. They only count as given, which keeps rules from deriving their settings.
+    """
     name, file, flags = request.preset, request.file, request.flags
     given = frozenset({*file.values, *flags})
     typed = frozenset(flags) if file.is_run_config else given
@@ -222,7 +244,7 @@ def _below_flags(request: Request) -> Resolution:
     settings = settings.set(file.values, "file")
     migrated = {key: x for key, x in file.migrated.items() if x != settings.values[key]}
     settings = settings.set(migrated, "migrated", "a file of an earlier version")
-    # The optimizer of `finetune` has neither of these two settings.
+    # The default optimizer of `finetune` supports neither of these two settings, and AdamW does.
     if name == "finetune" and given & {"optimizer.bits", "optimizer.overlap"} and allows_bits(given):
         settings = settings.derive({"optimizer.name": "adamw"}, "bits or overlap")
     if file.is_run_config and "outer.name" in flags and flags["outer.name"] not in tuning.PICKED_FOR:
@@ -234,10 +256,14 @@ def _below_flags(request: Request) -> Resolution:
 
 
 def _reset_derived_outer_step(settings: Resolution) -> Resolution:
-    """Resets an outer step that was derived for another method. config.json does not mark it, so its values tell."""
+    """Resets the outer rate and momentum of a run's config.json to their defaults, if they were derived and not given.
+
+    The file does not record that, so they count as derived if deriving them again gives the same values.
+    """
     derived = tuning.outer_step(settings.config)
     current = tuple(settings.values[key] for key in derived)
-    if current == tuple(derived.values()) and current != PUBLISHED_STEP:  # which is a preset's
+    # A preset gives the published values.
+    if current == tuple(derived.values()) and current != PUBLISHED_STEP:
         return settings.set({key: _DEFAULTS[key] for key in derived}, "default")
     return settings
 
@@ -253,7 +279,10 @@ def _with_shape_of(source: str, settings: Resolution, request: Request) -> Resol
 
 
 def apply_remedies(settings: Resolution) -> Resolution:
-    """Replaces the values that a new run would refuse although the user did not type them, if the remedy is clear."""
+    """Repairs invalid settings of a new run where the remedy is clear, changing only values that the user did not type.
+
+    For example, a preset's data.length is shortened to the max_length of the model that the user asked for.
+    """
     config = settings.unchecked
     can_compute_remedies = config.mesh.well_typed and config.data.well_typed and config.schedule.well_typed
     if not settings.preset or not settings.problems or not can_compute_remedies:
@@ -273,8 +302,8 @@ def _remedies(settings: Resolution) -> dict[str, dict[str, Any]]:
     """Maps a setting that a problem may blame to the values that solve that problem."""
     config, mesh, data = settings.unchecked, settings.unchecked.mesh, settings.unchecked.data
     # Only a run without rounds resets these. In rounds, a stored run's topology or delay is part of the experiment.
-    unused = [key for key in _DEFAULTS if key.startswith("outer.") and config.outer.name == "none"]
-    remedies = {key: {key: _DEFAULTS[key]} for key in ("optimizer.bits", *unused)}
+    unused_outer = [key for key in _DEFAULTS if key.startswith("outer.") and config.outer.name == "none"]
+    remedies = {key: {key: _DEFAULTS[key]} for key in ("optimizer.bits", *unused_outer)}
     remedies[_END] = {_END: config.schedule.learning_rate / 10}  # the usual ratio to the peak
     if "mesh.worker" not in settings.typed:  # Without rounds, the islands become data-parallel workers.
         remedies["mesh.worker"] = {"mesh.worker": 1, "mesh.data": mesh.workers}

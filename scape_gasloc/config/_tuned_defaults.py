@@ -19,9 +19,9 @@ _HIGHEST_RATE, _LONGEST_WARMUP = 3e-3, 0.1  # of the papers' configurations
 
 
 def scaled_schedule(config: Config, base: Config, chosen: Collection[str]) -> dict[str, float]:
-    """Returns the schedule of `base` for the width, batch and tokens of `config`, or {} if that leaves it as it is.
+    """Scales the learning rates of the preset `base` to the width and steps of `config`, and returns the changed settings.
 
-    The rate goes with sqrt(batch / tokens) / width, and batch / tokens is 1 / steps.
+    The rate is proportional to 1 / (width * sqrt(steps)). `chosen` has the settings that the user gave.
     """
     shortening = base.run.steps / config.run.steps
     factor = shortening**0.5 * base.model.build().width / config.model.build().width
@@ -41,12 +41,12 @@ def scaled_schedule(config: Config, base: Config, chosen: Collection[str]) -> di
 
 def outer_step(config: Config, chosen: Collection[str] = ()) -> dict[str, float]:
     """Returns an outer step that suits the rounds and the graph. It keeps a rate or momentum that the user has `chosen`."""
-    outer, size = config.outer, config.outer.group_size
+    outer, group_size = config.outer, config.outer.group_size
     if outer.name not in (*PICKED_FOR, "noloco"):
         return {}
     optimizer = make_outer(config)
-    # Runs that train together must all pick the same step, however many they are, so they assume many.
-    workers = _MANY if config._has_other_runs else min(config.mesh.worker, _MANY * size)
+    # The members of a swarm must all pick the same step without knowing their number, so they assume many.
+    workers = _MANY if config._has_other_runs else min(config.mesh.worker, _MANY * group_size)
     # NoLoCo keeps its rate, and only gets a lower momentum where its own would be unstable.
     if outer.name == "noloco" and (stability := stability_of(optimizer)):
         momentum = stability.stable_momentum(optimizer.pool(workers), outer.momentum_in_use)
@@ -63,13 +63,13 @@ def _round_to_two_digits(x: float) -> float:
 
 
 def momentum_for(local_steps: int, steps: int) -> float:
-    """Returns the highest outer momentum that suits the round length and decays within the run.
+    """Returns the highest of `MOMENTA` that suits rounds of `local_steps` in a run of `steps`.
 
-    A momentum m lasts 1 / (1 - m) rounds, and keeps pushing when the inner rate has fallen. It also makes each step that
-    much longer, which a run with a short warm-up does not bear.
+    A momentum m remembers 1 / (1 - m) rounds, so in a short run it keeps pushing when the inner rate has fallen. It also
+    makes each outer step that many times as long, which a short warm-up does not bear. The limits are empirical.
     """
-    highest = max(momentum for fewest, momentum in _MAX_MOMENTUM.items() if local_steps >= fewest)
-    # The run must last 7 times the momentum's memory. Above 0.3, it must also have 200 steps for each round of that memory.
-    limit = min(highest, 1 - 7 * local_steps / steps, max(0.3, 1 - 200 / steps))
-    # Rounding keeps a limit such as 0.69999999 from excluding 0.7.
-    return max((momentum for momentum in MOMENTA if momentum <= round(limit, 6)), default=0.0)
+    by_round_length = max(momentum for fewest, momentum in _MAX_MOMENTUM.items() if local_steps >= fewest)
+    by_rounds = 1 - 7 * local_steps / steps  # The run has at least 7 times as many rounds as are remembered.
+    by_steps = max(0.3, 1 - 200 / steps)  # Above 0.3, it has 200 steps for each round that is remembered.
+    limit = round(min(by_round_length, by_rounds, by_steps), 6)  # so that 0.69999999 does not exclude 0.7
+    return max((momentum for momentum in MOMENTA if momentum <= limit), default=0.0)

@@ -18,7 +18,8 @@ def unmatched_word_warnings(config: Config, keys: Collection[str] = ("no_decay",
     messages = []
     for key in keys:
         words, defaults = getattr(config.optimizer, key), getattr(OptimizerConfig, key)
-        # The default has words for every family of models, and so has a list that only adds to it.
+        # The default words cover all model families, so some match nothing here. A list that keeps them all is checked
+        # only for the words that it adds.
         extends_defaults = set(defaults) <= set(words)
         custom = [word for word in words if word not in defaults] if extends_defaults else words
         if "" in words:

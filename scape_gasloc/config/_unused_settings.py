@@ -48,7 +48,10 @@ def harmless_settings(config: Config, given: Collection[str]) -> list[str]:
 
 
 def _describe(config: Config, given: Collection[str], rules: list[Rule]) -> list[str]:
-    """Returns a "has no effect" message for each rule that covers `given` settings. Settings left off are ignored."""
+    """Returns one "has no effect" message for each reason that applies to some of the `given` settings.
+
+    Each rule is a setting or a section, and the reason. A setting that was given as its default of "off" is not reported.
+    """
     defaults = dotted(Config())
     by_reason: dict[str, list[str]] = {}
     for key, value in dotted(config).items():
@@ -70,7 +73,7 @@ def _of_optimizer(config: Config) -> Iterator[Rule]:
         argument = _ARGUMENTS.get(key, key)
         is_for_quantizer = key == "implementation" and config._bits_in_use != 0
         is_used = optimizer._method.takes(argument) or is_for_quantizer
-        # What no optimizer takes is applied by the trainer.
+        # A setting that no optimizer takes is applied by the trainer itself, and so always has an effect.
         if not is_used and (others := names_taking(argument)):
             yield f"optimizer.{key}", f"with optimizer.name {optimizer.name}, only with {others}"
     if optimizer._is_compensated:

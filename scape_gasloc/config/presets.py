@@ -74,15 +74,16 @@ def gasloc_demo() -> Config:
 
 
 def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
-    """Returns the best gossip settings for `gasloc-demo` that do not conflict with the user's `chosen` ones.
+    """Returns the tuned settings for `gasloc-demo`, leaving out those that would conflict with the user's `chosen` ones.
 
-    The schedule and the rounds do not follow the inner optimizer, which each member run may choose for itself.
+    The schedule and the rounds do not depend on the inner optimizer, since the members of a swarm may each choose their
+    own.
     """
     outer = config.outer
     if outer.name == "none":
         return {}
     values: dict[str, Any] = {"schedule.learning_rate": 0.0028, "schedule.warmup_fraction": 0.2}
-    # SPICE has no int4, and on the complete graph int4 would change DAdam's rule.
+    # Sparse gossip does not support int4, and on the complete graph int4 would change DAdam's update rule.
     if outer.payload_density == 1 and not ("dadam" in outer.name and outer.topology == "complete"):
         values["outer.payload_dtype"] = "int4"
     if config.optimizer.name == "adamw":
@@ -90,7 +91,7 @@ def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     # DAdam has rounds of one step, and a delay or a higher outer.fewest_steps may not fit into a short round.
     if outer.name != "dadam" and not outer.delay and outer.fewest_steps <= _SHORT_ROUND:
         values["outer.local_steps"] = _SHORT_ROUND
-    # With more workers, or with a step that was meant for pairs, the exponential graph may drive the workers apart.
+    # With more workers, or a user's outer step that suits random pairs, the exponential graph may make them diverge.
     is_stable = config.mesh.worker <= 16 and not any(key in chosen for key in OUTER_STEP)
     if outer.name == "gasloc" and is_stable and outer.payload_density == 1 and not config._has_other_runs:
         values["outer.topology"] = "exponential"
