@@ -43,18 +43,22 @@ def _ids_column(names: Collection[str], column: str) -> str | None:
 
 
 def columns_to_read(names: Collection[str], column: str) -> list[str]:
-    """Returns the column of text and those that belong to it, which for a chat are all. Returns [] if there is none."""
-    of_chat, name = chats.chat_columns(names), find_column(names, column)
-    has_only_chat = bool(of_chat) and column == DEFAULT_COLUMN and name is None
-    if name in of_chat or has_only_chat:
+    """Returns those of a table's column `names` that are needed to read its documents, or [] if it has none.
+
+    `column` is the one that the user asked for, by default "text". A table of chats is read whole. Of any other table,
+    the column with the text or token ids comes first, and then those that say how to use it.
+    """
+    chat_columns, text_name = chats.chat_columns(names), find_column(names, column)
+    defaults_to_chat = text_name is None and column == DEFAULT_COLUMN and bool(chat_columns)
+    if text_name in chat_columns or defaults_to_chat:
         return list(names)
-    if name is None:
-        name = _ids_column(names, column)
-    if name is None:
+    main_name = _ids_column(names, column) if text_name is None else text_name
+    if main_name is None:
         return []
-    masks = (PADDING, *LOSS_MASKS) if name != DEFAULT_COLUMN else ()  # Any other column may hold token ids.
-    beside = (_splits.COLUMN, *chats.EXTRAS, *chats.COLUMNS, *masks)
-    return [name, *(x for x in names if x != name and bare_name(x) in beside)]
+    related = [_splits.COLUMN, *chats.EXTRAS, *chats.COLUMNS]
+    if main_name != DEFAULT_COLUMN:  # It may hold token ids, which come with masks.
+        related += [PADDING, *LOSS_MASKS]
+    return [main_name, *(x for x in names if x != main_name and bare_name(x) in related)]
 
 
 def has_documents(columns: Collection[str], column: str) -> bool:
@@ -79,12 +83,17 @@ def _to_text(value: Any) -> str:
 
 
 def row_item(place: str, row: dict[str, Any]) -> Item:
-    """Returns a table's row as its only cell, or else as a record."""
-    (name, value), *others = row.items()
-    is_structured = bare_name(name) in (*chats.COLUMNS, IDS)  # which is only recognized under its name
-    if not others and isinstance(value, str | bytes | None) and not is_structured:
+    """Converts a table's row to an item: its text if it has only one plain cell, and otherwise a JSON record.
+
+    `place` names the row in messages.
+    """
+    (name, value), *other_cells = row.items()
+    # Chats and token ids are recognized by the column's name, which only a record keeps.
+    needs_name = bare_name(name) in (*chats.COLUMNS, IDS)
+    if not other_cells and isinstance(value, str | bytes | None) and not needs_name:
         return place, Kind.CELL, _to_text(value or "")
-    record = {key: x if is_ids(x) else without_none(x) for key, x in row.items()}  # Long ids need no search.
+    # A list of ids has no None, and is too long to search for one.
+    record = {key: x if is_ids(x) else without_none(x) for key, x in row.items()}
     return place, Kind.JSON, to_json(record)
 
 
@@ -121,7 +130,7 @@ def read_parquet(path: pathlib.Path, name: str, column: str) -> tuple[Iterator[I
 
 
 def read_arrow(path: pathlib.Path, name: str, column: str) -> tuple[Iterator[Item], int]:
-    """Does the same for an Arrow file or stream, such as `datasets` saves to disk."""
+    """Returns the documents of an Arrow file or stream, such as `datasets` saves to disk, and their number."""
     arrow = import_extra("pyarrow", "data", "Arrow files")
     file = arrow.memory_map(str(path))
     try:
@@ -134,6 +143,7 @@ def read_arrow(path: pathlib.Path, name: str, column: str) -> tuple[Iterator[Ite
 
 
 def _until_damaged(items: Iterator[Item]) -> Iterator[Item]:
+    """Yields the items, and turns Arrow's errors about the file's content into `Damaged`."""
     try:
         yield from items
     except (ValueError, OSError) as error:

@@ -58,14 +58,19 @@ def detect_format(path: pathlib.Path, column: str, separator: str, encoding: str
     by_name = "parquet" if head.startswith(_PARQUET) else _FORMATS.get(suffix, "text")
     if suffix not in _VAGUE or by_name == "parquet" or (separator and by_name == "text"):
         return by_name  # A separator of documents is only given for plain text.
-    is_cut = len(head) == _HEAD_CHARACTERS
-    if columns_to_read(_json_keys(_json.first_value(head, is_cut)), column):
+    first_json_value = _json.first_value(head, is_cut=len(head) == _HEAD_CHARACTERS)
+    if columns_to_read(_json_keys(first_json_value), column):
         return "json"
-    header = _tables.find_header(head.partition("\n")[0], column)  # a table's first line names the column
-    if not header or not header.lines or len(header.names) < 2:  # no line of several column names
-        return by_name
+    return "table" if _looks_like_table(head, column) else by_name
+
+
+def _looks_like_table(head: str, column: str) -> bool:
+    """Returns whether a text's first line names `column` among others, and two or more rows of that width follow."""
+    header = _tables.find_header(head.partition("\n")[0], column)
+    if not header or not header.lines or len(header.names) < 2:
+        return False
     rows_have_width = _tables.rows_fit(head, header)
-    return "table" if len(rows_have_width) > 1 and all(rows_have_width) else by_name
+    return len(rows_have_width) > 1 and all(rows_have_width)
 
 
 def is_lfs_pointer(head: bytes) -> bool:
@@ -85,12 +90,13 @@ def _json_keys(head: str) -> set[str]:
 
 
 def select_files(folder: pathlib.Path, names: list[str], column: str, encoding: str) -> list[str]:
-    """Returns those of `names` whose format has the most bytes.
+    """Chooses the corpus among a folder's files `names`: those of the format that has the most bytes.
 
-    A table or a .json counts only if it has whole documents. With only questions and answers it may well be a side
-    file, so it counts only where there is no other corpus. Any other .json probably holds settings.
+    A table or a .json counts only if it has a column of whole documents, since it may be a side file or hold settings.
+    If the result is only a few scripts and readmes, files of questions and answers are preferred. If nothing is
+    found at all, any .json is taken.
     """
-    groups, with_answers = collections.defaultdict(list), []
+    by_format, question_files = collections.defaultdict(list), []
     for name in filter(is_text_name, names):
         kind = _FORMATS[suffixes(name).content]
         if kind == "table" or suffixes(name) == (".json", ""):
@@ -99,15 +105,14 @@ def select_files(folder: pathlib.Path, names: list[str], column: str, encoding: 
             columns = columns_to_read(header.names if header else _json_keys(head), column)
             if not has_documents(columns, column):
                 if columns:
-                    with_answers.append(name)
+                    question_files.append(name)
                 continue
-        groups[kind].append(name)
-    chosen = max(groups.values(), key=lambda group: _total_bytes(folder, group), default=[])
-    is_no_corpus = len(chosen) <= _FEW_FILES and all(is_auxiliary(x) and not is_records(x) for x in chosen)
-    if not is_no_corpus:
-        return chosen
-    # The first of these that has any files is taken.
-    return with_answers or chosen or [name for name in names if suffixes(name).content == ".json"]
+        by_format[kind].append(name)
+    largest = max(by_format.values(), key=lambda group: _total_bytes(folder, group), default=[])
+    is_corpus = len(largest) > _FEW_FILES or any(is_records(x) or not is_auxiliary(x) for x in largest)
+    if is_corpus:
+        return largest
+    return question_files or largest or [name for name in names if suffixes(name).content == ".json"]
 
 
 def _total_bytes(folder: pathlib.Path, names: list[str]) -> tuple[int, int]:
@@ -132,7 +137,10 @@ def filter_by_glob(names: list[str], pattern: str) -> list[str]:
 
 
 def _walk_files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
-    """Yields all files that are not hidden. A folder is read once, however many links lead to it."""
+    """Yields the files below a folder, except hidden ones and those of subfolders with runs, models or prepared tokens.
+
+    It follows symbolic links to folders, unless it has been there already.
+    """
     seen: set[str] = set()
     waiting = collections.deque([folder])
     while waiting:
@@ -147,7 +155,7 @@ def _walk_files(folder: pathlib.Path) -> Iterator[pathlib.Path]:
             if parent != str(folder) and is_of_model:
                 folders.clear()
                 continue
-            # Links come last. A file that is also in a real folder then gets its name there.
+            # Links are followed last, so that a file that can also be reached without one gets that path.
             subfolders = (pathlib.Path(parent, name) for name in folders)
             waiting += [path for path in subfolders if path.is_symlink()]
             if "train.tokens" in files and parent != str(folder):  # An earlier call wrote this folder.

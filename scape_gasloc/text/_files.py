@@ -45,7 +45,7 @@ class Damaged(Exception):
 
 
 def is_common(count: int, total: int) -> bool:
-    """Returns whether a fault is that of the whole source: half of its parts have it, or several and over a tenth."""
+    """Returns whether `count` of `total` files or records are so many that their fault must be that of the whole source."""
     is_half = total > 0 and 2 * count >= total
     return is_half or count > max(1, total / 10)
 
@@ -90,14 +90,17 @@ def open_text(path: pathlib.Path, encoding: str) -> Iterator[tuple[TextIO, Binar
 
 
 def split_text(file: TextIO, name: str, separator: str, limit: int, kind: Kind) -> Iterator[Item]:
-    """Yields the pieces between separators. One that outgrows `limit` characters while it is read is not held."""
-    rest, number = "", 0
+    """Yields the pieces of a file between separators as items of `kind`, each with its place NAME:NUMBER.
+
+    A piece that grows beyond `limit` characters while it is read is dropped, and its item has the kind TOO_LONG.
+    """
+    unfinished, number = "", 0
     is_too_long = False  # whether the beginning of the unfinished piece was dropped
     # Reads grow with an unfinished piece, which is searched again after each of them.
-    while chunk := file.read(max(CHUNK_CHARACTERS, len(rest))):
+    while chunk := file.read(max(CHUNK_CHARACTERS, len(unfinished))):
         if "\n\n" in separator:  # A line of blanks looks like an empty one, so it separates too.
             chunk = _empty_blank_lines(chunk + file.readline(CHUNK_CHARACTERS))
-        *pieces, rest = (rest + chunk).split(separator)
+        *pieces, unfinished = (unfinished + chunk).split(separator)
         for piece in pieces:
             number += 1
             if is_too_long:
@@ -105,10 +108,10 @@ def split_text(file: TextIO, name: str, separator: str, limit: int, kind: Kind) 
             else:
                 yield f"{name}:{number}", kind, piece
             is_too_long = False
-        if len(rest) > limit + len(separator):
-            rest, is_too_long = rest[-len(separator) :], True  # A separator may begin in its end.
-    if rest:
-        yield f"{name}:{number + 1}", Kind.TOO_LONG if is_too_long else kind, rest
+        if len(unfinished) > limit + len(separator):
+            unfinished, is_too_long = unfinished[-len(separator) :], True  # A separator may begin there.
+    if unfinished:
+        yield f"{name}:{number + 1}", Kind.TOO_LONG if is_too_long else kind, unfinished
 
 
 def _empty_blank_lines(lines: str) -> str:

@@ -54,14 +54,18 @@ class HubSource:
 
     def blocks(self, position: Position = START) -> Iterator[Block]:
         """Yields the blocks after `position`, which is (file number, rows read from that file, rows read in all)."""
-        first_file, done_in_file, row = position
+        first_file, skipped_in_file, rows_read = position
         num_files = self._data.num_shards
         for index in range(first_file, num_files):
             shard = self._data.shard(num_shards=num_files, index=index)
-            items = batch_items(shard.skip(done_in_file).iter(BATCH_ROWS), self.name, row)
-            rows_before_file = row - done_in_file
-            positioned = ((x, (index, n - rows_before_file, n), n) for n, x in enumerate(items, row + 1))
-            for block in to_blocks(positioned):
-                row = block.read
+            items = batch_items(shard.skip(skipped_in_file).iter(BATCH_ROWS), self.name, rows_read)
+            rows_before_file = rows_read - skipped_in_file
+            # Each item goes with the position after it, and with the progress in rows.
+            with_positions = (
+                (item, (index, rows - rows_before_file, rows), rows)
+                for rows, item in enumerate(items, rows_read + 1)
+            )
+            for block in to_blocks(with_positions):
+                rows_read = block.read
                 yield block
-            done_in_file = 0
+            skipped_in_file = 0

@@ -17,7 +17,11 @@ _BETWEEN_VALUES = re.compile(r"[\s,\ufeff]*")
 
 
 def first_value(head: str, is_cut: bool) -> str:
-    """Returns the JSON value at the start of `head`, or "" if it is invalid or prose follows. `is_cut`: the file goes on."""
+    """Returns the text of the JSON value at the start of `head`, or "" if it is invalid or prose follows it.
+
+    `is_cut` says that `head` is only the beginning of the file. A value that is valid up to the cut is then returned as it
+    is.
+    """
     head = head.lstrip()
     try:
         end = JSON.raw_decode(head)[1]
@@ -35,11 +39,11 @@ def _may_go_on(error: Exception) -> bool:
 
 
 def has_record_per_line(file: TextIO, is_named_so: bool) -> bool:
-    """Returns whether a file is JSON Lines, in which a broken line does not affect the others.
+    """Returns whether a file is JSON Lines, judging by its first two lines that are not blank.
 
-    `is_named_so` says that its suffix is not .json, which decides if the first line is broken.
+    If the first line is broken JSON, the file's name decides: `is_named_so` says that its suffix is not .json.
     """
-    first, following = _next_line(file, 2**24), _next_line(file, 2**16)
+    first, following = _next_line(file, most=2**24), _next_line(file, most=2**16)
     if value := first_value(first, is_cut=False):
         is_whole_line = value == first.removesuffix(",")
         return is_whole_line and bool(following)  # A single line may be one large object or array.
@@ -64,7 +68,8 @@ def read_json(file: TextIO, name: str, column: str) -> Iterator[Item]:
         if is_in_array or not isinstance(value, dict) or is_record(value, column):
             records = [text]
         else:
-            # If it holds no records, one stands for it, so that the error can name its keys.
+            # The object is a container. If no record is found in it, its likeliest one is passed on, whose keys the error
+            # about the missing column then names.
             records = [*map(to_json, find_records(value, column))] or [to_json(_likely_record(value))]
         for record in records:
             number += 1
@@ -73,6 +78,7 @@ def read_json(file: TextIO, name: str, column: str) -> Iterator[Item]:
 
 def _parse_values(file: TextIO, name: str) -> Iterator[tuple[str, Any, bool]]:
     """Yields (text, value, whether it is an array's element) for each top-level JSON value or element of such an array."""
+    # `text` is a buffer that is refilled whenever a value does not end in it, and `position` is how far it is parsed.
     text, position, lines_before, is_in_array = "", 0, 0, False
     while True:
         position = _BETWEEN_VALUES.match(text, position).end()  # type: ignore[union-attr]
@@ -102,10 +108,14 @@ def _parse_values(file: TextIO, name: str) -> Iterator[tuple[str, Any, bool]]:
 
 
 def find_records(value: Any, column: str) -> list[Any]:
-    """Returns the records anywhere in a value. A key such as "test" gives those below it their split."""
+    """Returns the records anywhere in a JSON value, which are the objects that have a document in `column`.
+
+    Records below a key that names a split, such as "test", get that key as their column "split".
+    """
     if is_record(value, column):
         return [value]
-    if isinstance(value, list):  # Entries that are no records are counted as left out.
+    # A list is returned whole, so that the caller reports entries that are no records.
+    if isinstance(value, list):
         return value if any(find_records(x, column) for x in value) else []
     if not isinstance(value, dict):
         return []

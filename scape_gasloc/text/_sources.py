@@ -47,11 +47,15 @@ class Block:
 def to_blocks(
     items: Iterable[tuple[Item, Position, int]], split: Split | None = None, repairs: bool = True
 ) -> Iterator[Block]:
-    """Groups documents, each with the position after it and the amount read by then."""
+    """Groups documents into blocks of about `BLOCK_BYTES`, all with this `split` and `repairs`.
+
+    Each of `items` is a document, the position after it, and how much of the source was read by then.
+    """
     block, size = [], 0
     for item, after, read in items:
         block.append(item)
-        size += len(item[2]) + 1
+        _, _, content = item
+        size += len(content) + 1  # Empty ones must fill a block too.
         if size >= BLOCK_BYTES:
             yield Block(block, after, read, split, repairs)
             block, size = [], 0
@@ -121,11 +125,14 @@ class Files:
         return found | ({"validation": [*self.validation]} if self.validation else {})
 
     def blocks(self, position: Position = START) -> Iterator[Block]:
+        """Yields the blocks after `position`: those of the validation files first, and then the others."""
         held_out = len(self.validation)
-        repairs = bool(self.encoding) or self.is_stdlib  # Only then is the encoding certain.
-        yield from to_blocks(self._read_files(0, held_out, position), "validation", repairs)
+        # Wrong bytes are replaced only if the encoding is certain.
+        repairs = bool(self.encoding) or self.is_stdlib
+        yield from to_blocks(self._read_files(0, held_out, position), split="validation", repairs=repairs)
+        # Without validation files, the split of each document is left open here.
         others = self._read_files(held_out, len(self.names), position)
-        yield from to_blocks(others, "train" if held_out else None, repairs)
+        yield from to_blocks(others, split="train" if held_out else None, repairs=repairs)
 
     def _read_files(self, start: int, end: int, position: Position) -> Iterator[tuple[Item, Position, int]]:
         """Yields (document, position after it, bytes read) for files `start` to `end`, resuming at `position`."""

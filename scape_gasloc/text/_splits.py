@@ -3,7 +3,7 @@
 import itertools
 import re
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from scape_gasloc.text._files import suffixes
 
@@ -44,42 +44,54 @@ def _split_word_index(words: list[str]) -> int | None:
     return next((i for i in (0, len(words) - 1) if words and words[i] in _WORDS), None)
 
 
+class _SplitWord(NamedTuple):
+    """Locates a word such as "test" in a file's path."""
+
+    word: str
+    depth: int  # the index of its folder or file name in the path
+    place: int  # its index among the words of that name
+    context: tuple[str, ...]  # the other words of the path up to that name, with "/" before those of the name
+
+
 def infer_splits(
     names: Sequence[str], is_records: Callable[[str], bool], is_code: Callable[[str], bool]
 ) -> dict[str, Use]:
-    """Infers each file's split from the folder and file names in its path.
+    """Infers each file's split from the words in its path, such as "test". A file without one is for training.
 
-    Such words are also just words. So among books and source code they count only beside a twin that is named train or
-    lacks the word, or where a text file or its top folder has no other name.
+    Such words also occur in the titles of books and in source code, so one counts only where the layout supports it.
+    `is_records` says whether a file is a table or JSON, and `is_code` whether it is source code or a manual's page.
     """
     paths = {name: _path_words(name, is_code(name)) for name in names}
-    found_words = itertools.chain.from_iterable(map(_find_split_words, paths.values()))
-    # A context is a path without its split word. Two paths with the same context are twins, as wiki.train and wiki.test.
-    twins = {context for word, _, _, context in found_words if _WORDS[word] == "train"}
-    has_train = any(len(context) == 1 for context in twins)  # something is named nothing but train
+    # A split word counts if the path without it is that of a training file, as for wiki.test beside wiki.train.
+    all_words = itertools.chain.from_iterable(map(_find_split_words, paths.values()))
+    train_contexts = {x.context for x in all_words if _WORDS[x.word] == "train"}
+    has_plain_train = ("/",) in train_contexts  # as in train.txt or train/, at the top
     for name, path in paths.items():
-        # Among many pages, one is bound to be called like another with "-dev".
+        # So it does beside wiki.txt, except among many text files, where such a pair may be an accident.
         if path[-1] and not any(_find_split_words(path)) and (is_records(name) or len(names) <= _FEW_FILES):
-            twins.add((*itertools.chain(*path[:-1]), "/", *path[-1]))
+            train_contexts.add((*itertools.chain(*path[:-1]), "/", *path[-1]))
+
+    def names_a_split(name: str, found: _SplitWord) -> bool:
+        words, is_at_top = paths[name][found.depth], found.depth == 0
+        is_alone, is_first_or_last = len(words) == 1, found.place == _split_word_index(words)
+        return (
+            found.context in train_contexts
+            # test.txt or test/ at the top, or anywhere in the path of records
+            or (is_alone and not is_code(name) and (is_at_top or is_records(name)))
+            # wiki_test.jsonl
+            or (is_first_or_last and is_records(name) and (found.word not in _VAGUE or has_plain_train))
+            # test_wiki.txt beside train.txt
+            or (found.place == 0 and is_at_top and has_plain_train and not is_code(name) and " " not in name)
+        )
 
     def infer_split(name: str) -> Use:
-        found: Use | None = None
-        for word, depth, place, context in _find_split_words(paths[name]):
-            words = paths[name][depth]
-            is_alone, is_outer = len(words) == 1, place == _split_word_index(words)
-            counts = (
-                context in twins
-                # test.txt or test/ at the top, or anywhere above records
-                or (is_alone and not is_code(name) and (depth == 0 or is_records(name)))
-                # wiki_test.jsonl
-                or (is_outer and is_records(name) and (word not in _VAGUE or has_train))
-                # test_wiki.txt beside train.txt
-                or (place == 0 and depth == 0 and has_train and not is_code(name) and " " not in name)
-            )
-            # What a folder holds out stays so, and in one for training only a name that says nothing else counts.
-            if counts and (found is None or (found == "train" and is_alone)):
-                found = _WORDS[word]
-        return found or "train"
+        """Returns the split of the first word that counts. After "train", a name that is only a split word overrides it."""
+        split: Use | None = None
+        for found in _find_split_words(paths[name]):
+            is_alone = len(paths[name][found.depth]) == 1
+            if names_a_split(name, found) and (split is None or (split == "train" and is_alone)):
+                split = _WORDS[found.word]
+        return split or "train"
 
     return {name: infer_split(name) for name in names}
 
@@ -90,10 +102,10 @@ def _path_words(name: str, is_code: bool) -> list[list[str]]:
     return [*map(_name_to_words, folders), [] if is_code else _name_to_words(stem)]
 
 
-def _find_split_words(path: list[list[str]]) -> Iterator[tuple[str, int, int, tuple[str, ...]]]:
-    """Yields each word that names a split, its component, its place there, and the other words up to that component."""
+def _find_split_words(path: list[list[str]]) -> Iterator[_SplitWord]:
+    """Yields each word that may name a split, given the words of each folder and of the file."""
     for depth, words in enumerate(path):
         for place, word in enumerate(words):
             if word in _WORDS:
                 context = (*itertools.chain(*path[:depth]), "/", *words[:place], *words[place + 1 :])
-                yield word, depth, place, context
+                yield _SplitWord(word, depth, place, context)

@@ -38,24 +38,35 @@ class _Row(NamedTuple):
 
 
 def find_header(head: str, column: str) -> Header | None:
-    """Returns the row at the start of a table that names `column`. Without one, a number counts the columns."""
+    """Finds the header among the first lines of a table's text `head`: a row that names `column`. Returns None without one.
+
+    If `column` is a number, the table is taken to have no header, and its columns are counted from 1.
+    """
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
     lines = io.StringIO(head).readlines()[:_MAX_TITLE_LINES]
-    has_numbers_as_names = re.fullmatch(r"[\d,;|\s]+", "".join(lines[:1]))  # pandas names columns 0,1,2
+    # A first line of only numbers is a header after all, since pandas names columns 0,1,2.
+    has_numbers_as_names = re.fullmatch(r"[\d,;|\s]+", "".join(lines[:1]))
     if column.isdecimal() and not has_numbers_as_names:
         return _number_columns(lines, column)
+    # There may be several candidates: for other delimiters, and for title lines that contain the name too.
     headers = [x for delimiter in _DELIMITERS for x in _possible_headers(lines, delimiter, column)]
 
     def plausibility(header: Header) -> tuple[bool, bool, int, int]:
-        """Ranks a header above a title that names the column too: rows fit it, it has more names, and it is wider."""
-        return any(rows_fit(head, header)), any(header.names[1:]), len(header.names), -header.lines
+        some_row_has_its_width = any(rows_fit(head, header))
+        has_names_after_first = any(header.names[1:])
+        # Among candidates that are equal in these, the widest wins, and then the one nearest the top.
+        return some_row_has_its_width, has_names_after_first, len(header.names), -header.lines
 
     return max(headers, key=plausibility, default=None)
 
 
 def _possible_headers(lines: list[str], delimiter: str, column: str) -> Iterator[Header]:
-    """Yields the lines that name the column, unless one above is as full: then that is the header, and this a row."""
-    most_filled = collections.Counter[int]()  # width of a line -> cells with text
+    """Yields a header for each line that names `column` when it is split at `delimiter`.
+
+    A line is passed over if an earlier one of the same width has at least as many filled cells. That one is then the real
+    header, and this is a data row that happens to contain the name.
+    """
+    most_filled = collections.Counter[int]()  # for each width, the most filled cells in a line so far
     for number, line in enumerate(lines, 1):
         names = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))
         filled = sum(map(bool, names))
@@ -63,10 +74,12 @@ def _possible_headers(lines: list[str], delimiter: str, column: str) -> Iterator
             dialect = {"delimiter": delimiter if len(names) > 1 else _NO_DELIMITER}
             # Rows such as `1, "a, b"` need blanks skipped even if the header has none, so that is offered too.
             for skips_blanks in (f"{delimiter} " in line, True):
-                yield Header(names, number, dialect | {"skipinitialspace": skips_blanks}, '"' in line)
+                yield Header(
+                    names, number, dialect | {"skipinitialspace": skips_blanks}, is_quoted='"' in line
+                )
         if not line.startswith("#"):  # A comment is no header.
             most_filled[len(names)] = max(most_filled[len(names)], filled)
-            if not filled:  # An empty line ends the title of a single column.
+            if not filled:  # Single cells above an empty line were a title, and do not count.
                 most_filled[1] = 0
 
 
@@ -80,7 +93,7 @@ def _number_columns(lines: list[str], column: str) -> Header | None:
             delimiter = _NO_DELIMITER
     first_row = next(filter(None, csv.reader(lines, delimiter=delimiter)), [])
     names = [str(i + 1) for i in range(len(first_row))]
-    return Header(names, 0, {"delimiter": delimiter}) if column in names else None
+    return Header(names, lines=0, dialect={"delimiter": delimiter}) if column in names else None
 
 
 def rows_fit(head: str, header: Header) -> list[bool]:
@@ -91,21 +104,8 @@ def rows_fit(head: str, header: Header) -> list[bool]:
 
 def _choose_quoting(open_file: Callable[[], Any], header: Header, limit: int) -> dict[str, Any]:
     """Returns the `csv` quoting options that the fewest rows contradict. It reads all rows, since quotes may begin late."""
-    d = re.escape(header.dialect["delimiter"])
-    # Tables with tabs or bars often have no quoting, and then `"Hello."` is speech. A writer quotes for a reason.
-    is_tsv = header.dialect["delimiter"] in "\t|" and not header.is_quoted
-    quoted = '"(?:[^"]|"")*+"'
-    with_reason = f'(?="[^"]*(?:""|[,;{d}])|""){quoted}'
-    not_quoted_in_full = rf'\A(?!(?:(?:{quoted}|[^"{d}]*+)(?:{d}|$))++\n?\Z)'
-    stray_quote_or_backslash = rf'[^\\{d} ]"[^{d}\n]|(?<!\\)(?:\\\\)*\\[^"\\{d}\n]'
-    # Each is the options of `csv`, and a pattern that no row has that was written with them.
-    doubled: tuple[dict[str, Any], str] = {}, not_quoted_in_full if is_tsv else "(?!)"
-    escaped = {"escapechar": "\\", "doublequote": False}, stray_quote_or_backslash  # MySQL, Spark
-    enclosed = with_reason if is_tsv else f'(?:{quoted}|"[^"]*$)'
-    unquoted = {"quoting": csv.QUOTE_NONE}, f"(?:^|{d}){enclosed}(?:{d}|$)"
-    likeliest_first = (unquoted, doubled, escaped) if is_tsv else (doubled, escaped, unquoted)
     faults: list[tuple[int, dict[str, Any]]] = []
-    for quoting, pattern in likeliest_first:
+    for quoting, pattern in _quoting_styles(header):
         contradicts = re.compile(pattern).search
         with open_file() as (file, _):
             rows = _parse_rows(file, header, quoting, limit)
@@ -113,7 +113,41 @@ def _choose_quoting(open_file: Callable[[], Any], header: Header, limit: int) ->
         if not count:
             return quoting
         faults.append((count, quoting))
-    return min(faults, key=lambda x: x[0])[1]
+    _, best = min(faults, key=lambda x: x[0])
+    return best
+
+
+def _quoting_styles(header: Header) -> list[tuple[dict[str, Any], str]]:
+    """Returns the ways in which a table may quote its cells, the likeliest first.
+
+    Each is the options of `csv`, and a regular expression that matches rows which that style cannot have written.
+    """
+    sep = re.escape(header.dialect["delimiter"])
+    quoted_cell = '"(?:[^"]|"")*+"'  # with inner quotes doubled
+    doubled: dict[str, Any] = {}  # the default of `csv`
+    unquoted = {"quoting": csv.QUOTE_NONE}
+    escaped = {"escapechar": "\\", "doublequote": False}  # as MySQL and Spark write
+    stray_quote_or_backslash = rf'[^\\{sep} ]"[^{sep}\n]|(?<!\\)(?:\\\\)*\\[^"\\{sep}\n]'
+
+    def some_cell_is(pattern: str) -> str:
+        return f"(?:^|{sep}){pattern}(?:{sep}|$)"
+
+    if header.dialect["delimiter"] in "\t|" and not header.is_quoted:
+        # Such tables often have no quoting, and then `"Hello."` is speech. Only a cell that needs its quotes disproves
+        # that: an empty one, or one that contains a delimiter or a quote.
+        cell_that_needs_quotes = f'(?="[^"]*(?:""|[,;{sep}])|""){quoted_cell}'
+        row_with_partly_quoted_cell = rf'\A(?!(?:(?:{quoted_cell}|[^"{sep}]*+)(?:{sep}|$))++\n?\Z)'
+        return [
+            (unquoted, some_cell_is(cell_that_needs_quotes)),
+            (doubled, row_with_partly_quoted_cell),
+            (escaped, stray_quote_or_backslash),
+        ]
+    nothing, unclosed_cell = "(?!)", '"[^"]*$'
+    return [
+        (doubled, nothing),
+        (escaped, stray_quote_or_backslash),
+        (unquoted, some_cell_is(f"(?:{quoted_cell}|{unclosed_cell})")),
+    ]
 
 
 def read_table(
@@ -130,7 +164,8 @@ def read_table(
             if not row.is_open:
                 yield row
                 continue
-            yield _Row(row.lines[:1], "", None)  # A quote that is never closed costs only its line.
+            # A quote that is never closed has swallowed the rest of the file. Only its line is lost: reading goes on below.
+            yield _Row(row.lines[:1], text="", cells=None)
             with reopen() as (again, _):
                 yield from _parse_rows(again, header._replace(lines=row.lines[0]), quoting, limit)
 
@@ -145,7 +180,7 @@ def read_table(
 
 
 def _parse_rows(file: TextIO, header: Header, quoting: dict[str, Any], limit: int) -> Iterator[_Row]:
-    """Yields the rows below the header, without empty ones."""
+    """Yields the rows below the header, without empty ones. A row whose width does not fit the header has no cells."""
     lines = itertools.islice(_cut_lines(file, limit), header.lines, None)
     number, width, options = header.lines + 1, len(header.names), header.dialect | quoting
     last_named = max(i for i, name in enumerate(header.names) if name)
@@ -160,8 +195,8 @@ def _parse_rows(file: TextIO, header: Header, quoting: dict[str, Any], limit: in
         # Spreadsheets add empty rows and cells, and joined tables repeat the names.
         if not any(map(str.strip, cells)) or (width > 1 and cells == header.names):
             continue
-        fits = len(cells) > last_named and not any(map(str.strip, cells[width:]))
-        yield row if fits else row._replace(cells=None)
+        has_all_named_cells, has_extra_text = len(cells) > last_named, any(map(str.strip, cells[width:]))
+        yield row if has_all_named_cells and not has_extra_text else row._replace(cells=None)
 
 
 def _cut_lines(file: TextIO, limit: int) -> Iterator[str]:
@@ -175,7 +210,11 @@ def _cut_lines(file: TextIO, limit: int) -> Iterator[str]:
 
 
 def _next_row(lines: Iterator[str], number: int, options: dict[str, Any], limit: int) -> _Row:
-    """Reads the row that begins in line `number`. At the end of the file, it has no lines."""
+    """Reads from `lines` the row that begins in line `number`, with the `csv` options. At the end of the file it has no
+    lines.
+
+    A row over `limit` characters is not parsed to its end, but its remaining lines are skipped.
+    """
     taken: list[str] = []
     size, is_open, cells = 0, False, None
 
@@ -192,7 +231,7 @@ def _next_row(lines: Iterator[str], number: int, options: dict[str, Any], limit:
     with contextlib.suppress(csv.Error):  # A broken row has no cells.
         cells = next(csv.reader(within_limit(), strict=True, **options), None)
     text, stop = "".join(taken), number + len(taken)
-    if size > limit and options.get("quoting") != csv.QUOTE_NONE:  # It ends where its quotes are balanced.
+    if size > limit and options.get("quoting") != csv.QUOTE_NONE:  # Skip until the quotes are balanced.
         is_open = text.count('"') % 2 == 1
         while is_open and (line := next(lines, "")):
             stop += 1
