@@ -53,9 +53,9 @@ def tokenize_cached(
 ) -> tuple[pathlib.Path, dict[str, Any]]:
     """Tokenizes a text source unless it is cached, and returns the token folder and its manifest.
 
-    The folder is named after the content of text and tokenizer: alike on all hosts, and new for a changed text, so that
-    earlier runs can still resume. `model` is what errors call the tokenizer. `known` are the folders of a run that
-    is resumed, which keeps its own, of whatever revision.
+    The folder's name has a digest of the text and the tokenizer, so it is equal on all hosts, and a changed text gets a new
+    one. A resumed run passes its folders as `known`, and keeps one that has this digest, even from an older version.
+    `model` is what errors call the tokenizer.
     """
     root = on_disk(cache or default_cache_folder(), "data.cache") / PREPARED_FOLDER
     digest, size = _fingerprint(source, tokenizer)
@@ -91,8 +91,8 @@ def _fingerprint(source: str, tokenizer: str) -> tuple[str, int]:
     """Returns a digest of a tokenizer and a source's files, and the bytes of these. stdlib counts as having none."""
     loaded = get_tokenizer(tokenizer)
     template = getattr(loaded, "template", None)
-    about = loaded.name, getattr(loaded, "beginning", ()), template.source if template else None
-    digest, size = hashlib.blake2b(repr(about).encode(), digest_size=6), 0
+    tokenizer_identity = loaded.name, getattr(loaded, "beginning", ()), template.source if template else None
+    digest, size = hashlib.blake2b(repr(tokenizer_identity).encode(), digest_size=6), 0
     if source == "stdlib":
         return digest.hexdigest(), 0
     path = pathlib.Path(source)

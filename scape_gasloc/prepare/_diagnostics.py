@@ -76,7 +76,10 @@ def lost_text(manifest: dict[str, Any]) -> str:
 
 
 def unused_flags(settings: Settings, source: Source, documents: float = math.inf) -> tuple[str, ...]:
-    """Returns a sentence for each flag without effect on this source. For a separator, only the `documents` tell."""
+    """Returns a sentence for each flag that was given and has no effect on this source.
+
+    `documents` is the number that were read, once that is known. It shows whether --separator has split anything.
+    """
     unused = {}
     if isinstance(source, Files):
         unused = _unused_for_files(settings, source, documents)
@@ -120,7 +123,10 @@ def has_too_many_faults(notes: Notes, documents: dict[Any, int]) -> bool:
 
 
 def loss_error(state: State, *, is_final: bool) -> ValueError | None:
-    """Returns an error if a setting, the tokenizer or its template loses much text. Early on, it is too soon to tell."""
+    """Returns an error if much of the text is lost: to a wrong setting, to unknown tokens, or to the chat template.
+
+    Until `is_final`, it returns None for the first `_MAX_FAULTS` documents, which are too few to judge.
+    """
     documents, notes = sum(state.documents.values()), state.notes
     if not is_final and documents < _MAX_FAULTS:
         return None
@@ -183,33 +189,33 @@ def data_error(
 
 def _advice(settings: Settings, source: Source, notes: Notes) -> str:
     """Returns advice for the most frequent fault."""
-    worst = max(_FAULTS, key=lambda reason: notes.counts.get(reason, 0))
-    if notes.counts.get(_documents.HELD_OUT, 0) > notes.counts.get(worst, 0):
+    commonest = max(_FAULTS, key=lambda reason: notes.counts.get(reason, 0))
+    if notes.counts.get(_documents.HELD_OUT, 0) > notes.counts.get(commonest, 0):
         return f"To read those too, add --split {_splits.ALL}."
-    if not notes.counts.get(worst):
+    if not notes.counts.get(commonest):
         return "Check the source, --column and --files."
-    place = notes.places[worst][0]
-    if worst == _documents.TOO_LONG:
+    place = notes.places[commonest][0]
+    if commonest == _documents.TOO_LONG:
         # The place of a record is the name of its file and a number.
         separator = _suggest_separator(source, re.sub(r":\d+\Z", "", place))
         cut = f"cut the text into documents by --separator '{separator}', or " if separator else ""
         return f"To read it, {cut}use --max-document-mb above {settings.max_document_mb:g}."
-    if worst in _ADVICE:
-        return _ADVICE[worst]
-    if worst == _documents.IRREGULAR:
+    if commonest in _ADVICE:
+        return _ADVICE[commonest]
+    if commonest == _documents.IRREGULAR:
         return (
             f"Look at {place}: a text that contains a quote or the separator of the cells must be in quotes."
         )
     return f"Look at {place}: the file may have another format than its name says."
 
 
-def _suggest_separator(source: Source, place: str) -> str | None:
+def _suggest_separator(source: Source, file_name: str) -> str | None:
     """Returns the --separator that cuts a long text file: empty lines, or else line ends."""
     if not isinstance(source, Files):
         return None
-    if place not in source.names or source.format(place) != "text":
+    if file_name not in source.names or source.format(file_name) != "text":
         return None
-    head = read_head(source.folder / place, source.encoding)
+    head = read_head(source.folder / file_name, source.encoding)
     for separator in ("\n\n", "\n"):
         mean_piece_fits = len(head) < source.limit_bytes * head.count(separator)
         if separator != source.separator and mean_piece_fits:

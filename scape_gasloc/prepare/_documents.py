@@ -100,7 +100,7 @@ def _is_binary(text: str) -> bool:
 
 
 def _raw_documents(block: Block, column: str, limit: int, notes: Notes) -> Iterator[Document]:
-    """Yields the documents of a block with surrogates replaced, and notes the items that give none."""
+    """Decodes and parses a block's items, and yields their documents. It notes why each of the others is left out."""
     for place, kind, value in block.items:
         if kind is Kind.PYTHON:
             text, is_broken = decode_source(value)
@@ -122,21 +122,18 @@ def _raw_documents(block: Block, column: str, limit: int, notes: Notes) -> Itera
             if text and not text.isspace():
                 yield from _parse_json_record(text, is_broken, column, place, notes)
         elif kind is Kind.CELL:  # It may hold a chat, so it is read as a record with one unnamed column.
-            yield from _extract_document({"": text}, "", False, Document(place, "", is_broken), notes)
+            yield from _extract_document(
+                {"": text}, name="", is_answer=False, document=Document(place, "", is_broken), notes=notes
+            )
         else:
             yield Document(place, text, is_broken)
 
 
 def _parse_json_record(line: str, broken: bool, column: str, place: str, notes: Notes) -> Iterator[Document]:
-    """Yields the document in a record of JSON, if it is valid."""
+    """Yields the document in the JSON record `line`, or notes why it has none. `broken` says that `line` was repaired."""
     try:
-        # A line that was copied from an array ends with a comma.
-        record = original = JSON.decode(line.rstrip(" \t,"))
-        if _SURROGATE.search(line):  # Escapes may spell lone surrogates, anywhere in the record.
-            written = json.dumps(record, ensure_ascii=False)
-            repaired = replace_surrogates(written)
-            if repaired is not written:
-                record = json.loads(repaired)
+        original = JSON.decode(line.rstrip(" \t,"))  # A line that was copied from an array ends with a comma.
+        record = _without_lone_surrogates(original) if _SURROGATE.search(line) else original
     except ValueError, RecursionError:
         notes.add(NO_JSON, place)
         return
@@ -149,8 +146,15 @@ def _parse_json_record(line: str, broken: bool, column: str, place: str, notes: 
         return
     if isinstance(record[name], str) and line.count(f'"{name}"') > 1:  # The key may occur in inner records.
         _note_inner_records(record, name, place, notes)
-    document = Document(place, "", is_broken=broken or record[name] != original.get(name))
-    yield from _read_column(record, name, column != DEFAULT_COLUMN, document, notes)
+    document = Document(place, text="", is_broken=broken or record[name] != original.get(name))
+    yield from _read_column(record, name, is_asked=column != DEFAULT_COLUMN, document=document, notes=notes)
+
+
+def _without_lone_surrogates(value: Any) -> Any:
+    """Returns a JSON value with U+FFFD in place of the lone surrogates that escapes have put into its strings."""
+    written = json.dumps(value, ensure_ascii=False)
+    repaired = replace_surrogates(written)
+    return value if repaired is written else json.loads(repaired)
 
 
 def _note_inner_records(record: dict[str, Any], name: str, place: str, notes: Notes) -> None:
@@ -161,7 +165,10 @@ def _note_inner_records(record: dict[str, Any], name: str, place: str, notes: No
 
 
 def _choose_column(record: dict[str, Any], column: str, place: str, notes: Notes) -> str | None:
-    """Returns the key of a record's text, chat or answer. Only the default `column` may stand for a chat or an answer."""
+    """Returns the key under which a record has its document, or None.
+
+    That is `column` if the user has named one. By default it is "text", or else a column of chats, token ids or answers.
+    """
     name = text_column(record, column)
     if column != DEFAULT_COLUMN:
         return name
@@ -175,14 +182,17 @@ def _choose_column(record: dict[str, Any], column: str, place: str, notes: Notes
 def _read_column(
     record: dict[str, Any], name: str, is_asked: bool, document: Document, notes: Notes
 ) -> Iterator[Document]:
-    """Yields the document in a column, with the record's split. A column that --column asks for is read alone."""
-    pair = qa_columns(record)  # the answer's column, and the question's
-    is_answer = pair[:1] == [name]
+    """Yields `document` filled with the content of the record's column `name`, and with the split that the record names.
+
+    A column of answers is joined with its question into a chat, unless `is_asked` says that the user named it by --column.
+    """
+    answer_and_question = qa_columns(record)  # the names of these two columns, if it has them
+    is_answer = answer_and_question[:1] == [name]
     is_whole_chat = is_answer and is_chat(record[name]) and len(record[name]) > 1  # It has the question too.
-    if is_asked and name in pair and not is_whole_chat:
+    if is_asked and name in answer_and_question and not is_whole_chat:
         notes.add(BARE, document.place)
-    use = _splits.parse_split(record.get(find_column(record, _splits.COLUMN) or _splits.COLUMN))
-    document = document._replace(use=use)
+    split = _splits.parse_split(record.get(find_column(record, _splits.COLUMN) or _splits.COLUMN))
+    document = document._replace(use=split)
     if (is_asked or name == IDS) and is_ids(record[name]):
         yield document._replace(text=_unpadded_ids(record, name, document.place, notes))
     else:
@@ -190,7 +200,10 @@ def _read_column(
 
 
 def _unpadded_ids(record: dict[str, Any], name: str, place: str, notes: Notes) -> list[int]:
-    """Returns a record's token ids without its padding, and notes a column that would leave others out of the loss."""
+    """Returns the token ids in a record's column `name`, without those that its attention mask marks as padding.
+
+    Loss masks are not supported, so it notes one that would leave any of these ids out.
+    """
     ids, mask = record[name], record.get(PADDING)
     if not isinstance(mask, list) or len(mask) != len(ids):
         mask = [1] * len(ids)
@@ -203,7 +216,7 @@ def _unpadded_ids(record: dict[str, Any], name: str, place: str, notes: Notes) -
 
 
 def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: Notes) -> str:
-    """Returns the column to read, of a record that has a text and perhaps also a chat."""
+    """Returns a record's text column `name`, or its chat column if the text is empty. Notes a chat that stays unread."""
     chat_key = next((x for x in COLUMNS if is_chat(record.get(x))), None)
     if chat_key is None:
         return name
@@ -219,14 +232,17 @@ def _choose_text_or_chat(record: dict[str, Any], name: str, place: str, notes: N
 def _extract_document(
     record: dict[str, Any], name: str, is_answer: bool, document: Document, notes: Notes
 ) -> Iterator[Document]:
-    """Yields the text or the chat that is in this column, or that this answer belongs to."""
+    """Yields `document` filled with the text or chat in the record's column `name`, or notes why that is unusable.
+
+    With `is_answer`, the column holds an answer, which forms a chat with the record's question.
+    """
     value, is_chat_column = record[name], bare_name(name) in COLUMNS
     if isinstance(value, str):
         looks_like_chat = is_chat(value) or (is_chat_column and value.lstrip()[:2] in ("[{", "[]", "[\n"))
-        is_text = name != IDS  # A table of text has only spelled the ids out.
+        is_text = name != IDS  # Token ids as a string, as in a CSV file, are no text.
     else:
         looks_like_chat = is_chat(value) or (is_chat_column and isinstance(value, list) and value != [])
-        is_text = value is None or value == []  # an empty one
+        is_text = value is None or value == []  # These count as an empty text.
     if not is_answer and not looks_like_chat:
         if is_text:
             yield document._replace(text=value or "")

@@ -88,57 +88,70 @@ class Encoder:
         self._first = np.asarray([id for id in first if id != tokenizer.end_of_text], dtype)
 
     def texts(self, block: Block, split: Split, notes: Notes) -> Iterator[str]:
-        """Yields the texts of a block that belong to one split."""
-        for _, named, doc in self._usable_documents(block, notes):
-            text = "".join(doc.as_prompt_and_answer()) if isinstance(doc, Chat) else doc
+        """Yields the texts of a block that belong to one split, for training a tokenizer."""
+        for _, named_split, content in self._usable_documents(block, notes):
+            text = "".join(content.as_prompt_and_answer()) if isinstance(content, Chat) else content
             if isinstance(text, list):  # ready ids
                 continue
-            if (named or split_of_text(text.encode(), self._validation_fraction)) == split:
+            if (named_split or split_of_text(text.encode(), self._validation_fraction)) == split:
                 yield text
 
     def __call__(self, block: Block) -> Encoded:
         """Encodes a block's documents, and returns the tokens of each split with notes on what was left out."""
         notes, tokenizer = Notes(), self.tokenizer
-        ids: dict[Split, list[bytes]] = {split: [] for split in SPLITS}
-        lengths: dict[Split, list[int]] = {split: [] for split in SPLITS}
-        prompts: dict[Split, list[NDArray[np.int64]]] = {split: [np.zeros(0, np.int64)] for split in SPLITS}
-        text_bytes, lost, tokens = (dict.fromkeys(SPLITS, 0) for _ in range(3))
+        by_split: dict[Split, list[_Document]] = {split: [] for split in SPLITS}
+        lost_bytes = dict.fromkeys(SPLITS, 0)
         for place, split, document in self._encode_documents(block, notes):
+            by_split[split].append(document)
+            if isinstance(tokenizer, FastTokenizer) and (
+                lost := tokenizer.lost_bytes(document.text, document.ids)
+            ):
+                notes.add(UNKNOWN, place)
+                lost_bytes[split] += lost
+        return Encoded(
+            {split: self._concatenate(by_split[split], lost_bytes[split]) for split in SPLITS}, notes
+        )
+
+    def _concatenate(self, encoded: list[_Document], lost_bytes: int) -> Part:
+        """Joins the tokens of documents, with the end-of-text token after each."""
+        ids, lengths, prompt_edges, start = [], [], [np.zeros(0, np.int64)], 0
+        for document in encoded:
             if document.counted is not None:
                 # The loss mask is stored as the (start, stop) positions of the runs of tokens that do not count.
-                edges = np.flatnonzero(np.diff(document.counted, prepend=True, append=True))
-                prompts[split].append(tokens[split] + edges)
-            if isinstance(tokenizer, FastTokenizer):
-                lost_bytes = tokenizer.lost_bytes(document.text, document.ids)
-                if lost_bytes:
-                    notes.add(UNKNOWN, place)
-                    lost[split] += lost_bytes
-            ids[split] += [document.ids.astype(self._dtype, copy=False).tobytes(), self._end]
-            lengths[split].append(len(document.ids) + 1)
-            tokens[split] += lengths[split][-1]
-            text_bytes[split] += len(document.text.encode())
-        parts = {}
-        for s in SPLITS:
-            masked, counts = np.concatenate(prompts[s]).reshape(-1, 2), np.asarray(lengths[s], np.int64)
-            parts[s] = Part(b"".join(ids[s]), counts, text_bytes[s], masked, lost[s])
-        return Encoded(parts, notes)
+                prompt_edges.append(
+                    start + np.flatnonzero(np.diff(document.counted, prepend=True, append=True))
+                )
+            ids += [document.ids.astype(self._dtype, copy=False).tobytes(), self._end]
+            lengths.append(len(document.ids) + 1)
+            start += lengths[-1]
+        return Part(
+            ids=b"".join(ids),
+            lengths=np.asarray(lengths, np.int64),
+            text_bytes=sum(len(document.text.encode()) for document in encoded),
+            prompts=np.concatenate(prompt_edges).reshape(-1, 2),
+            lost_bytes=lost_bytes,
+        )
 
     def _usable_documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split | None, Content]]:
-        """Yields (location, explicit split or None, document) for each document that is not in the test split."""
+        """Yields (location, split, content) for each document that can be encoded and is not for testing, and notes the
+        others.
+
+        The split is the one that its record or file names, or None if a hash of the text is to decide.
+        """
         has_template, vocab_size = getattr(self.tokenizer, "template", None), self.tokenizer.vocab_size
-        for place, text, _, use in documents(block, *self._format, notes):
+        for place, content, _, use in documents(block, *self._format, notes):
             # Without a template, a text that only looked like a chat is read as it was written.
-            if isinstance(text, Chat) and text.written and not has_template:
-                text = text.written
+            if isinstance(content, Chat) and content.written and not has_template:
+                content = content.written
             if self._by_names and use == "test":
                 notes.add(_documents.HELD_OUT, place)
-            elif isinstance(text, Chat) and not text.is_pair and not has_template:
+            elif isinstance(content, Chat) and not content.is_pair and not has_template:
                 notes.add(NO_TEMPLATE, place)
-            elif isinstance(text, list) and (min(text) < 0 or max(text) >= vocab_size):
+            elif isinstance(content, list) and (min(content) < 0 or max(content) >= vocab_size):
                 notes.add(_documents.WRONG_IDS, place)
             else:
                 is_held_out = self._by_names and use in ("validation", "dev")
-                yield place, "validation" if is_held_out else block.split, text
+                yield place, "validation" if is_held_out else block.split, content
 
     def _encode_documents(self, block: Block, notes: Notes) -> Iterator[tuple[str, Split, _Document]]:
         """Yields (location, split, tokens) for each usable document. A long text yields one part for each split."""
@@ -206,7 +219,7 @@ class Encoder:
 
 
 def _line_before(text: str, position: int) -> int:
-    """Returns where the line at a position begins, or else its word, if that is near."""
+    """Returns a good place to cut a text shortly before `position`: a line's start, or else a word's, or else `position`."""
     near = max(0, position - min(2000, len(text) // 50))
     newline, blank = text.rfind("\n", near, position), text.rfind(" ", near, position)
     if newline >= 0:

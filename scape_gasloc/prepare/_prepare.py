@@ -56,6 +56,7 @@ def prepare(
         if State.load(work / STATE).written:  # The earlier call ended while it moved the files.
             _output_folder.complete(out)
         before, state = _output_folder.previous_request(out), State.load(work / STATE)
+        # `before` is the request of an earlier call for this folder, or its manifest if it has finished.
         is_complete = (out / MANIFEST).exists()
         source, remarks = open_source(settings, before)
         if not settings.tokenizer and not isinstance(source, Converter):  # Ready ids have no default.
@@ -88,15 +89,21 @@ def prepare(
         if problem:
             _output_folder.clear_work(work)
             raise problem
-        if isinstance(source, Converter):
-            remarks += source.remarks(tokenizer, sum(state.tokens.values()))
-        read = sum(state.documents.values()) + sum(state.notes.counts.values())
-        remarks += _diagnostics.unused_flags(settings, source, read)
+        remarks += _final_remarks(settings, source, tokenizer, state)
         manifest = request | _finalize_files(tokenizer, state, writers, work)
         write_json(work / MANIFEST, manifest | ({"remarks": remarks} if remarks else {}))
         state.written = True
         state.save(work / STATE)
         return _output_folder.complete(out)
+
+
+def _final_remarks(settings: Settings, source: Source, tokenizer: Tokenizer, state: State) -> tuple[str, ...]:
+    """Returns the sentences for the user that depend on the whole source: how it was converted, and needless flags."""
+    of_conversion = (
+        source.remarks(tokenizer, sum(state.tokens.values())) if isinstance(source, Converter) else ()
+    )
+    documents_read = sum(state.documents.values()) + sum(state.notes.counts.values())
+    return of_conversion + _diagnostics.unused_flags(settings, source, documents_read)
 
 
 def _reconcile(
@@ -126,8 +133,9 @@ def _encode_source(
             writer.commit()
         state.save(settings.out / WORK / STATE)
 
-    def is_enough() -> bool:
-        if isinstance(source, Converter):  # It ends by itself.
+    def has_read_enough() -> bool:
+        """Returns whether --max-text-mb is reached, or so much is lost that reading on makes no sense."""
+        if isinstance(source, Converter):  # It applies that limit itself.
             return False
         # Files for validation are read first, and in full.
         splits = ("train",) if getattr(source, "validation", ()) else SPLITS
@@ -137,7 +145,7 @@ def _encode_source(
 
     next_commit, stopped = time.monotonic() + _COMMIT_SECS, False
     with contextlib.closing(_encoded_blocks(settings, source, tokenizer, state.position)) as blocks:
-        while not is_enough() and not stopped:
+        while not has_read_enough() and not stopped:
             pair = next(blocks, None)
             if pair is None:
                 break
@@ -146,11 +154,11 @@ def _encode_source(
                 writer.add(encoded.parts[split])
             state.add(block, encoded)
             show("encoding", state, source)
-            started = time.monotonic()
-            if started > next_commit:
+            commit_start = time.monotonic()
+            if commit_start > next_commit:
                 commit()
                 # On a busy disk this takes seconds, which should not be more than a tenth of the time.
-                next_commit = time.monotonic() + max(_COMMIT_SECS, 9 * (time.monotonic() - started))
+                next_commit = time.monotonic() + max(_COMMIT_SECS, 9 * (time.monotonic() - commit_start))
             stopped = should_stop()
     commit()
     return not stopped

@@ -36,7 +36,10 @@ _NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 
 
 def open_source(settings: Settings, before: dict[str, Any] | None) -> tuple[Source, tuple[str, ...]]:
-    """Returns the source, and sentences for the user about files that were passed over."""
+    """Opens what --source names, and returns it with remarks for the user, such as on files that were passed over.
+
+    `before` is the request of an earlier call for the same output folder, or None.
+    """
     path = on_disk(settings.source, "--source")
     if settings.source == "stdlib" or (settings.source in PRESETS and not path.exists()):
         return _open_text_source(settings, before), ()
@@ -66,8 +69,15 @@ def _open_text_source(settings: Settings, before: dict[str, Any] | None) -> Sour
         return Files(folder, names, column="", separator="", limit_bytes=settings.limit_bytes, is_stdlib=True)
     if path.exists():
         train, validation = ([path.name], []) if path.is_file() else _choose_files(path, settings)
-        layout = settings.column, settings.unescaped_separator, settings.limit_bytes, settings.encoding
-        return Files(path.parent if path.is_file() else path, validation + train, *layout, validation)
+        return Files(
+            folder=path.parent if path.is_file() else path,
+            names=validation + train,
+            column=settings.column,
+            separator=settings.unescaped_separator,
+            limit_bytes=settings.limit_bytes,
+            encoding=settings.encoding,
+            validation=validation,
+        )
     if _is_path(settings.source):
         raise not_found(path)
     if not (before or settings.source in PRESETS or _is_hub_dataset(settings)):  # It may be a mistyped path.
@@ -111,7 +121,7 @@ def _choose_files(folder: pathlib.Path, settings: Settings) -> tuple[list[str], 
             f"no text was found in {folder}, which is without {missing} (it has "
             f"{count_suffixes(all_names(folder)) or 'no file'}). Choose files by --files '*.log'."
         )
-    # A corpus of books is not validated on a table that lies among them, nor records on a note.
+    # Validation files must be of the same kind as the training files: both records, such as tables, or both plain text.
     validation = choose("validation") or choose("dev")
     return train, [x for x in validation if is_records(x) == is_records(train[0])]
 

@@ -53,6 +53,13 @@ class _Appender:
         self._file.close()
 
 
+def _finish_index(file: _Appender, pieces: int, tokens_checksum: str) -> str:
+    """Writes the header of an index that cuts a token file into so many pieces, and returns the index's checksum."""
+    header = IndexHeader(count=pieces, checksum=file.checksum.hexdigest(), tokens_checksum=tokens_checksum)
+    file.finish(header.pack())
+    return header.checksum
+
+
 class PartWriter:
     """Writes NAME.tokens, NAME.documents, and NAME.prompts if there are any.
 
@@ -82,12 +89,13 @@ class PartWriter:
         self._prompts = _Appender(self._prompts_path, HEADER_BYTES, prompts_bytes) if prompts else None
 
     def add(self, part: Part) -> None:
+        """Appends a part's tokens, the end of each document, and the start and end of each prompt, as uint64 positions."""
         ends = self.tokens + np.cumsum(part.lengths, dtype=np.int64)
         self._tokens.add(part.ids)
         self._starts.add(ends.astype("<u8").tobytes())
         if len(part.prompts):
             if self._prompts is None:
-                self._prompts = _Appender(self._prompts_path, HEADER_BYTES, 0)
+                self._prompts = _Appender(self._prompts_path, HEADER_BYTES, payload_bytes=0)
                 self._prompts.add(bytes(8))  # the first position, 0
             self._prompts.add((self.tokens + part.prompts).astype("<u8").tobytes())
             self._prompt_count += len(part.prompts)
@@ -100,18 +108,20 @@ class PartWriter:
             file.commit()
 
     def finish(self, tokenizer_name: str) -> dict[str, str]:
-        """Writes the headers, and returns the checksums."""
-        checksum = self._tokens.checksum.hexdigest()
-        header = TokenHeader(tokenizer_name, self._vocab_size, self.tokens, self._dtype, checksum)
-        index = IndexHeader(self.documents, self._starts.checksum.hexdigest(), checksum)
+        """Writes each file's header and closes it. Returns the checksums, by the files' suffixes."""
+        tokens_checksum = self._tokens.checksum.hexdigest()
+        header = TokenHeader(
+            tokenizer_name, self._vocab_size, count=self.tokens, dtype=self._dtype, checksum=tokens_checksum
+        )
         self._tokens.finish(header.pack())
-        self._starts.finish(index.pack())
-        checksums = {"tokens": checksum, "documents": index.checksum}
+        checksums = {"tokens": tokens_checksum}
+        checksums["documents"] = _finish_index(self._starts, self.documents, tokens_checksum)
         if self._prompts is not None:
-            self._prompts.add(self.tokens.to_bytes(8, "little"))  # An index ends with the number of tokens.
-            checksums["prompts"] = self._prompts.checksum.hexdigest()
-            index = IndexHeader(2 * self._prompt_count + 1, checksums["prompts"], checksum)
-            self._prompts.finish(index.pack())
+            # This index cuts all tokens into pieces, so its last position is their number. The pieces alternate: one that
+            # counts in the loss, which may be empty, stands before each prompt and after the last.
+            self._prompts.add(self.tokens.to_bytes(8, "little"))
+            pieces = 2 * self._prompt_count + 1
+            checksums["prompts"] = _finish_index(self._prompts, pieces, tokens_checksum)
         return checksums
 
     def close(self) -> None:
