@@ -51,7 +51,10 @@ class _Relay:
         self._processes: Processes | None = None
 
     def __call__(self, owner: str, method: str, *arguments: Any) -> Any:
-        """Calls a method of the worker's `Processes`. Returns its new lines, or None after the last, and its failure."""
+        """Serves a request of the notebook `owner`: "describe" the engine, or call a method of the worker's `Processes`.
+
+        For the latter it returns the worker's new lines of output, or None once it has ended, and its failure or None.
+        """
         if method == "describe":
             return _describe_engine()
         if method == "start":
@@ -90,9 +93,11 @@ def _describe_engine() -> _Place:
 
 
 def _environments(places: Sequence[_Place]) -> list[Mapping[str, str]]:
-    """Divides GPUs among the engines that see the same ones. An engine that the scheduler has bound keeps its own."""
+    """Returns each engine's environment variables, which divide the GPUs among the engines of a host that see the same
+    ones.
+    """
     sharers = collections.Counter((x.host, x.gpus) for x in places if x.gpus)
-    shares = {key: divide_gpus(len(key[1]), count, key[0]) for key, count in sharers.items()}
+    shares = {(host, gpus): divide_gpus(len(gpus), count, host) for (host, gpus), count in sharers.items()}
     return [shares[x.host, x.gpus].pop(0) if x.gpus else {} for x in places]
 
 
@@ -130,7 +135,10 @@ class Engines:
 
     @property
     def failure(self) -> str:
-        """Names the first worker that failed by itself. One that only missed another counts once all have answered."""
+        """Describes the first failure of a worker, or returns "".
+
+        A worker that only lost a peer is not the cause, so it counts only when no request is open that could name one.
+        """
         causes = [x for x in self._failures if x.is_cause]
         failures = causes if causes or any(self._requests) else self._failures
         return failures[0].text if failures else ""
@@ -141,7 +149,7 @@ class Engines:
         places = self._find_engines()
         self._ids, self.hosts, self.workers = list(places), [x.host for x in places.values()], len(places)
         self._requests, self._ended, self._failures = [collections.deque() for _ in places], set(), []
-        # A lost engine's GPUs stay idle, so that the other workers keep equal shares.
+        # The GPUs are divided anew only if there is a new engine. A lost one's stay idle, so that the shares stay equal.
         if not places.keys() <= self._environments.keys():
             self._environments = dict(zip(places, _environments(list(places.values())), strict=True))
         first = places[self._ids[0]]
@@ -161,7 +169,7 @@ class Engines:
 
     def read(self, workers: Sequence[int]) -> list[tuple[int, str]] | None:
         """Returns the (rank, line) pairs that have come, or None once all workers have ended."""
-        # Every request brings a rank's lines, so only those without an open one are asked.
+        # The reply to any request carries the worker's new lines, so only ranks without an open request need one.
         self._request([x for x in workers if not self._requests[x]], "read")
         oldest = [requests[0] for requests in self._requests if requests]
         if not oldest:
@@ -223,15 +231,15 @@ class Engines:
             raise ValueError(
                 f"the cluster has {len(ids)} of {required} engines after {_ARRIVAL_SECS:g} s. See what the others print."
             )
-        # By name, so that each engine runs its own installation. The workers then compare them.
+        # The relay is imported there, not sent, so that each engine runs its own installation.
         imports = {x: self._client[x].execute(f"from {__name__} import relay as {_NAME}") for x in ids}
-        places = {x: self._client[x].apply_async(self._relay, self._owner, "describe") for x in ids}
-        concurrent.futures.wait(places.values(), _ANSWER_SECS)
+        descriptions = {x: self._client[x].apply_async(self._relay, self._owner, "describe") for x in ids}
+        concurrent.futures.wait(descriptions.values(), _ANSWER_SECS)
         if is_restart and not set(ids) <= set(self._client.ids):  # one had frozen, and is now given up
             return self._find_engines()
-        for number, request in (*imports.items(), *places.items()):
+        for number, request in (*imports.items(), *descriptions.items()):
             problem = request.exception() if request.done() else "it is busy, or the controller has ended"
             if problem:
                 raise ValueError(f"engine {number} cannot start a worker: {problem}")
-        found = {x: request.result() for x, request in places.items()}
+        found = {x: request.result() for x, request in descriptions.items()}
         return dict(sorted(found.items(), key=lambda item: item[1].host))

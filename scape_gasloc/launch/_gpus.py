@@ -43,7 +43,10 @@ def _ask_driver() -> list[str]:
 
 
 def divide_gpus(gpus: int, workers: int, host: str) -> list[dict[str, str]]:
-    """Returns each worker's environment. All GPUs stay visible, which NCCL needs to send over NVLink."""
+    """Returns for each worker the environment variables that give it an equal share of a host's GPUs.
+
+    All GPUs stay visible to each, which NCCL needs to send over NVLink.
+    """
     share = gpus // workers
     if not share or gpus % workers:
         raise ValueError(

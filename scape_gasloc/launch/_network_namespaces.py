@@ -81,7 +81,10 @@ def host_name(worker: int) -> str:
 
 
 def qdisc_arguments(rate: float | None, latency_secs: float = 0.0) -> list[str]:
-    """Returns the arguments of the `tc qdisc replace` calls that limit an interface to `rate` bit/s."""
+    """Returns the arguments of the `tc qdisc replace` calls that limit an interface to `rate` bit/s and delay its packets.
+
+    A `rate` of None removes the limit. netem adds the delay, and a token bucket filter (tbf) below it limits the rate.
+    """
     commands = []
     if latency_secs:
         commands.append(f"root handle 1: netem delay {latency_secs * 1e6:.0f}us limit {_QUEUE_PACKETS}")
@@ -116,12 +119,14 @@ class Links:
             os.unshare(os.CLONE_NEWNET)
             self._networks.append(os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC))
         os.setns(self._home_network, os.CLONE_NEWNET)
+        # Each worker's interface net0 is joined to a port of one bridge: by a veth pair, or by a pair of tap devices
+        # between which a process forwards the frames, if that has to add the latency.
         commands = [f"link add bridge0 mtu {MTU_BYTES} type bridge", "link set bridge0 up"]
         self._latency_secs = latency_secs
-        self._cables = self._make_tap_pairs() if latency_secs else []
-        sizes = f"mtu {MTU_BYTES}" + (f" txqueuelen {_TAP_PACKETS}" if self._cables else "")
+        self._tap_pairs = self._make_tap_pairs() if latency_secs else []
+        sizes = f"mtu {MTU_BYTES}" + (f" txqueuelen {_TAP_PACKETS}" if self._tap_pairs else "")
         for worker in range(workers):
-            if not self._cables:
+            if not self._tap_pairs:
                 commands.append(f"link add port{worker} type veth peer name net0 netns {self.path(worker)}")
             commands += [f"link set port{worker} {sizes} master bridge0", f"link set port{worker} up"]
         self._run_batch(self._ip, commands)
@@ -139,24 +144,24 @@ class Links:
             self._run_batch(self._tc, ["qdisc add dev lo root netem delay 1ms", "qdisc del dev lo root"])
             return []
         except NoNetemError as error:
-            lack = error
-        cables = []
+            netem_error = error
+        pairs = []
         try:
             for worker in range(len(self._networks)):
                 with self._in_worker_namespace(worker):
                     tap = _open_tap("net0")
-                cables.append((tap, _open_tap(f"port{worker}")))
+                pairs.append((tap, _open_tap(f"port{worker}")))
         except OSError as error:
-            raise NoNetemError(f"tc says: {lack}; {error}") from error
-        return cables
+            raise NoNetemError(f"tc says: {netem_error}; {error}") from error
+        return pairs
 
     @contextlib.contextmanager
     def starting(self) -> Iterator[None]:
         """Wraps the start of the workers, forking the frame forwarder if needed. It exits with them after each command."""
-        pid = os.fork() if self._cables else None
+        pid = os.fork() if self._tap_pairs else None
         if pid == 0:
             try:
-                _forward_frames(self._cables, self._latency_secs)
+                _forward_frames(self._tap_pairs, self._latency_secs)
             finally:
                 os._exit(1)
         try:
@@ -172,7 +177,7 @@ class Links:
         down = qdisc_arguments(rate)
         self._run_batch(self._tc, [f"qdisc replace dev port{worker} {line}" for line in down])
         with self._in_worker_namespace(worker):
-            up = qdisc_arguments(rate, 0.0 if self._cables else self._latency_secs)
+            up = qdisc_arguments(rate, 0.0 if self._tap_pairs else self._latency_secs)
             self._run_batch(self._tc, [f"qdisc replace dev net0 {line}" for line in up])
 
     def path(self, worker: int) -> str:
@@ -258,18 +263,22 @@ def _open_tap(name: str) -> int:
     return end
 
 
-def _forward_frames(cables: Sequence[tuple[int, int]], delay_secs: float) -> NoReturn:
-    """Passes frames between the two ends of each cable. Those that enter at its first end are delayed."""
+def _forward_frames(tap_pairs: Sequence[tuple[int, int]], delay_secs: float) -> NoReturn:
+    """Forever passes Ethernet frames between the two tap devices of each pair, given as file descriptors.
+
+    Frames from the first of a pair, which are those that a worker sends, are delayed by `delay_secs`.
+    """
     with contextlib.suppress(PermissionError):  # Busy workers would otherwise add to the delay.
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
-    other_end = dict(cables) | {second: first for first, second in cables}
-    delayed = {first for first, _ in cables}
+    other_end = dict(tap_pairs) | {second: first for first, second in tap_pairs}
+    delayed = {first for first, _ in tap_pairs}
+    # The delayed frames in order, each as (when it is due, its target, its bytes).
     in_flight: collections.deque[tuple[float, int, bytes]] = collections.deque()
     poller = select.epoll()
     for end in other_end:
         poller.register(end, select.EPOLLIN)
     while True:
-        # epoll's own timeout is in whole milliseconds.
+        # It waits by `select`, since epoll's own timeout is in whole milliseconds.
         secs_until_due = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None
         select.select([poller], [], [], secs_until_due)
         for end, _ in poller.poll(0):

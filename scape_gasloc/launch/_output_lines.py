@@ -31,7 +31,8 @@ class LineSplitter:
         """Consumes bytes and returns the lines that they complete."""
         *complete, rest = (self._rest + self._decoder.decode(data)).split("\n")
         lines = [_after_last_carriage_return(line) for line in complete]
-        # Of the unfinished line, all before its last redraw is dropped. A final "\r" may be the start of "\r\n".
+        # A progress bar redraws its unfinished line after each "\r". The earlier states are dropped, but the last of them
+        # is passed on now and then. A final "\r" is no redraw, since it may be the start of "\r\n".
         overdrawn, _, _ = rest.rstrip("\r").rpartition("\r")
         if overdrawn:
             rest = rest[len(overdrawn) + 1 :]

@@ -77,7 +77,9 @@ class Supervisor:
         return None if self._kill_at is None else max(0.0, self._kill_at - time.monotonic())
 
     def _handle_event(self, key: selectors.SelectorKey, events: int) -> None:
-        """Serves a file that is ready. It was registered with the worker whose pipe it is, or with its handler."""
+        """Serves a file that the selector reports as ready. Its `key.data` is the worker whose pipe it is, or else a
+        handler.
+        """
         if self._selector.get_map().get(key.fd) is not key:  # An earlier handler has closed it.
             return
         if not isinstance(key.data, _Worker):
@@ -128,6 +130,7 @@ class Supervisor:
     def _spawn_workers(
         self, command: list[str], folder: str, environments: list[dict[str, str]], takes_input: bool
     ) -> None:
+        """Starts `command` once for each environment, and watches its output. If one cannot start, it kills the others."""
         try:
             for number, environment in enumerate(environments):
                 process = subprocess.Popen(
@@ -220,6 +223,7 @@ class Supervisor:
         return bool(data)
 
     def _reap_children(self, wake: socket.socket) -> None:
+        """Collects all children that have ended, after SIGCHLD has written to `wake`, and reports when no worker is left."""
         wake.recv(_CHUNK_BYTES)  # only to empty it
         while True:
             try:
@@ -237,25 +241,29 @@ class Supervisor:
         """Forwards a worker's last output. If it is the first to fail, sends SIGTERM to the others and schedules SIGKILL."""
         worker.process.returncode = status  # Popen did not reap it, and would take it for running.
         worker.code = code = status if status >= 0 else 128 - status  # as a shell reports a signal
-        worker.signal(signal.SIGKILL)  # what it left behind
-        for fd in list(worker.streams):
-            # Only what is in the pipe now: a daemon that left the process group may write without end.
-            for _ in range(_bytes_in_pipe(fd) // _CHUNK_BYTES + 1):
-                has_read = self._forward_output(worker, fd)
-                if not has_read:
-                    break
-            if fd in worker.streams:  # another process holds it open
-                stream, lines = worker.streams[fd]
-                for text in lines.end():
-                    self._send_message(event="line", worker=worker.number, stream=stream, text=text)
+        worker.signal(signal.SIGKILL)  # This ends the children that it has left behind.
+        self._forward_last_output(worker)
         self._close_pipes(worker)
-        # After a signal to all, a second one would disturb those that still save.
-        stopped = code - 128 in self._forwarded_signals
-        if code != 0 and not stopped and self._failed is None:
+        # Ending by a signal that was sent to all is no failure. A second one would disturb those that still save.
+        was_asked_to_stop = code - 128 in self._forwarded_signals
+        if code != 0 and not was_asked_to_stop and self._failed is None:
             self._failed = worker
             self._send_message(event="failed", worker=worker.number, status=status)
             self._signal_workers(signal.SIGTERM)
             self._kill_at = time.monotonic() + self._grace_secs
+
+    def _forward_last_output(self, worker: _Worker) -> None:
+        """Passes on what is in an ended worker's pipes now. A daemon that it has started may write on without end."""
+        for fd in list(worker.streams):
+            for _ in range(_bytes_in_pipe(fd) // _CHUNK_BYTES + 1):
+                has_read = self._forward_output(worker, fd)
+                if not has_read:
+                    break
+            # Another process holds the pipe open, so its last line is still unfinished.
+            if fd in worker.streams:
+                stream, lines = worker.streams[fd]
+                for text in lines.end():
+                    self._send_message(event="line", worker=worker.number, stream=stream, text=text)
 
     def _close_pipes(self, worker: _Worker) -> None:
         process = worker.process
@@ -267,6 +275,7 @@ class Supervisor:
         worker.streams.clear()
 
     def _on_all_exited(self) -> None:
+        """Kills whatever the workers have left running, and reports the command's exit code."""
         if os.getpid() == 1:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(-1, signal.SIGKILL)  # everything in this pid namespace except process 1

@@ -83,10 +83,14 @@ class SupervisorClient:
         self._errors.close()
 
     def _launch(self, prefix: Sequence[str], setting: Mapping[str, Any]) -> str:
-        """Starts the supervisor by `prefix`. Returns why it could not make its namespaces, or ""."""
-        self._socket, theirs = socket.socketpair()
+        """Starts the supervisor, and waits for its first reply. Returns why it has failed, or "".
+
+        `prefix` is an `unshare` command that gives it namespaces, or empty. `setting` describes the workers and their
+        links.
+        """
+        self._socket, child_socket = socket.socketpair()
         _sockets.add(self._socket)
-        argument = {**setting, "control": theirs.fileno(), "namespaces": bool(prefix)}
+        argument = {**setting, "control": child_socket.fileno(), "namespaces": bool(prefix)}
         # -S: the standard library is enough, and starts sooner. -P: nothing is imported from the user's folder.
         supervisor = [sys.executable, "-S", "-P", "-m", "scape_gasloc.launch._supervisor"]
         self._errors = tempfile.TemporaryFile()
@@ -96,10 +100,10 @@ class SupervisorClient:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=self._errors,
-            pass_fds=[theirs.fileno()],
+            pass_fds=[child_socket.fileno()],
             start_new_session=True,  # a terminal sends Ctrl-C to the launcher alone, which passes it on
         )
-        theirs.close()
+        child_socket.close()
         try:
             answer = self._read_startup_reply()
         except BaseException:  # Ctrl-C too: in a notebook the process lives on

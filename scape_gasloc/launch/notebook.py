@@ -193,30 +193,34 @@ class CellWorkers(Closing):
         return self._collect(timeout_secs)
 
     def _collect(self, timeout_secs: float, show: bool = True) -> list[dict[str, Any]]:
-        """Waits for the answers of all workers, and prints their other output, or keeps it for an error (show=False)."""
+        """Waits for all workers' answers to the current command, and returns them in the order of the workers.
+
+        Their other output is printed if `show`, and otherwise kept for an error message. It raises CellError if a worker
+        has raised an exception or does not finish in time, and first interrupts those that still run.
+        """
         answers: dict[int, dict[str, Any]] = {}
         hidden: list[str] = []
-        deadline, limit = time.monotonic() + timeout_secs, f"within {timeout_secs:g} s"
+        deadline, which_deadline = time.monotonic() + timeout_secs, f"within {timeout_secs:g} s"
         try:
             while self._pending_ranks(answers) and time.monotonic() < deadline:
                 has_raised = self._poll(answers, hidden, show)
                 # After an exception in one worker, the others only get the grace period.
                 if has_raised and deadline - time.monotonic() > self._grace_secs:
                     deadline = time.monotonic() + self._grace_secs
-                    limit = (
+                    which_deadline = (
                         f"within {self._grace_secs:g} s after that, perhaps in a collective that waits for it"
                     )
         except KeyboardInterrupt:
             if not show:  # there is no cell to interrupt
                 raise
-            limit = "before the interrupt"
+            which_deadline = "before the interrupt"
         missing = self._pending_ranks(answers)
-        parts = self._tracebacks(answers)
+        problems = self._tracebacks(answers)
         if missing:
-            parts.append(f"{_format_workers(missing)} did not finish{self._on(missing)} {limit}.")
-            parts.append(self._interrupt(answers, hidden, show))
-        if parts:
-            raise CellError("\n".join(hidden[-_SHOWN_LINES:] + parts))
+            problems.append(f"{_format_workers(missing)} did not finish{self._on(missing)} {which_deadline}.")
+            problems.append(self._interrupt(answers, hidden, show))
+        if problems:
+            raise CellError("\n".join(hidden[-_SHOWN_LINES:] + problems))
         return [answers[worker] for worker in range(self._processes.workers)]
 
     def _poll(self, answers: dict[int, dict[str, Any]], hidden: list[str], show: bool) -> bool:

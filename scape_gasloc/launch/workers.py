@@ -35,7 +35,10 @@ class Answers:
         self._parts: collections.defaultdict[int, str] = collections.defaultdict(str)
 
     def take(self, worker: int, line: str) -> tuple[str | None, dict[str, Any] | None]:
-        """Splits a line into (other output, answer); each may be None."""
+        """Splits a worker's line into the ordinary output before a mark and the JSON answer after it. Each may be None.
+
+        A long answer comes in several lines, and is returned with the last.
+        """
         for mark in (_MORE, _MARK):
             text, found, part = line.partition(mark)
             if not found:
