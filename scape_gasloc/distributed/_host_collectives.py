@@ -47,7 +47,10 @@ def _try_call(make: Callable[[], str | None], where: str = "") -> tuple[str, Exc
 
 
 def _result_or_raise(reply: str, own_error: Exception | None = None) -> str:
-    """Returns the text of a reply that begins with "+". Raises OSError for one with "!", and else ValueError."""
+    """Returns the result in a reply of `_try_call`, which begins with "+", or raises the error in it.
+
+    That is `own_error` if the call has failed in this process. Otherwise it is OSError for "!", and ValueError for "-".
+    """
     kind, text = reply[0], reply[1:]
     if kind == "+":
         return text
@@ -63,9 +66,10 @@ def permute_bytes(array: NDArray, size: int, pairs: tuple[tuple[int, int], ...])
     """
     sharding, permute = _make_permute(pairs)
     devices = jax.local_device_count()
-    # Pieces of few sizes need few programs, and little of the devices' memory.
-    power_of_two = 1 << ((size - 1) // devices).bit_length()  # the next one from a device's share on
-    shape = (1, devices, min(_PIECE_BYTES, max(_MIN_PIECE_BYTES, power_of_two)))
+    # The bytes go in pieces that are spread over the local devices. A device's share of a piece is a power of two, so
+    # that few programs are compiled, and is bounded, so that it takes little memory.
+    bytes_per_device = 1 << ((size - 1) // devices).bit_length()
+    shape = (1, devices, min(_PIECE_BYTES, max(_MIN_PIECE_BYTES, bytes_per_device)))
     data = array.ravel().view(np.uint8)[:size]
     padded_size = size + -size % math.prod(shape)
     data = np.pad(data, (0, padded_size - data.size))
@@ -73,7 +77,7 @@ def permute_bytes(array: NDArray, size: int, pairs: tuple[tuple[int, int], ...])
         received = permute(jax.make_array_from_process_local_data(sharding, piece))
         for shard in jax.block_until_ready(received).addressable_shards:
             piece[:, shard.index[1]] = shard.data  # `piece` is a view, so this fills `data`.
-        all_gather(np.zeros(1, np.int32))  # an idle rank would run ahead, and time out in its next collective
+        all_gather(np.zeros(1, np.int32))  # A barrier: an idle rank would run ahead, and time out.
     return data[:size]
 
 

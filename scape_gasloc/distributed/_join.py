@@ -134,9 +134,9 @@ def peers() -> Peers | None:
 
 
 def how_to_rejoin() -> tuple[str, str]:
-    """Returns how the processes are started again, in words, and the flags of this one.
+    """Returns the two parts of a hint on how to restart the processes: a clause for its sentence, and this process's flags.
 
-    They always give the number of processes, so that a command pasted outside its launcher fails rather than trains alone.
+    The flags always give --processes, so that a command pasted outside its launcher fails rather than trains alone.
     """
     group, flags = _group_and_flags
     values = {

@@ -142,7 +142,9 @@ class Peers:
         return f"process{'es' if len(names) > 1 else ''} {', '.join(names)}"
 
     def abort_run(self, text: str, code: int = EXIT_CODE) -> None:
-        """Ends all processes after a loss that the run cannot survive; called in process 0, or for this process alone."""
+        """Ends this process with the error `text` and exit `code`, once. On rank 0 it first tells all others to do the
+        same.
+        """
         with self._lock:
             if self.is_closed or self.lost.is_set():
                 return
@@ -213,7 +215,7 @@ class Peers:
             self._links[number].sendall(json.dumps(message).encode() + b"\n")
 
     def _receive_loop(self) -> None:
-        """Dispatches incoming messages until all connections are closed. One that closes unannounced aborts the run."""
+        """Dispatches incoming messages until all connections are closed."""
         while self._selector.get_map():
             for key, _ in self._selector.select():
                 sender, buffer = key.data
@@ -225,24 +227,32 @@ class Peers:
                     received = b""
                 buffer += received
                 if not received or len(buffer) > _MAX_BYTES:
-                    self._selector.unregister(key.fileobj)
-                    with self._lock:
-                        self._links[sender].close()
-                    if sender not in self._done and not self.is_closed and not self._restarts:
-                        rank = self.format_ranks([sender])
-                        self.abort_run(f"{rank} was lost: it ended or cannot be reached")
-                    continue
-                while b"\n" in buffer:
-                    line, _, rest = bytes(buffer).partition(b"\n")
-                    buffer[:] = rest
-                    try:
-                        self._dispatch_message(sender, json.loads(line))
-                    except Exception as error:  # without this thread no loss would be noticed any more
-                        traceback.print_exc()
-                        self.abort_run(f"the connection to {self.format_ranks([sender])} failed: {error!r}")
+                    self._drop_connection(sender)
+                else:
+                    self._dispatch_lines(sender, buffer)
         self._selector.close()
-        if self._restarts and self.index == 0:  # last, since JAX aborts the others once its service is gone
+        # Rank 0 restarts last, since JAX aborts the others without it.
+        if self._restarts and self.index == 0:
             self._on_again()
+
+    def _drop_connection(self, sender: int) -> None:
+        """Closes the connection to a rank, and aborts the run unless its end was expected."""
+        self._selector.unregister(self._links[sender])
+        with self._lock:
+            self._links[sender].close()
+        if sender not in self._done and not self.is_closed and not self._restarts:
+            self.abort_run(f"{self.format_ranks([sender])} was lost: it ended or cannot be reached")
+
+    def _dispatch_lines(self, sender: int, buffer: bytearray) -> None:
+        """Removes the complete lines from a rank's `buffer`, and handles each as a message."""
+        while b"\n" in buffer:
+            line, _, rest = bytes(buffer).partition(b"\n")
+            buffer[:] = rest
+            try:
+                self._dispatch_message(sender, json.loads(line))
+            except Exception as error:  # without this thread no loss would be noticed any more
+                traceback.print_exc()
+                self.abort_run(f"the connection to {self.format_ranks([sender])} failed: {error!r}")
 
     def _dispatch_message(self, number: int, message: dict[str, Any]) -> None:
         """Calls the handler of a message from rank `number`, or keeps the message until `on` registers one."""
@@ -272,7 +282,9 @@ class Peers:
             self.broadcast("go")
 
     def _restart(self) -> None:
-        """Rank 0 tells the others to restart, and follows in `_receive_loop` once they have left. They restart now."""
+        """Handles the message to restart. Rank 0 passes it on, and restarts once the others have left. They restart at
+        once.
+        """
         if self._restarts:
             return
         self._restarts = True

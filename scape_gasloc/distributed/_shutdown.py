@@ -96,9 +96,9 @@ class StopCoordinator:
         assert self._peers is not None
         self._answers[index] = message["passed"], message["nothing"]
         if len(self._answers) == len(self._peers.others) + 1:
-            passed, nothing = zip(*self._answers.values(), strict=True)
+            passed, nothing_to_save = zip(*self._answers.values(), strict=True)
             self._peers.broadcast(
-                "stop at", place=max(passed), number=self._signal_number, leave=all(nothing)
+                "stop at", place=max(passed), number=self._signal_number, leave=all(nothing_to_save)
             )
 
     def _set_stop_point(self, message: dict[str, Any]) -> None:

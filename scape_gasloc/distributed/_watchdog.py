@@ -55,7 +55,10 @@ class Watchdog:
         self._ended = threading.Event()
 
     def begin_phase(self, what: str) -> None:
-        """Reports that the run begins other work; steps are called "step". Work with a compilation sets no deadline."""
+        """Records how long the last phase took, and begins the phase `what`, such as "step" or "checkpoint".
+
+        Deadlines follow from the recorded durations. That of a phase in which JAX has compiled is left out.
+        """
         now = self._clock()
         if self._phase and not self._has_compiled:
             recent = self._durations.setdefault(self._phase, collections.deque(maxlen=_RECENT))
@@ -88,15 +91,17 @@ class Watchdog:
         return f"no progress for {secs:.0f} s ({self._phase or 'start'}; the deadline is {deadline:.0f} s)"
 
     def _poll_for_hangs(self) -> None:
+        """Checks the deadline regularly until the watchdog is closed, and reports the first hang."""
         wait_secs = min(_WAKE_SECS, self._min_secs / 4)  # several polls even in a short deadline
         while True:
             before = self._clock()
             has_ended = self._ended.wait(wait_secs)
             if has_ended:
                 return
-            late = self._clock() - before - wait_secs
-            if late > _LATE_SECS:  # this process was stopped, by Ctrl-Z or a scheduler that suspends jobs
-                self._since += late
+            suspended_secs = self._clock() - before - wait_secs
+            # This process was stopped, by Ctrl-Z or a scheduler that suspends jobs.
+            if suspended_secs > _LATE_SECS:
+                self._since += suspended_secs
             problem = self.describe_hang()
             if problem:
                 self._on_hung(problem)
@@ -164,6 +169,7 @@ class HangReporter:
         threading.Timer(_ANSWER_SECS, self._abort_naming_stragglers).start()
 
     def _abort_naming_stragglers(self) -> None:
+        """Aborts the run from rank 0, and names the ranks that did not answer, or else those that lag most."""
         assert self._peers is not None
         silent = [index for index in (0, *self._peers.others) if index not in self._places]
         behind = [index for index, place in self._places.items() if place == min(self._places.values())]
