@@ -62,19 +62,25 @@ def select_bins(path: pathlib.Path, settings: Settings) -> BinSelection:
         return _select_in_folder(path, names, settings)
     names = _discovery.filter_by_glob(names, settings.files)
     bins = [name for name in _bin_names(path, names) if other_format(path / name) != TEXT]
-    if not all(name.endswith((*SUFFIXES, IDX)) for name in names):  # Among other files a .bin needs evidence.
+    # Among other files, a .bin may be a stray one.
+    if not all(name.endswith((*SUFFIXES, IDX)) for name in names):
         bins = [name for name in bins if _looks_like_tokens(path, name)]
     return _open_token_files(path, bins, settings) if bins else BinSelection(path)
 
 
 def _bin_names(folder: pathlib.Path, names: Iterable[str]) -> list[str]:
-    """Returns the files of ids among these, and those that an index calls for, with shard 2 before shard 10."""
+    """Returns the files of token ids among `names`, in natural order: shard 2 comes before shard 10.
+
+    An index X.idx stands for X.bin. For Megatron's that holds even if the .bin is missing, so that opening it reports that.
+    """
     bins = set()
     for name in names:
-        bin = name.removesuffix(IDX) + BIN if name.endswith(IDX) else name
-        is_index = name.endswith(IDX) and ((folder / bin).is_file() or has_tokens(folder / bin))
-        if name.endswith(SUFFIXES) or is_index:
-            bins.add(bin)
+        if name.endswith(SUFFIXES):
+            bins.add(name)
+        elif name.endswith(IDX):
+            bin_name = name.removesuffix(IDX) + BIN
+            if (folder / bin_name).is_file() or has_tokens(folder / bin_name):
+                bins.add(bin_name)
     # The numbers in a name are padded, so that they sort by value.
     return sorted(bins, key=lambda name: (re.sub(r"\d+", lambda number: number[0].zfill(20), name), name))
 
@@ -103,7 +109,7 @@ def _select_by_path_or_prefix(path: pathlib.Path, settings: Settings) -> BinSele
         bin_name = path.stem + BIN if path.suffix == IDX else path.name
         chosen = [name for name in siblings if name == bin_name]
     else:
-        # Megatron's --data-path, its --output-prefix, or llm.c's pattern.
+        # In this order, the path may be a name without .bin or a prefix, as Megatron takes them, or a pattern like llm.c's.
         chosen = [name for name in siblings if name == path.name + BIN]
         chosen = chosen or [x for x in siblings if x.startswith(f"{path.name}_") and has_tokens(folder / x)]
         chosen = chosen or [x for x in siblings if fnmatch.fnmatchcase(x, path.name)]
@@ -124,27 +130,18 @@ def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings
     """Returns a folder's token files, or an empty selection for its text. A folder that has both is refused."""
     bins = _bin_names(folder, names)
     text = _discovery.select_files(folder, names, settings.column, settings.encoding)
-    is_corpus = len(text) > _FEW_SCRIPTS
-    corpus = [name for name in text if is_corpus or not _discovery.is_auxiliary(name)]
-    tokens = [name for name in bins if _looks_like_tokens(folder, name)]
-    if corpus and tokens:
+    has_many_texts = len(text) > _FEW_SCRIPTS
+    corpus = [name for name in text if has_many_texts or not _discovery.is_auxiliary(name)]
+    certain_bins = [name for name in bins if _looks_like_tokens(folder, name)]
+    if corpus and certain_bins:
         raise ValueError(
-            f"{folder} has both token files ({list_names(tokens)}) and text ({list_names(corpus)}). Choose by --files "
-            f"{_pattern(tokens[0])} or --files {_pattern(corpus[0])}."
+            f"{folder} has both token files ({list_names(certain_bins)}) and text ({list_names(corpus)}). Choose by --files "
+            f"{_pattern(certain_bins[0])} or --files {_pattern(corpus[0])}."
         )
     if corpus:
         return BinSelection(folder)
     if bins:
-        readable = [name for name in bins if not other_format(folder / name)]
-        if tokens:  # Beside certain token files, others count only if they are named for a split.
-            chosen = [x for x in bins if x in tokens or (x in readable and _split_word(x))]
-        else:  # If none is readable, opening them says why.
-            chosen = readable or bins
-        _check_one_set(folder, chosen)
-        choice = _open_token_files(folder, chosen, settings)
-        if unread := [x for x in bins if x not in chosen]:
-            return dataclasses.replace(choice, remarks=(*choice.remarks, f"Not read: {list_names(unread)}."))
-        return choice
+        return _open_likely_bins(folder, bins, certain_bins, settings)
     # Scripts beside arrays that cannot be read are hardly what the user means.
     arrays = [name for name in names if _OTHER_ARRAYS.search(name)]
     if text and arrays:
@@ -153,6 +150,22 @@ def _select_in_folder(folder: pathlib.Path, names: list[str], settings: Settings
             "whole, unpacked and end in .bin, .npy or .ds. To prepare that text, choose it by --files."
         )
     return BinSelection(folder)
+
+
+def _open_likely_bins(
+    folder: pathlib.Path, bins: list[str], certain: list[str], settings: Settings
+) -> BinSelection:
+    """Opens those of a folder's `bins` that probably hold tokens, as the `certain` ones do, and remarks on the rest."""
+    readable = [name for name in bins if not other_format(folder / name)]
+    if certain:  # Beside these, others count only if they are named for a split.
+        chosen = [x for x in bins if x in certain or (x in readable and _split_word(x))]
+    else:  # If none is readable, opening them says why.
+        chosen = readable or bins
+    _check_one_set(folder, chosen)
+    choice = _open_token_files(folder, chosen, settings)
+    if unread := [x for x in bins if x not in chosen]:
+        return dataclasses.replace(choice, remarks=(*choice.remarks, f"Not read: {list_names(unread)}."))
+    return choice
 
 
 def _check_one_set(folder: pathlib.Path, names: Sequence[str]) -> None:

@@ -118,13 +118,16 @@ class Index:
             )
 
     def starts(self, after: int, up_to: int) -> NDArray[np.int64]:
-        """Returns the positions p with after < p <= up_to at which a document with tokens begins, or the last one ends."""
-        width = self.ids.dtype.itemsize
+        """Returns the token positions p with after < p <= up_to at which a document begins, sorted and without repeats.
+
+        The index has the byte offset of each sequence, and the first sequence of each document.
+        """
+        id_bytes = self.ids.dtype.itemsize
         # The sequences from `first` to before `last` begin in this range.
-        first, last = (self._pointers.count_below(position * width + 1) for position in (after, up_to))
-        pointers = self._pointers.read(first, last)
+        first, last = (self._pointers.count_below(position * id_bytes + 1) for position in (after, up_to))
+        offsets = self._pointers.read(first, last)
         if self._documents.count > 1:  # Else its writer never ended a document, and each sequence is one.
             first_document, last_document = map(self._documents.count_below, (first, last))
-            sequences = self._documents.read(first_document, last_document)
-            pointers = pointers[sequences - first]
-        return np.unique(pointers // width)
+            first_sequences = self._documents.read(first_document, last_document)
+            offsets = offsets[first_sequences - first]
+        return np.unique(offsets // id_bytes)

@@ -27,31 +27,32 @@ _META_BYTES = 2**24
 
 
 def tokenizer_for(choice: BinSelection, spec: str, is_for_model: bool = False) -> Tokenizer:
-    """Returns the tokenizer that `spec` names, or the characters of meta.pkl. Raises ValueError otherwise.
+    """Returns the tokenizer that `spec` names, or without one a tokenizer for the characters in nanoGPT's meta.pkl.
 
-    A tokenizer that came with a model (`is_for_model`) must match the ids. One that the user named is trusted.
+    Raises ValueError if there is neither, or if the named tokenizer disagrees with meta.pkl. Without that file, one that
+    came with a model (`is_for_model`) must reproduce samples of the ids, and one that the user named is not checked here.
     """
     names = list_names(name for files in choice.parts.values() for name in files)
-    home = next(iter(choice.parts["train"].values())).path.parent
+    folder = next(iter(choice.parts["train"].values())).path.parent
     samples = _samples(choice)
-    characters = read_char_vocab(home / META)
+    characters = read_char_vocab(folder / META)
     if not spec:
         if characters:
-            return _char_tokenizer(characters, home / META)
+            return _char_tokenizer(characters, folder / META)
         raise ValueError(
             f"{choice.folder} has token ids in {names}, which do not say what made them. Name it by --tokenizer: gpt2 for "
             f"nanoGPT's and llm.c's own scripts, OWNER/NAME on the hub, or a folder with its {FILE}."
         )
     tokenizer = get_tokenizer(spec)
-    has_characters = bool(characters) and _has_char_vocab(tokenizer, characters)
-    if is_for_model and not (has_characters if characters else has_made(tokenizer, samples)):
+    matches_characters = bool(characters) and _has_char_vocab(tokenizer, characters)
+    if is_for_model and not (matches_characters if characters else has_made(tokenizer, samples)):
         raise ValueError(
             f"{choice.folder} has token ids in {names}, and the model's tokenizer does not seem to have made them. Give "
             "the text that they were made of."
         )
-    if characters and not has_characters:
+    if characters and not matches_characters:
         raise ValueError(
-            f"by {home / META} the ids in {names} stand for {len(characters)} characters, and they are not those of "
+            f"by {folder / META} the ids in {names} stand for {len(characters)} characters, and they are not those of "
             f"tokenizer {spec!r}. Leave --tokenizer out to keep the characters."
         )
     return tokenizer
@@ -85,7 +86,8 @@ def _samples(choice: BinSelection) -> list[NDArray[np.integer]]:
     """Returns runs of ids from all over the training split, the first from its beginning."""
     files, samples = list(choice.parts["train"].values()), []
     for number in range(SAMPLES):
-        index, part = divmod(number * len(files), SAMPLES)  # a file, and so many SAMPLES-ths into it
+        # The samples are evenly spaced over the list of files. This one is `part / SAMPLES` of the way into its file.
+        index, part = divmod(number * len(files), SAMPLES)
         start = part * files[index].ids.count // SAMPLES
         samples.append(files[index].read(start, start + SAMPLE_TOKENS))
     return samples
@@ -114,7 +116,9 @@ def read_char_vocab(path: pathlib.Path) -> list[str]:
         values = _pickled_constants(path.read_bytes())
     except ValueError:
         return []
-    for key in ("itos", "stoi"):  # id -> character, and character -> id
+    # The pickle has two dicts: "itos" from ids to characters, and "stoi" the other way. Among its constants, a dict's keys
+    # and values alternate after its name, up to the first pair of other types.
+    for key in ("itos", "stoi"):
         items = values[values.index(key) + 1 :] if key in values else []
         ids, texts = (items[::2], items[1::2]) if key == "itos" else (items[1::2], items[::2])
         pairs = zip(ids, texts, strict=False)

@@ -76,31 +76,25 @@ class TokenFiles(Converter):
 
     def convert_blocks(self, tokenizer: Tokenizer, position: Position) -> Generator[tuple[Block, Encoded]]:
         """Yields the converted blocks after `position`, which is a span's index and a token offset within it."""
-        spans, end_token = self._split_spans(tokenizer), tokenizer.end_of_text
-        byte_counter = TextBytes(tokenizer)
-        offsets = list(itertools.accumulate((span.stop - span.start for span in spans), initial=0))
-        self.total = offsets[-1]  # which is less than the files have after --max-text-mb
-        first, done, _ = position
-        empty = dict.fromkeys(SPLITS, Part(b"", np.zeros(0, np.int64), 0))
-        for number, span in enumerate(spans[first:], first):
-            skipped = done if number == first else 0
+        spans, byte_counter = self._split_spans(tokenizer), TextBytes(tokenizer)
+        tokens_before = list(itertools.accumulate((span.stop - span.start for span in spans), initial=0))
+        self.total = tokens_before[-1]  # With --max-text-mb this is less than the files have.
+        first_span, done_in_first, _ = position
+        empty_parts = dict.fromkeys(SPLITS, Part(b"", np.zeros(0, np.int64), text_bytes=0))
+        for number, span in enumerate(spans[first_span:], first_span):
+            skipped = done_in_first if number == first_span else 0
             for start in range(span.start + skipped, span.stop, BLOCK_TOKENS):
                 stop = min(start + BLOCK_TOKENS, span.stop)
-                ids = self._read_ids(span.file, start, stop, tokenizer)
-                ids = ids.astype(token_dtype(tokenizer.vocab_size))
+                ids = self._read_ids(span.file, start, stop, tokenizer).astype(
+                    token_dtype(tokenizer.vocab_size)
+                )
                 ends = _document_ends(span.file, start, stop, tokenizer) - start
                 if stop == span.stop and not _document_continues(span, spans[number + 1 :]):
                     ends = np.union1d(ends, [len(ids)])
-                # `ends` are the offsets after the documents. An inserted end token shifts its own and all later ones.
-                lacks_end = ids[ends - 1] != end_token
-                ids, ends = np.insert(ids, ends[lacks_end], end_token), ends + np.cumsum(lacks_end)
-                all_as_targets = np.insert(ids, 0, end_token)
-                text_bytes = int(byte_counter.of_targets(all_as_targets).sum())
-                lengths = np.diff(ends, prepend=0)
-                part = Part(ids.tobytes(), lengths, text_bytes, unfinished=len(ids) - int(lengths.sum()))
-                after = (number, stop - span.start, 0)
-                block = Block([], after, offsets[number] + after[1])
-                yield block, Encoded(empty | {span.split: part}, Notes())
+                part = _to_part(ids, ends, tokenizer.end_of_text, byte_counter)
+                done = stop - span.start
+                block = Block(items=[], after=(number, done, 0), read=tokens_before[number] + done)
+                yield block, Encoded(empty_parts | {span.split: part}, Notes())
 
     def _read_ids(self, file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.integer]:
         ids = file.read(start, stop)
@@ -114,7 +108,7 @@ class TokenFiles(Converter):
             files = self.choice.parts[split]
             spans[split] = [_Span(split, name, file, 0, file.ids.count) for name, file in files.items()]
         if not spans["validation"]:
-            # The end, as nanoGPT and Megatron hold out, but of each file: they may have texts of different kinds.
+            # Without validation files, the end of each file is held out, since they may have texts of different kinds.
             cuts = [(span, self._split_point(span.file, tokenizer)) for span in spans["train"]]
             spans["train"] = [span._replace(stop=cut) for span, cut in cuts]
             spans["validation"] = [span._replace(split="validation", start=cut) for span, cut in cuts]
@@ -142,8 +136,24 @@ class TokenFiles(Converter):
         return self._settings.max_text_mb * 1e6 / max(float(total_bytes), 1.0)
 
 
+def _to_part(
+    ids: NDArray[np.integer], ends: NDArray[np.int64], end_token: int, byte_counter: TextBytes
+) -> Part:
+    """Returns a block of ids with `end_token` added to each document that lacks it. `ends` are the offsets after them."""
+    lacks_end = ids[ends - 1] != end_token
+    # An inserted token shifts the end of its own document, and of all later ones.
+    ids, ends = np.insert(ids, ends[lacks_end], end_token), ends + np.cumsum(lacks_end)
+    # The counter takes all tokens but the first, so one is put before them.
+    text_bytes = int(byte_counter.of_targets(np.insert(ids, 0, end_token)).sum())
+    lengths = np.diff(ends, prepend=0)
+    return Part(ids.tobytes(), lengths, text_bytes, unfinished=len(ids) - int(lengths.sum()))
+
+
 def _document_ends(file: BinFile, start: int, stop: int, tokenizer: Tokenizer) -> NDArray[np.int64]:
-    """Returns the positions p with start < p <= stop before which a document ends, whatever follows the file."""
+    """Returns the positions p with start < p <= stop such that a document ends with token p - 1.
+
+    They come from the file's index, or else from the tokenizer's end and first tokens. The file's end alone does not count.
+    """
     if file.index is not None:
         return file.index.starts(start, stop)
     ids, end = file.read(start, stop + 1), tokenizer.end_of_text

@@ -152,15 +152,17 @@ def _open_numpy(path: pathlib.Path) -> FileArray:
 
 
 def _open_llmc(path: pathlib.Path) -> FileArray:
+    """Opens a file of llm.c, whose header begins with three 32-bit numbers: magic, version and the number of tokens."""
     head, size = _read_head(path), path.stat().st_size
-    version, dtype = _LLMC_TYPES[_uint32(head)]
+    magic, found_version, count = (_uint32(head[offset:]) for offset in (0, 4, 8))
+    version, dtype = _LLMC_TYPES[magic]
     if size < _LLMC_HEADER_BYTES:
         raise ValueError(f"{path} ends inside its header, after {size} bytes. Copy or download it again.")
-    if _uint32(head[4:]) != version:
+    if found_version != version:
         raise ValueError(
-            f"{path} must have version {version} of llm.c's format, got {_uint32(head[4:])}. Write it with llm.c's script."
+            f"{path} must have version {version} of llm.c's format, got {found_version}. Write it with llm.c's script."
         )
-    ids = FileArray(path, dtype, _LLMC_HEADER_BYTES, _uint32(head[8:]))
+    ids = FileArray(path, dtype, offset=_LLMC_HEADER_BYTES, count=count)
     if size != ids.end:
         raise ValueError(
             f"{path} must have {ids.end:,} bytes for the {ids.count:,} tokens that its header names, got {size:,}. Copy or "
@@ -188,13 +190,17 @@ def _open_headerless(path: pathlib.Path, dtype: np.dtype | None) -> FileArray:
 
 
 def _guess_dtype(head: bytes) -> np.dtype:
-    """Guesses a headerless file's dtype: uint16, unless every second value looks like the high bits of a wider id."""
+    """Guesses the dtype of a headerless file's ids from its first bytes: int64, uint32, or by default uint16.
+
+    Ids are small and little-endian, so a wide type shows in upper halves that are all zero or nearly so.
+    """
     if len(head) < 64:  # too few ids to tell
         return np.dtype("<u2")
     head = head[: len(head) // 8 * 8]
-    low, high = np.frombuffer(head, "<u4").reshape(-1, 2).max(axis=0)
-    if low and not high:
+    max_lower_32, max_upper_32 = np.frombuffer(head, "<u4").reshape(-1, 2).max(axis=0)
+    if max_lower_32 and not max_upper_32:
         return np.dtype("<i8")
-    low, high = np.frombuffer(head, "<u2").reshape(-1, 2).max(axis=0)
-    is_large_vocabulary = high < 16 and low >= 256  # of up to 2**20 ids, whose low halves take any value
-    return np.dtype("<u4" if low and (not high or is_large_vocabulary) else "<u2")
+    max_lower_16, max_upper_16 = np.frombuffer(head, "<u2").reshape(-1, 2).max(axis=0)
+    # With a vocabulary of up to 2**20 ids, the upper halves stay below 16, and the lower ones take any value.
+    is_large_vocabulary = max_upper_16 < 16 and max_lower_16 >= 256
+    return np.dtype("<u4" if max_lower_16 and (not max_upper_16 or is_large_vocabulary) else "<u2")
