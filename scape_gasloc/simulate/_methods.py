@@ -74,11 +74,16 @@ def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
     optimizer = method.optimizer
     if not method.in_rounds:
         wire = optimizer.wire(params, num_workers=workers, step=None)
-        # An all-gather sends its operand to W - 1 others. What it carries besides the masks follows the all-reduce.
-        # Only methods with a float all-reduce gather their masks ahead of it.
-        masks = wire.mask_bytes // max(workers - 1, 1) if wire.all_reduce_operand else 0
-        late, scattered = wire.all_gather_operand - masks, wire.reduce_scatter_operand
-        return Exchange(wire.total_bytes, wire.all_reduce_operand, masks, late, scattered_bytes=scattered)
+        # A method with an all-reduce gathers its masks before that, and whatever else it gathers afterwards. The masks'
+        # bytes count all W - 1 receivers, and the operand is one copy.
+        mask_operand = wire.mask_bytes // max(workers - 1, 1) if wire.all_reduce_operand else 0
+        return Exchange(
+            sent_bytes=wire.total_bytes,
+            reduced_bytes=wire.all_reduce_operand,
+            gathered_bytes=mask_operand,
+            late_bytes=wire.all_gather_operand - mask_operand,
+            scattered_bytes=wire.reduce_scatter_operand,
+        )
     sent = params
     if method.fragments > 1:
         fragments = Fragments(method.fragments)
@@ -86,7 +91,8 @@ def exchange_of(method: Method, params: Params, workers: int) -> Exchange:
         sent = jax.eval_shape(fragments.take, params, jax.ShapeDtypeStruct((), jnp.int32))
     sent_bytes, payload = optimizer.bytes_per_round(sent, workers), optimizer.mixer.payload
     pool = optimizer.pool(workers)
-    has_sample = isinstance(payload, Modulo) or pool.group_size > 1  # Groups gossip in int4 too.
+    # Gossip in int4, which groups use too, first sends a short sample of the parameters.
+    has_sample = isinstance(payload, Modulo) or pool.group_size > 1
     return Exchange(sent_bytes, pool=pool, halves=not payload.lossless, _has_sample=has_sample)
 
 
@@ -124,7 +130,7 @@ def _make_methods() -> tuple[Method, ...]:
     for peers, topology in ((1, gasloc_jax.random_pairs), (2, gasloc_jax.random_ring)):
         for suffix, dtype in (("", None), ("_bf16", jnp.bfloat16), ("_int8", jnp.int8), ("_int4", jnp.int4)):
             methods.append(Method(f"gasloc_{peers}peer{suffix}", _gasloc_factory(topology, dtype)))
-    methods.append(Method("gasloc_1peer_fragments4", _gasloc_factory(gasloc_jax.random_pairs), 4))
+    methods.append(Method("gasloc_1peer_fragments4", _gasloc_factory(gasloc_jax.random_pairs), fragments=4))
     return tuple(methods)
 
 

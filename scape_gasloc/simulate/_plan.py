@@ -52,15 +52,17 @@ class Plan:
 
     def for_config(self, config: Config) -> Plan:
         """Returns the plan of the same model with other settings, on the same kind of nodes and links."""
-        workers, own = config.linked_workers, self.config
-        # The time per token falls with a worker's devices, and changes by `_REMAT` if recomputation is switched.
-        secs = self.token_secs * (own.mesh.devices / own.linked_workers) / (config.mesh.devices / workers)
-        has_remat, had_remat = config.model.build().remat, own.model.build().remat
+        workers, old = config.linked_workers, self.config
+        # A worker's time per token is inversely proportional to its devices. Recomputation multiplies it by `_REMAT`.
+        token_secs = (
+            self.token_secs * (old.mesh.devices / old.linked_workers) / (config.mesh.devices / workers)
+        )
+        has_remat, had_remat = config.model.build().remat, old.model.build().remat
         if has_remat != had_remat:
-            secs *= _REMAT if has_remat else 1 / _REMAT
+            token_secs *= _REMAT if has_remat else 1 / _REMAT
         nodes, steps = min(self.num_links, workers), config.outer.steps_per_round
         return dataclasses.replace(
-            self, config=config, workers=workers, nodes=nodes, token_secs=secs, local_steps=steps
+            self, config=config, workers=workers, nodes=nodes, token_secs=token_secs, local_steps=steps
         )
 
     def by_node(self) -> Plan:
@@ -89,7 +91,7 @@ class Plan:
         return self._predict_step(method, machine, workers or self.workers)
 
     def predict_configured(self) -> Prediction:
-        """Predicts a step by the method that the settings name."""
+        """Predicts a step of the run as configured, with whitening and with what a delay or overlap hides."""
         config = self.config
         machine = self.machine(config.optimizer.name, self.tokens())
         if self.device is not None:  # The time of `compress` depends on the workers, and is added with them.
@@ -125,7 +127,10 @@ class Plan:
         return predict(method, params, workers, network, machine, local_steps=steps, delay=delay)
 
     def _compression_secs(self) -> float:
-        """Returns the time of `compress` in a step, from the card's data sheet or else from the measured speed."""
+        """Estimates the seconds that quantizing the gradients adds to a step.
+
+        It uses the GPU's data sheet if that is known, and otherwise scales the measured speed of training by the FLOPs.
+        """
         config, model = self.config, self.config.model.build()
         if card := self.device or self.card:
             return _hardware.stage_secs(card, COMPRESS, model) / config.mesh.devices_of_worker
@@ -137,19 +142,25 @@ class Plan:
         return _COMPRESSION_OVER_PRODUCTS * tokens * self.token_secs * replicas
 
     def _link_share(self, method: Method) -> float:
-        """Returns the fraction of its node's bandwidth that a worker gets: its bytes over all bytes that leave the node."""
+        """Returns the fraction of its node's bandwidth that a worker gets when several workers share the node's link.
+
+        It is the bytes that one worker sends, over all bytes that leave the node in the same exchange.
+        """
         workers, per_node = self.workers, self.workers / self.num_links
         if not method.in_rounds:
             params = models.abstract_params(self.config.model.build())
             wire = method.optimizer.wire(params, num_workers=workers)
             return wire.total_bytes / node_bytes(wire, workers, self.num_links)
-        # A message to a random peer, or of an all-to-all, has W - 1 equally likely receivers, of which W - per_node are on
-        # other nodes. `direct` is what leaves the node that way, in units of what one worker sends.
-        direct = per_node * (workers - per_node) / (workers - 1)
+        # Gossip and an all-to-all send to the W - 1 other workers alike, of which W - per_node are on other nodes. So this
+        # many workers' bytes leave a node:
+        leaving_in_all_to_all = per_node * (workers - per_node) / (workers - 1)
         if not method.optimizer.pool(workers).all_reduce:
-            return 1 / direct
-        # A ring leaves the node once. A quantized all-reduce is half all-to-all and half ring: (direct + 1) / 2 times.
-        return 1.0 if method.optimizer.mixer.payload.lossless else 2 / (direct + 1)
+            return 1 / leaving_in_all_to_all
+        # In a ring all-reduce, only one worker's bytes leave a node.
+        if method.optimizer.mixer.payload.lossless:
+            return 1.0
+        # A quantized all-reduce is half an all-to-all and half a ring.
+        return 2 / (leaving_in_all_to_all + 1)
 
     def curve(
         self, methods: Sequence[Method], workers: Sequence[int], *, strong: bool

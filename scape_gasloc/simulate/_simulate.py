@@ -204,7 +204,11 @@ def _check_cell(cell: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _steps_per_exchange(method: Method, sent_bytes: int, measured_bytes: float) -> int:
-    """Returns how many of a cell's steps share one exchange: 1 if it describes a round, and H if an inner step."""
+    """Returns how many steps of a measurement share one exchange, by comparing an exchange's bytes with the measured ones.
+
+    That is 1 if the measurement is of a whole round or of a step without rounds, and the local steps if it is per inner
+    step.
+    """
     ratio = sent_bytes / measured_bytes if measured_bytes > 0 else 1.0
     if round(ratio) < 1 or abs(ratio / round(ratio) - 1) > 0.1:  # not within a tenth of a whole number
         raise ValueError(

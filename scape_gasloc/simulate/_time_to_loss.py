@@ -42,7 +42,7 @@ class Candidate:
         config = self.config
         extra_exchanges = 0
         if config.optimizer._is_compensated and config.outer.name == "none":
-            # Each further exchange of the warm-up is made in every step until its own end.
+            # The warm-up begins with several exchanges in each step, and drops the extra ones at these steps.
             ends = warmup_ends(round(1 / config.optimizer.density), config._density_warmup_steps)
             extra_exchanges = int(np.minimum(ends, config.run.steps).sum())
         return config.run.steps * self.step.step_secs + extra_exchanges * self.step.exposed_secs
@@ -74,20 +74,26 @@ def steps_to_loss(config: Config, dense_steps: int) -> int:
         if optimizer.overlap:
             factor *= EXTRA_STEPS
         return round(factor * dense_steps)
+    steps = round(factor * _factor_of_rounds(config) * dense_steps)
+    return outer.steps_per_round * math.ceil(steps / outer.steps_per_round)
+
+
+def _factor_of_rounds(config: Config) -> float:
+    """Returns how many times the dense steps a run in rounds needs, from measurements by the length of a round."""
+    outer = config.outer
     if config.mesh.worker == 2:
         measured = _TWO_WORKER_ROUNDS
     elif outer.name in _ALL_TO_ALL or outer.topology == "complete":
         measured = _ALL_REDUCE_ROUNDS
-    elif outer.group_size > 1:  # which end nearer to DiLoCo than to gossip, so this is cautious
+    elif outer.group_size > 1:  # Groups end nearer to the all-reduce than to gossip, so the mean is cautious.
         measured = {n: (x + _GOSSIP_ROUNDS[n]) / 2 for n, x in _ALL_REDUCE_ROUNDS.items()}
     else:
         measured = _GOSSIP_ROUNDS
-    lengths, factors = np.log(list(measured)), list(measured.values())
-    length = math.log(outer.steps_per_round * outer.fragments)
-    slope = np.diff(factors)[-1] / np.diff(lengths)[-1]
-    # Interpolates over the logarithm of the round's length, and extrapolates beyond the longest measured one.
-    factor *= np.interp(length, lengths, factors) + slope * max(0.0, length - lengths[-1])
-    return outer.steps_per_round * math.ceil(round(factor * dense_steps) / outer.steps_per_round)
+    # It is linear in the logarithm of the length between the measurements, and keeps the last slope beyond them.
+    log_lengths, factors = np.log(list(measured)), list(measured.values())
+    log_length = math.log(outer.steps_per_round * outer.fragments)
+    last_slope = np.diff(factors)[-1] / np.diff(log_lengths)[-1]
+    return np.interp(log_length, log_lengths, factors) + last_slope * max(0.0, log_length - log_lengths[-1])
 
 
 def basis_of_steps(candidates: Sequence[Candidate]) -> str:

@@ -78,7 +78,11 @@ class _Timeline:
                     self.segments.append(Segment(worker, a, b, kind))
 
     def add_exposed(self, start: np.ndarray, end: np.ndarray) -> None:
-        """Records a time of nothing but communication: first waiting for others, then the worker's own transfer."""
+        """Records that each worker only communicates from `start` to `end`, both (W,).
+
+        The last part of that is its own transfer, which takes what its links have worked since the last call. Before that
+        it waits for others, which counts as idle.
+        """
         transfer_secs = self.links.own_secs - self.own_secs  # since the last call
         begin = np.maximum(start, end - transfer_secs)
         self.own_secs = self.links.own_secs.copy()
@@ -93,7 +97,11 @@ class _Timeline:
 
 
 def run_steps(links: Links, machine: Machine, exchange: Exchange, steps: int, *, record: bool = False) -> Run:
-    """Simulates data-parallel steps, which gather masks from the start and all-reduce after the backward pass."""
+    """Simulates `steps` data-parallel steps. All times are arrays (W,).
+
+    A step all-gathers the masks, if there are any, before or beside the forward and backward passes. Then come the
+    gradients' collectives and the update.
+    """
     workers = links.workers
     forward, backward = machine.secs("forward", workers), machine.secs("backward", workers)
     update = machine.secs("update", workers)
@@ -144,7 +152,7 @@ def run_rounds(
 
     def exchange_from(ready: np.ndarray, number: int) -> np.ndarray:
         """Returns when each worker has finished the exchange of round `number`."""
-        if exchange._has_sample:  # int4 sends a short message first. Its bytes are counted with the second.
+        if exchange._has_sample:  # int4 sends a short message first, which here costs only its latency.
             ready = collectives.along_graph(links, ready, pool.graph(number), 0)
         return collectives.gossip_round(links, ready, pool, number, exchange.sent_bytes, exchange.halves)
 

@@ -74,6 +74,7 @@ def main(values: str) -> None:
 
 
 def _compiled_memory_stats(config: settings.Config) -> Any:
+    """Compiles the run's step for H100s, and returns XLA's statistics of its memory."""
     count = devices_for(config, config.mesh.devices)
     if config.optimizer.offload == "off" or count != config.mesh.devices:
         return _compile_step(config, count).memory_analysis()
