@@ -25,7 +25,11 @@ def size_of(value: Any) -> int:
 
 
 def growth(name: str, operands: Sequence[Any]) -> int:
-    """Returns an upper bound on the size of the result of operator, filter or method `name`, or 0 if it cannot blow up."""
+    """Returns an upper bound on the size of the result of a Jinja operator, filter or method, before it is computed.
+
+    `operands` begin with the value that it applies to. The bound is 0 for those whose result cannot be much larger than
+    these.
+    """
     if len(operands) < 2:
         return 0
     first, second, rest = operands[0], operands[1], operands[1:]

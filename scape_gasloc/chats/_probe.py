@@ -56,7 +56,11 @@ def find_dropped(
     messages: Sequence[Message],
     source: str,
 ) -> list[DroppedContent]:
-    """Returns the first content of each kind that the template `source` leaves out. `values` are its other variables."""
+    """Renders a chat with a numbered sentinel in each text, and reports the texts whose sentinel does not appear.
+
+    It returns the first dropped content of each kind, and the first message key that has no effect. `source` is the
+    template's text, and `values` has its variables other than the messages.
+    """
     tracer = _Tracer()
     # Reasoning after the last question belongs to the last answer.
     last_question = max((i for i, x in enumerate(messages) if x["role"] == "user"), default=0)
@@ -64,11 +68,11 @@ def find_dropped(
         tracer.tag_message(x, "reasoning" if i > last_question else "earlier reasoning")
         for i, x in enumerate(messages)
     ]
-    probe = {key: tracer.tag(values[key], kind) for key, kind in _BESIDE if values.get(key)}
+    tagged_values = {key: tracer.tag(values[key], kind) for key, kind in _BESIDE if values.get(key)}
     try:
-        seen = {int(number) for number in _TRACER.findall(render({**values, **probe}, turns))}
+        seen = {int(number) for number in _TRACER.findall(render({**values, **tagged_values}, turns))}
     except ChatRejected:
-        # The template checks a text that now has a sentinel, so the texts themselves are looked for.
+        # The template rejects a text with a sentinel. So the original chat is rendered, and searched for each text.
         text = render(values, messages)
         seen = set()
         for i, (_, plain) in enumerate(tracer.expected):
@@ -102,7 +106,12 @@ class _Tracer:
         return turn
 
     def tag(self, value: Any, kind: Kind, name: str = "", thought: Kind | None = None) -> Any:
-        """Returns a JSON value with sentinels in its texts. A piece before </think> is of the kind `thought`, if given."""
+        """Returns a JSON value with numbered sentinels in its strings, and records in `expected` what each one's absence
+        means.
+
+        `kind` is the kind of content that the value is, and `name` describes it if that is a whole turn. With `thought`,
+        text before a tag such as </think> is reasoning of that kind.
+        """
         if isinstance(value, dict):
             return {
                 key: x if key in _STRUCTURAL_KEYS else self.tag(x, kind, name) for key, x in value.items()

@@ -47,9 +47,10 @@ def _encode_with_template(
 ) -> EncodedChat | None:
     """Renders and tokenizes a chat. Returns None if the template drops a turn or no token counts; `note` hears why."""
     *before, last = chat.messages
+    # A plain answer may end with the end marker, which the template would add a second time.
     answer = last["content"].rstrip() if chat.is_pair else ""
     if answer.endswith(tokenizer.end):
-        last = last | {"content": answer.removesuffix(tokenizer.end)}  # The template adds it.
+        last = last | {"content": answer.removesuffix(tokenizer.end)}
         chat = dataclasses.replace(chat, messages=[*before, last])
     try:
         text, answers = template.render_with_spans(chat.messages, chat.tools, chat.variables)
@@ -66,7 +67,8 @@ def _encode_with_template(
         return None
     for kind, example in lost.items():
         note(LOST[kind], f": {example!r}")
-    # Where the template has no token that ends a turn, the model must learn to end the document.
+    # An end-of-text token will follow the ids. It counts in the loss if the chat ends with an answer that no special
+    # token has closed, since the model could not learn to stop otherwise.
     ends_in_special_token = tokenizer.decode(ids[counted][-1:]) == ""  # which decodes to nothing
     answer_is_last = not text[answers[-1][1] :].strip()
     return EncodedChat(text, ids, np.append(counted, answer_is_last and not ends_in_special_token))

@@ -138,7 +138,11 @@ class SandboxedTemplate:
     def _call_bounded(
         self, name: str, function: Callable[..., Any], owner: Sequence[Any], /, *args: Any, **kwargs: Any
     ) -> Any:
-        """Calls a function unless its result could exceed the budget, and counts the result."""
+        """Calls the operator, filter or method `name` unless its result could exceed the budget, and charges the result to
+        it.
+
+        `owner` holds the object whose method it is, and is empty for an operator or a filter.
+        """
         if name == "join":  # An iterator has no length by which to bound the result.
             args = tuple(list(x) if isinstance(x, Iterator) else x for x in args)
         # Jinja adds a loop's variables to each call, under names with an underscore.
@@ -148,12 +152,12 @@ class SandboxedTemplate:
         return self._count(function(*args, **kwargs))
 
     def _bounded_filter(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
-        skipped = int(hasattr(function, "jinja_pass_arg"))  # such a filter first gets Jinja's context
+        context_args = int(hasattr(function, "jinja_pass_arg"))  # such a filter first gets Jinja's context
 
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
             return self._call_bounded(
-                name, functools.partial(function, *args[:skipped]), [], *args[skipped:], **kwargs
+                name, functools.partial(function, *args[:context_args]), [], *args[context_args:], **kwargs
             )
 
         return call

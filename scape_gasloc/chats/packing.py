@@ -18,6 +18,7 @@ def pack_into_rows(starts: NDArray[np.int64], answers: NDArray[np.int64], length
     has_targets = (answers[:, 0] < answers[:, 1]) & (answers[:, 0] < count)
     answers = np.minimum(answers[has_targets], count)
     answer_starts = np.ascontiguousarray(answers[:, 0])
+    # For a row that begins with each chat: the first chat that no longer fits into it.
     first_not_fitting = np.searchsorted(starts, starts + length + 1, "right") - 1
     rows, chat = [], 0
     while chat < len(starts) - 1:

@@ -52,7 +52,8 @@ class ChatTemplate:
         text = _strip_markers(marked)
         turns = [i for i, x in enumerate(messages) if x["role"] == "assistant"]
         trained = [has_loss(messages[i]) for i in turns]
-        # A template may declare its answers. They serve if all count, or if each can be matched to its turn.
+        # A template may mark its answers by {% generation %}. Those spans are used if all answers count in the loss, or if
+        # there is one for each turn. Otherwise the turns are located by comparing renderings.
         declared = _declared_spans(marked)
         if declared and all(trained):
             return text, declared
@@ -86,9 +87,11 @@ class ChatTemplate:
     def _locate_turns(
         self, render: Render, text: str, messages: Sequence[Message], turns: list[int]
     ) -> dict[int, Span]:
-        """Finds each turn's span by diffing against a rendering without it, since templates trim and rewrite turns.
+        """Returns the span in `text`, the rendered chat, of each of the assistant's `turns`, by the index of its message.
 
-        Every second turn is replaced at once to avoid quadratic time. If that fails, these are halved again.
+        Templates trim and rewrite turns, so a search would miss them. A turn is instead where the text differs from a
+        rendering with that turn blanked. To avoid a rendering for each turn, every second one is blanked at once. If that
+        fails, the same is tried on each half of those.
         """
         if len(turns) == 1:
             (turn,) = turns
@@ -104,37 +107,46 @@ class ChatTemplate:
     def _locate_at_once(
         self, render: Render, text: str, messages: Sequence[Message], turns: list[int]
     ) -> dict[int, Span] | None:
-        """Returns the spans of these turns, or None unless sentinels in the other messages put each in its own piece."""
+        """Returns the spans in `text` of several of the assistant's `turns` from two renderings, or None if that fails.
+
+        All other messages get a sentinel, at which both renderings are cut into pieces: that of the chat, and that with
+        these turns blanked. It works if exactly one piece differs for each turn.
+        """
         chosen = set(turns)
-        fenced = [x if i in chosen else _probe.add_sentinel(x) for i, x in enumerate(messages)]
+        with_sentinels = [x if i in chosen else _probe.add_sentinel(x) for i, x in enumerate(messages)]
         try:
-            without, locate_call = self._render_without(render, fenced, chosen)
-            pieces, others = (x.split(_probe.SENTINEL) for x in (render(fenced), without))
+            blanked, locate_call = self._render_without(render, with_sentinels, chosen)
+            pieces, blanked_pieces = (x.split(_probe.SENTINEL) for x in (render(with_sentinels), blanked))
         except ChatRejected:
             return None
-        offsets = list(itertools.accumulate(map(len, pieces), initial=0))
-        changed = [n for n, (piece, other) in enumerate(zip(pieces, others, strict=False)) if piece != other]
-        if len(pieces) != len(others) or len(changed) != len(turns) or "".join(pieces) != text:
+        if len(pieces) != len(blanked_pieces) or "".join(pieces) != text:
             return None
-        spans = {}
-        for i, n in zip(turns, changed, strict=True):
-            locate = locate_call if messages[i].get("tool_calls") else _diff_span
-            start, end = locate(pieces[n], others[n])
-            spans[i] = offsets[n] + start, offsets[n] + end
+        changed = [n for n, piece in enumerate(pieces) if piece != blanked_pieces[n]]
+        if len(changed) != len(turns):
+            return None
+        offsets, spans = list(itertools.accumulate(map(len, pieces), initial=0)), {}
+        for turn, n in zip(turns, changed, strict=True):
+            locate = locate_call if messages[turn].get("tool_calls") else _diff_span
+            start, end = locate(pieces[n], blanked_pieces[n])
+            spans[turn] = offsets[n] + start, offsets[n] + end
         return spans
 
     def _render_without(
         self, render: Render, messages: Sequence[Message], turns: set[int]
     ) -> tuple[str, Locate]:
-        """Renders the chat with the answers in `turns` replaced. Also returns the function that locates a tool call."""
+        """Renders the chat with the assistant's `turns` blanked, for a comparison with the real text.
+
+        Templates differ in how a tool call may be blanked, so it tries three ways. It returns the text, and the function
+        that finds a call's span from the real text and this one.
+        """
         calls = {i for i in turns if messages[i].get("tool_calls")}
         blank = [_EXCHANGE[1] if i in turns else x for i, x in enumerate(messages)]
         with contextlib.suppress(ChatRejected):
             return render(blank), _diff_span
-        # Some templates want all turns but calls and their results to alternate.
+        # Some templates reject a plain answer in the place of a call, since the roles must alternate. So drop the calls.
         with contextlib.suppress(ChatRejected):
             return render([x for i, x in enumerate(blank) if i not in calls]), self._removed_turn_span
-        # And some want a call before each result. These may repeat its name.
+        # Others require a call before each result. So keep the calls with their names, and blank only their arguments.
         blank_arguments = {"arguments": {_BLANK: _BLANK}}
 
         def blank_call(call: dict[str, Any]) -> dict[str, Any]:
@@ -152,13 +164,12 @@ class ChatTemplate:
         return start, end_token.start() if end_token else end
 
     def _removed_turn_span(self, text: str, without: str) -> Span:
-        """Returns the span of the turn that `without` lacks, excluding its header and end token."""
-        start, end = _diff_span(text, without)  # which is too late if the next turn begins alike
-        after_answer = self._render({}, _EXCHANGE).rpartition(_BLANK)[2]
-        match = self._end_of_turn.match(after_answer)
-        end_token = match[0].strip() if match else ""
+        """Returns the span in `text` of the turn that the rendering `without` lacks, excluding its header and end token."""
+        start, end = _diff_span(text, without)
+        # If the next turn begins like this one, the difference is found too late, and reaches into the next turn. It is
+        # then moved back by as much as follows this turn's end token.
+        end_token = self._token_after_answer()
         end_token_at = text.rfind(end_token, start, end) if end_token else -1
-        # What the span has after its end token is the next turn's, so it moves back by as much.
         if end_token_at >= 0:
             overshoot = end - (end_token_at + len(end_token))
             start, end = max(0, start - overshoot), end_token_at
@@ -166,6 +177,12 @@ class ChatTemplate:
         if header >= 0:
             start = header + len(self._assistant_header)
         return start, end
+
+    def _token_after_answer(self) -> str:
+        """Returns the special token with which the template ends an answer, or ""."""
+        after_answer = self._render({}, _EXCHANGE).rpartition(_BLANK)[2]
+        match = self._end_of_turn.match(after_answer)
+        return match[0].strip() if match else ""
 
     @functools.cached_property
     def turn_separator(self) -> str:

@@ -61,9 +61,13 @@ class InvalidChat(ValueError):
 
 
 def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
-    """Builds a chat from a record's chat or answer column. Raises InvalidChat."""
+    """Builds a chat from the column `name` of a record, with its system prompt, tools and other columns.
+
+    The column holds a list of turns, or with `as_answer` the answer to a question in another column. Raises InvalidChat.
+    """
     # pandas writes NaN for an empty cell.
     cells = ((key, x) for key, x in record.items() if not (isinstance(x, float) and math.isnan(x)))
+    # Each column is popped from `unused` when it is read, so that the rest can be reported.
     unused = {bare_name(key): x for key, x in cells if x is not None}
     value = unused.pop(bare_name(name), None)
     if as_answer:
@@ -91,6 +95,7 @@ def parse_chat(name: str, record: Mapping[str, Any], as_answer: bool) -> Chat:
     unread = {key: x for key, x in unused.items() if x not in ("", [], {}) and not METADATA.fullmatch(key)}
     roles = [x["role"] for x in messages if x["role"] != "system"]
     is_pair = as_answer and not tools and roles == ["user", "assistant"]
+    # A string in an ordinary text column may only look like a chat, so its original text is kept too.
     written = value if isinstance(value, str) and not as_answer and bare_name(name) not in COLUMNS else ""
     return Chat(messages, tools, variables, is_pair, written, unread)
 
@@ -113,19 +118,23 @@ def _qa_to_turns(question: Any, answer: Any, unused: dict[str, Any]) -> list[Any
     # In data of preferences, the answer may be a whole chat that repeats the question.
     if any(_normalize_turn(x)["role"] == "user" for x in answers[:2]):
         return answers
-    if is_chat(question):  # Only the completion is learned.
+    if is_chat(question):  # The prompt is a chat itself, whose answers do not count in the loss.
         prompt = map(_normalize_turn, _parse_literal(question, "the prompt"))
         return turns + [x | {"weight": 0} if x["role"] == "assistant" else x for x in prompt] + answers
+    return [*turns, {"role": "user", "content": _question_with_contexts(question, unused)}, *answers]
+
+
+def _question_with_contexts(question: Any, unused: dict[str, Any]) -> str:
+    """Returns a question followed by columns such as "input" and "context", which it pops from `unused`."""
     asked = "" if question is None else _to_text(question)
-    contexts = [key for key in CONTEXTS if unused.get(key) not in (None, "", [])]
-    for key in contexts:
+    for key in [key for key in CONTEXTS if unused.get(key) not in (None, "", [])]:
         context = _to_text(unused.pop(key))
         # Some data sets repeat the context in the question. A short one may be there by chance.
         if len(context) < 20 or context not in asked:
             asked = f"{asked}\n\n{context}" if asked else context
     if not asked:
         raise InvalidChat("it has no question")
-    return [*turns, {"role": "user", "content": asked}, *answers]
+    return asked
 
 
 def _to_text(value: Any) -> str:
@@ -159,14 +168,14 @@ def _normalize_turn(turn: Any) -> dict[str, Any]:
     if not isinstance(turn, dict):
         raise InvalidChat(f"a turn is no object, but {turn!r:.40}")
     turn = {key: value for key, value in turn.items() if value is not None}
-    given = turn.pop("role", None) or turn.pop("from", None)
-    name = str(given).strip().lower()
+    given_role = turn.pop("role", None) or turn.pop("from", None)
+    role_name = str(given_role).strip().lower()
     content = turn.pop("content", turn.pop("value", None))  # ShareGPT has "from" and "value".
-    role = _ROLES.get(name, name)
+    role = _ROLES.get(role_name, role_name)
     if role not in _KNOWN_ROLES:
-        unknown = f"the role {given!r:.40} is none of {', '.join(_KNOWN_ROLES)}"
-        raise InvalidChat(unknown if given else "a turn has no role")
-    if name == "function_call":  # as in ShareGPT
+        unknown = f"the role {given_role!r:.40} is none of {', '.join(_KNOWN_ROLES)}"
+        raise InvalidChat(unknown if given_role else "a turn has no role")
+    if role_name == "function_call":  # as in ShareGPT
         turn["function_call"], content = content, None
     old_style_calls = _parse_literal(turn.pop("function_call", None), "a function_call")
     if old_style_calls:

@@ -57,7 +57,10 @@ def place(
 def _jit_loss_sums(
     config: models.Config, mesh: Workers, division: models.Partitioning | None
 ) -> Callable[[Any, Any], Any]:
-    """Returns the compiled function for the sums of losses and weights in a batch."""
+    """Returns a jitted function from (params, batch) to the batch's summed loss and summed token weights.
+
+    `division` says how the model is sharded over the devices of a worker, and is None if a worker has one device.
+    """
     sums = models.loss_sums_fn(config, division)
     if division is None and not isinstance(mesh, SharedMesh):  # With a device for each worker, jit is enough.
         return jax.jit(sums)
@@ -67,8 +70,8 @@ def _jit_loss_sums(
     per_worker = shard_map_any_mesh(
         lambda params, batch: jnp.stack(sums(params, batch))[None],
         mesh,
-        (PartitionSpec(), PartitionSpec(worker_axes)),
-        PartitionSpec(worker_axes),
+        in_specs=(PartitionSpec(), PartitionSpec(worker_axes)),
+        out_specs=PartitionSpec(worker_axes),
         apart=worker_axes,
         axis_names=set(worker_axes),
         check_vma=False,
@@ -145,7 +148,10 @@ def _jit_worker_loss_sums(
     axis_name: str,
     division: models.Partitioning | None,
 ) -> Callable[[Any, Any], jax.Array]:
-    """Returns the compiled function for the sums of losses and weights of each worker: (2, W)."""
+    """Returns a jitted function from (params (W, ...), batch) to each worker's summed loss and summed weights, as (2, W).
+
+    Every worker evaluates the whole batch, whose rows are sharded over its devices along `axis_name`.
+    """
     sums = models.loss_sums_fn(config, division)
 
     def worker_sums(params, batch):
@@ -155,8 +161,8 @@ def _jit_worker_loss_sums(
     per_worker = shard_map_any_mesh(
         worker_sums,
         mesh,
-        (PartitionSpec(worker_axis), PartitionSpec(axis_name)),
-        PartitionSpec(None, worker_axis),
+        in_specs=(PartitionSpec(worker_axis), PartitionSpec(axis_name)),
+        out_specs=PartitionSpec(None, worker_axis),
         apart=(worker_axis,),
         axis_names={worker_axis, axis_name},  # XLA shards the model over the other axes.
         check_vma=False,

@@ -75,34 +75,45 @@ class Harness(TemplateLM):
     def _loglikelihood_tokens(
         self, requests: Sequence[tuple[Any, list[int], list[int]]], disable_tqdm: bool = False, **kwargs: Any
     ) -> list[tuple[float, bool]]:
-        """Returns (log p, whether greedy) for each (key, context, continuation). A long context loses its beginning."""
-        rows, continuation_lengths, request_of_row = [], [], []
+        """Returns for each (cache key, context, continuation) the continuation's log-likelihood, and whether it is greedy.
+
+        A context that is too long for the model loses its beginning.
+        """
+        rows, scored_lengths, request_of_row = [], [], []
         for request, (_, context, continuation) in enumerate(requests):
-            # What does not fit is scored in pieces, each after at least half a context.
+            # A continuation that does not fit is scored in pieces of half the model's length, each in a row of its own.
             piece = self.max_length if len(continuation) <= self.max_length else -(-self.max_length // 2)
             for start in range(0, len(continuation), piece):
                 rows.append((context + continuation[: start + piece])[-(self.max_length + 1) :])
-                continuation_lengths.append(min(piece, len(continuation) - start))
+                scored_lengths.append(min(piece, len(continuation) - start))
                 request_of_row.append(request)
         results: list[tuple[float, bool]] = [(0.0, True)] * len(requests)
-        row_lengths = [len(row) for row in rows]
-        for chosen, length, size in self._batches(row_lengths, "log-likelihoods", disable_tqdm):
-            tokens = np.zeros((size, length + 1), np.int32)
-            spans = np.zeros((2, size), np.int32)  # They stay empty for the rows that fill the batch.
-            for slot, index in enumerate(chosen):
-                row = rows[index]
-                tokens[slot, : len(row)] = row
-                # These are the positions that predict the continuation.
-                spans[:, slot] = len(row) - 1 - continuation_lengths[index], len(row) - 1
-            inputs = (jax.device_put(x, self.sharding) for x in (tokens, *spans))
-            log_p, greedy = self.score(self.model.params, *inputs)
-            for index, value, is_greedy in zip(chosen, np.asarray(log_p), np.asarray(greedy), strict=False):
-                total, was_greedy = results[request_of_row[index]]
-                results[request_of_row[index]] = total + float(value), was_greedy and bool(is_greedy)
+        for row, log_p, is_greedy in self._score_rows(rows, scored_lengths, disable_tqdm):
+            total, was_greedy = results[request_of_row[row]]
+            results[request_of_row[row]] = total + log_p, was_greedy and is_greedy
         for (key, _, _), result in zip(requests, results, strict=True):
             if key is not None:
                 self.cache_hook.add_partial("loglikelihood", key, result)
         return results
+
+    def _score_rows(
+        self, rows: list[list[int]], scored_lengths: list[int], silent: bool
+    ) -> Iterator[tuple[int, float, bool]]:
+        """Scores the last `scored_lengths` tokens of each row, and yields (index, log-likelihood, whether greedy)."""
+        for indices, length, batch_size in self._batches(
+            [len(row) for row in rows], "log-likelihoods", silent
+        ):
+            tokens = np.zeros((batch_size, length + 1), np.int32)
+            # The range of positions whose predictions count. It stays empty for the rows that only fill the batch.
+            starts, stops = np.zeros((2, batch_size), np.int32)
+            for slot, index in enumerate(indices):
+                row = rows[index]
+                tokens[slot, : len(row)] = row
+                starts[slot], stops[slot] = len(row) - 1 - scored_lengths[index], len(row) - 1
+            inputs = (jax.device_put(x, self.sharding) for x in (tokens, starts, stops))
+            log_p, greedy = self.score(self.model.params, *inputs)
+            for index, value, is_greedy in zip(indices, np.asarray(log_p), np.asarray(greedy), strict=False):
+                yield index, float(value), bool(is_greedy)
 
     def loglikelihood_rolling(self, requests: Sequence[Any], disable_tqdm: bool = False) -> list[float]:
         """Returns the log-likelihoods of whole texts. Each is cut into windows, in which every token is scored once."""
@@ -127,6 +138,7 @@ class Harness(TemplateLM):
 
     def generate_until(self, requests: Sequence[Any], disable_tqdm: bool = False) -> list[str]:
         """Generates text up to a stop word of the task, the end of the document or the maximum number of tokens."""
+        # A request's args are its context and its generation settings. Requests with equal settings share batches.
         groups: dict[str, list[int]] = {}
         for index, request in enumerate(requests):
             groups.setdefault(json.dumps(request.args[1], sort_keys=True), []).append(index)

@@ -173,28 +173,31 @@ def _load_run(
 ) -> Trained:
     """Loads the parameters of a run's checkpoint, with its model settings and tokenizer."""
     folder, step = _run_and_step(folder)
-    run = run_config(folder)
-    text_tokenizer = get_tokenizer(tokenizer) if tokenizer else of_run(run, folder)
-    config, origin = run.model.build(), origin_in(folder)
+    settings = run_config(folder)
+    text_tokenizer = get_tokenizer(tokenizer) if tokenizer else of_run(settings, folder)
+    config, origin = settings.model.build(), origin_in(folder)
     if origin is None:
-        origin, text_tokenizer = _origin_of_start(run, text_tokenizer)
+        origin, text_tokenizer = _origin_of_start(settings, text_tokenizer)
     if worker is not None:  # `restore_params` takes it from the settings, which allow it only with a source.
-        run = update(run, {"checkpoint.parameters_from": str(folder), "checkpoint.parameters_worker": worker})
-    like = jax.tree.map(
+        settings = update(
+            settings, {"checkpoint.parameters_from": str(folder), "checkpoint.parameters_worker": worker}
+        )
+    abstract_params = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), models.abstract_params(config)
     )
     with Checkpoints(folder) as checkpoints:
         step = _intact_step(checkpoints, step, note)
-        params = checkpoints.restore_params(like, run, step)
-        description = checkpoints.describe_params(run, step)
+        params = checkpoints.restore_params(abstract_params, settings, step)
+        description = checkpoints.describe_params(settings, step)
     config, params = shorten(config, params, trained_length(folder, note))
     return Trained(config, params, text_tokenizer, description=description, origin=origin)
 
 
 def trained_length(folder: Place, note: Callable[[str], Any]) -> float:
-    """Returns the longest `data.length` of a run and of the runs that it started from.
+    """Returns the longest `data.length` of a run, of the run whose parameters it started from, and so on.
 
-    The result is infinite if only the model's `max_length` tells, as for one that was pretrained elsewhere.
+    The result is infinite, which leaves the model's `max_length` as the limit, if that chain leads to a Hugging Face model
+    or to a run that is gone.
     """
     length, seen = 0, set[Place]()
     while True:
@@ -202,7 +205,7 @@ def trained_length(folder: Place, note: Callable[[str], Any]) -> float:
         length, start = max(length, run.data.length), run.checkpoint.parameters_from
         if not start:
             return length
-        seen.add(folder)  # A folder may have taken the name of the run that it started from.
+        seen.add(folder)  # The chain is a cycle if a run has replaced the one that it started from.
         folder = _locate_start(start, folder)
         if is_hf(folder):
             return math.inf
@@ -212,7 +215,10 @@ def trained_length(folder: Place, note: Callable[[str], Any]) -> float:
 
 
 def _locate_start(start: str, run: Place) -> Place:
-    """Returns the folder that a run started from. Its path is relative to where that was done, which is often above it."""
+    """Returns the folder of the model `start` from which `run` began.
+
+    A relative path was relative to the working directory of that time, so the folders above `run` are searched first.
+    """
     folder, _ = _run_and_step(start)
     if isinstance(folder, Path) and isinstance(run, Path):
         candidates = (parent / folder for parent in run.resolve().parents)
@@ -229,7 +235,10 @@ def shorten(config: models.Config, params: Any, length: float) -> tuple[models.C
 
 
 def _origin_of_start(run: Config, tokenizer: Tokenizer) -> tuple[Path | None, Tokenizer]:
-    """Returns the folder and tokenizer of the model that a run started from. Earlier versions kept only the data's."""
+    """Returns the folder and tokenizer of the model that a run started from, for an old run that has kept no copy of them.
+
+    It returns (None, `tokenizer`) unless that model is on this disk and its tokenizer has the name of `tokenizer`.
+    """
     start = place(run.checkpoint.parameters_from)
     if run.checkpoint.parameters_from and isinstance(start, Path) and start.is_dir():
         with contextlib.suppress(ValueError):
@@ -299,7 +308,7 @@ def check_tokens(folder: Place, tokens: TokenFile) -> None:
         found = get_tokenizer(files)
     except ValueError, FileNotFoundError:
         return  # A tokenizer that cannot be read is as good as none.
-    # Tokens with prompts bring their own way to end a turn.
+    # Chats end their turns as their template says, so their tokenizer may have another end-of-text token.
     if difference := tokenizer_mismatch(tokens, found, any_end=has_prompts(tokens)):
         raise ValueError(
             f"the data were tokenized by {tokens.tokenizer_name!r}, but the model in {folder} was trained with "

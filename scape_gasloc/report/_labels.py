@@ -34,14 +34,20 @@ def labels(runs: Sequence[RunResults]) -> list[str]:
 
 
 def names(runs: Sequence[RunResults]) -> list[str]:
-    """Returns the folders' names. Equal ones also get the parent folders that differ, such as a Slurm job's number."""
-    paths = [str(run.folder).split("/")[::-1] for run in runs]  # each from its name upwards
+    """Returns the folders' names. Equal ones also get the parent folders that differ, such as a Slurm job's number.
+
+    For example, jobs/17/out/run and jobs/18/out/run become 17/run and 18/run.
+    """
+    reversed_paths = [str(run.folder).split("/")[::-1] for run in runs]
     result = []
-    for run, path in zip(runs, paths, strict=True):
-        namesakes = [other for other in paths if other[0] == path[0]]
-        # A slice, since another path may be shorter.
-        parents = [x for at, x in enumerate(path) if any(other[at : at + 1] != [x] for other in namesakes)]
-        result.append("/".join([*reversed(parents), run.folder.name]))
+    for run, path in zip(runs, reversed_paths, strict=True):
+        namesakes = [other for other in reversed_paths if other[0] == path[0]]
+        differing = [
+            folder
+            for level, folder in enumerate(path)
+            if any(level >= len(other) or other[level] != folder for other in namesakes)
+        ]
+        result.append("/".join([*reversed(differing), run.folder.name]))
     return result
 
 
@@ -52,6 +58,7 @@ def descriptions(runs: Sequence[RunResults]) -> list[str]:
     share_optimizer = len(runs) > 1 and len({run._inner for run in runs}) == 1
     labels = []
     for run, values in zip(runs, settings, strict=True):
+        # An inner optimizer that all runs have is left out, unless a run has no outer one to name.
         words = [(run._outer or run._inner) if share_optimizer else run._method]
         for key, (template, default) in _MAIN.items():
             if key in differing and values.get(key, default) != default:

@@ -223,15 +223,7 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     if summary.get("bits_per_byte") is not None:
         rows.append(("validation bits per byte", f"{summary['bits_per_byte']:.4f}"))
     if "consensus_distance" in summary:
-        if "validation_loss_worker_min" in summary:
-            lowest, highest = summary["validation_loss_worker_min"], summary["validation_loss_worker_max"]
-            rows.append(("validation loss of single workers", f"{lowest:.4f} to {highest:.4f}"))
-        rows.append(("consensus distance of the workers", f"{summary['consensus_distance']:.3g}"))
-        steps = summary.get("local_steps")
-        if steps and steps != summary.get("local_steps_set", steps):  # only if they are not as configured
-            rows.append(("local steps of the last round", ", ".join(map(str, steps))))
-        if "exchange_secs" in summary:
-            rows.append(("seconds of the last exchange", spread(summary["exchange_secs"], ".3g")))
+        rows += _rows_of_rounds(summary)
     if SHARE in summary:
         rows.append(("communication, share of the time", communication_share(summary)))
     if "simulated_secs" in summary:
@@ -247,6 +239,21 @@ def summary_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
         ("bytes per worker, whole run", amount(summary["bytes_sent_total"])),
         ("times fewer, whole run", _format_ratio(summary["dense_bytes_total"], summary["bytes_sent_total"])),
     ]
+    return rows
+
+
+def _rows_of_rounds(summary: dict[str, Any]) -> list[tuple[str, str]]:
+    """Formats how the workers of a run in rounds differ: in their losses, parameters, steps and exchange times."""
+    rows = []
+    if "validation_loss_worker_min" in summary:
+        lowest, highest = summary["validation_loss_worker_min"], summary["validation_loss_worker_max"]
+        rows.append(("validation loss of single workers", f"{lowest:.4f} to {highest:.4f}"))
+    rows.append(("consensus distance of the workers", f"{summary['consensus_distance']:.3g}"))
+    steps = summary.get("local_steps")
+    if steps and steps != summary.get("local_steps_set", steps):  # only if they are not as configured
+        rows.append(("local steps of the last round", ", ".join(map(str, steps))))
+    if "exchange_secs" in summary:
+        rows.append(("seconds of the last exchange", spread(summary["exchange_secs"], ".3g")))
     return rows
 
 
@@ -279,18 +286,18 @@ def _draw_panel(axes: Axes, panel: Panel, run: RunResults) -> None:
         for step in metrics.series(records, "changes")[0]:
             axes.axvline(step, color="grey", linestyle="--", linewidth=0.8)
     curves = [(label, *metrics.series(records, key, panel.over)) for key, label in _curves_of(panel, run)]
-    meaning = panel.meaning
+    caption = panel.meaning
     if panel.by_worker:
-        label, steps, lists = curves[0]
-        if any(len(set(values)) > 1 for values in lists):
-            _draw_heatmap(axes, panel.unit, steps, lists)
-            curves, meaning = [], f"One row for each worker. {meaning}"
+        label, steps, values_by_step = curves[0]
+        if any(len(set(values)) > 1 for values in values_by_step):
+            _draw_heatmap(axes, panel.unit, steps, values_by_step)
+            curves, caption = [], f"One row for each worker. {caption}"
         else:  # The first worker stands for all.
-            curves = [(label, steps, [values[0] for values in lists])]
+            curves = [(label, steps, [values[0] for values in values_by_step])]
     if curves:
         _draw_curves(axes, panel, curves)
     unit = "step" if panel.over == "step" else "seconds"
-    axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(meaning, 68))
+    axes.set(title=panel.title, xlabel=f"{unit}\n" + textwrap.fill(caption, 68))
     axes.xaxis.label.set_fontsize("small")
     axes.grid(alpha=0.3)
     if panel.title.startswith("loss") and panel.over == "step":
@@ -298,13 +305,17 @@ def _draw_panel(axes: Axes, panel: Panel, run: RunResults) -> None:
 
 
 def _curves_of(panel: Panel, run: RunResults) -> list[tuple[str, str]]:
-    """Returns the key and label of each curve that the run has, and of each KEY/PART of the last."""
+    """Returns the key and label of each curve of the panel that the run has logged.
+
+    The last one is followed by its breakdown, if there is one, such as validation_loss/SOURCE for each source.
+    """
     curves = [(key, label) for key, label in panel.curves if _has_metric(run, key)]
     parts = {key for record in run.records for key in record if key.startswith(f"{curves[-1][0]}/")}
     return curves + [(key, key.partition("/")[2]) for key in sorted(parts)]
 
 
 def _draw_curves(axes: Axes, panel: Panel, curves: list[tuple[str, list[Any], list[Any]]]) -> None:
+    """Plots curves, each given as (label, x values, y values), with a legend if there are several."""
     lines = []
     for _, steps, values in curves:
         lines += axes.plot(steps, values, marker="o" if len(steps) < 25 else None, markersize=3)
@@ -358,7 +369,9 @@ def _has_metric(run: RunResults, key: str) -> bool:
 
 
 def _draw_heatmap(axes: Axes, label: str, steps: list[int], lists: list[list[float]]) -> None:
-    """Draws a heatmap of workers by steps. Each column ends at the step at which it was logged."""
+    """Draws a heatmap with a row for each worker. `lists` has the workers' values at each of `steps`, where its column
+    ends.
+    """
     from matplotlib.ticker import MaxNLocator
 
     first_width = steps[1] - steps[0] if len(steps) > 1 else 1

@@ -37,7 +37,12 @@ class LogUploader:
         self._last = b""  # their end, which changes if a rollback cuts into them
 
     def upload(self, source: Path, log: BucketPath, join: bool) -> None:
-        """Brings `log` up to date, with `join` as a single object."""
+        """Uploads the lines of the local log `source` that follow its full segments in the bucket, as the next segment of
+        `log`.
+
+        With `join`, or if the local log was cut back meanwhile, it uploads all lines as `log` itself, and removes the
+        segments.
+        """
         with source.open("rb") as file:
             file.seek(self._offset - len(self._last))
             was_rewritten = file.read(len(self._last)) != self._last

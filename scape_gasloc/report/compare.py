@@ -91,16 +91,16 @@ def _validation_loss(run: RunResults) -> float:
 def _table_row(run: RunResults) -> tuple[str, ...]:
     if not run.summary:
         return _unfinished_run_row(run)
-    s = run.summary
-    train_loss, speed = _report._format_training(s)
+    summary = run.summary
+    train_loss, speed = _report._format_training(summary)
     return (
-        f"{s['steps']}",
-        *_tokens_and_epochs(run, s["steps"]),
+        f"{summary['steps']}",
+        *_tokens_and_epochs(run, summary["steps"]),
         train_loss,
-        f"{s['validation_loss']:.4f}",
+        f"{summary['validation_loss']:.4f}",
         speed,
-        amount(s["bytes_per_step"]),
-        _format_ratio(s["dense_bytes_total"], s["bytes_sent_total"]),
+        amount(summary["bytes_per_step"]),
+        _format_ratio(summary["dense_bytes_total"], summary["bytes_sent_total"]),
     )
 
 
@@ -144,7 +144,10 @@ def _by_tokens(run: RunResults, key: str) -> tuple[np.ndarray, np.ndarray]:
 
 
 def _gaps(run: RunResults, baseline: RunResults) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the tokens of a run's validations, and how far its loss is above the baseline's, where the two compare."""
+    """Returns the tokens at each of a run's validations, and its loss minus the baseline's at that many tokens.
+
+    Both are empty if the two were validated on different data. A gap is NaN outside the baseline's range.
+    """
     tokens, losses = _by_tokens(run, "validation_loss")
     base_tokens, base_losses = _by_tokens(baseline, "validation_loss")
     have_same_data = len(_alike([run, baseline])) == 1

@@ -111,17 +111,20 @@ def truncate_after(path: Path, step: int) -> None:
 
 
 def _sample_records(folder: Place) -> list[dict[str, Any]]:
-    """Reads a run's records, but of a very long log only evenly spaced lines of the training loss, and the last."""
+    """Reads a run's records for a plot. Those of training steps are thinned evenly to about `_MOST_RECORDS`, and others
+    stay.
+    """
     path = folder / METRICS_FILE
     if not path.is_file():
         return []
-    remaining = sum(_TRAINING in line for line in _lines(path))
-    stride, kept = remaining // _MOST_RECORDS + 1, []
+    training_lines_left = sum(_TRAINING in line for line in _lines(path))
+    stride, kept = training_lines_left // _MOST_RECORDS + 1, []
     for number, line in enumerate(_lines(path), start=1):
         is_training = _TRAINING in line
         if is_training:
-            remaining -= 1
-        if not is_training or remaining % stride == 0:  # Counted from the end, the last line is among them.
+            training_lines_left -= 1
+        # Counted from the end, the last line is among them.
+        if not is_training or training_lines_left % stride == 0:
             kept.append(_parse(path, number, line))
     return kept
 
