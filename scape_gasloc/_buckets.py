@@ -114,7 +114,7 @@ class BucketPath:
         keys = self._kvstore().list(tensorstore.KvStore.KeyRange(self._prefix, end)).result()
         if self.scheme != "gs":
             return keys
-        # TensorStore takes Google's refusal for a last page without names. Only its count of statuses tells them apart.
+        # If Google refuses a listing, TensorStore returns an empty one. Only its counters of HTTP statuses show the refusal.
         statuses = _http_counts() - before
         for status in statuses:
             if status in (401, 403):
@@ -198,10 +198,12 @@ class BucketPath:
             _open_kvstore.cache_clear()  # a store remembers its keys, and that it did not find its region
             code, reason, status = _parse_error(text)
             if not _TRANSIENT_ERROR.fullmatch(code):
+                # A rejection is retried at once: without the configured region if that is wrong, and otherwise one time.
                 if _OTHER_REGION.search(text) and self.bucket not in _other_region:
                     _other_region.add(self.bucket)
                 elif was_refused:
-                    # Raised out here: with TensorStore's error as its context it would look like a lost process.
+                    # It is raised outside the `except`, since with TensorStore's error as its context, `lost_peer` would
+                    # take it for a lost process.
                     raise self._rejection_error(code, reason.rstrip("."), status)
                 else:
                     was_refused = True  # the keys may have expired, and been renewed

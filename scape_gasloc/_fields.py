@@ -192,7 +192,9 @@ class Settings:
         return f"{self.section}.{key}" if self.section else key
 
     def _require_min(self, minimum: int, **advice: str) -> None:
-        """Requires each setting that is named to be finite and at least `minimum`; else says what to do."""
+        """Requires settings to be finite and at least `minimum`. Each keyword names one, and its text is the error's
+        advice.
+        """
         for key, text in advice.items():
             value = getattr(self, key)
             finite = "finite and " if isinstance(value, float) else ""

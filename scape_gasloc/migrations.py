@@ -73,7 +73,11 @@ def migrate_settings(document: Mapping[str, Any], name: object) -> StoredSetting
 
 
 def _migrate_values(stored: Mapping[str, Any], version: int) -> StoredSettings:
-    """Migrates dotted settings that were stored in format `version`."""
+    """Migrates dotted settings from format `version` to today's, through each format in between.
+
+    The result has the stored `values` without the settings that no longer exist, the `migrated` values that preserve their
+    meaning, and `notes` for the user where behaviour changes.
+    """
     values, migrated, notes = dict(stored), {}, []
     if version < 2 and values.keys() >= _ALWAYS_IN_FORMAT_1:
         values.setdefault("optimizer.revision", 1)
@@ -88,6 +92,7 @@ def _migrate_values(stored: Mapping[str, Any], version: int) -> StoredSettings:
         if is_onebit and values.get("optimizer.implementation") == "pallas":
             migrated["optimizer.implementation"] = "auto"  # its kernels are in Triton now
     if version < 4:
+        # A handwritten file states no version either, but its user means today's defaults.
         was_written_by_run = version > 1 or values.keys() >= _ALWAYS_IN_FORMAT_1
         if was_written_by_run:
             migrated |= _defaults_that_format_3_implied(values)
@@ -115,7 +120,7 @@ def _defaults_that_format_3_implied(stored: Mapping[str, Any]) -> dict[str, Any]
     limit, workers = stored.get("optimizer.clip_norm"), stored.get("mesh.data")
     clips_locally = stored.get("optimizer.name") in _CLIPPED_LOCALLY
     if clips_locally and isinstance(limit, int | float) and isinstance(workers, int):  # not checked yet
-        # The limit was each worker's, and is now their mean's.
+        # The limit applied to each worker's gradient. Now it is that of their mean, and a worker gets sqrt(W) times as much.
         implied["optimizer.clip_norm"] = limit / max(workers, 1) ** 0.5
     if stored.get("optimizer.payload_dtype") == "float32":  # the default of that time
         implied["optimizer.payload_dtype"] = "auto"
@@ -152,9 +157,9 @@ def _settings_that_format_1_implied(stored: Mapping[str, Any]) -> dict[str, Any]
 
 
 def migrate_checkpoint(meta: Mapping[str, Any], name: object) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Returns a checkpoint's metadata, and the notes on its settings.
+    """Returns a checkpoint's metadata in today's format, and notes for the user on settings whose behaviour has changed.
 
-    If SCAPE's state has a layout that is gone, the metadata has the `stored_rule` of `scape_jax.migrate_state`.
+    If SCAPE's state is in a layout that no longer exists, the metadata gets the key "stored_rule", which names that layout.
     """
     version = meta.get("format", 1)  # Format 2 stored no number here, and the steps for 1 leave it as it is.
     _require_known(version, RUN_FORMAT, name)
@@ -174,10 +179,14 @@ def migrate_checkpoint(meta: Mapping[str, Any], name: object) -> tuple[dict[str,
 
 
 def _first_order(identity: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the loader's cursors for a run that stored none: it began at batch 0, with a shuffle of four rounds."""
+    """Returns the data loader's shuffle state for an old checkpoint that stored none, given the settings of its loader.
+
+    Such a run began at batch 0, and shuffled with four rounds.
+    """
     checksums = identity["checksum"].split()
     seeds = np.random.SeedSequence(identity["seed"]).generate_state(len(checksums)).tolist()
-    epoch_size = -identity["global_batch"] if len(checksums) == 1 else 0  # see `Cursor`
+    # An epoch size of -n stands for whole batches of n rows, and 0 for the whole file.
+    epoch_size = -identity["global_batch"] if len(checksums) == 1 else 0
     # A file that is given several times has a key for each occurrence.
     keys = (f"{x}-{checksums[:i].count(x)}" for i, x in enumerate(checksums))
     # Each cursor is the seed, the epoch size, the rounds of the shuffle and the windows read.

@@ -40,9 +40,10 @@ def all_to_all(links: Links, ready: np.ndarray, shard_bytes: float) -> np.ndarra
 def gossip_round(
     links: Links, ready: np.ndarray, pool: Pool, number: int, sent_bytes: float, halves: bool = False
 ) -> np.ndarray:
-    """Simulates the exchange of round `number`, with messages sized for the busiest worker's `sent_bytes`.
+    """Simulates the exchange of round `number` over the graphs of `pool`, in which the busiest worker sends `sent_bytes`.
 
-    halves: a mean over all workers is an all-to-all and an all-gather.
+    On the complete graph it is a ring all-reduce, or with `halves` an all-to-all and an all-gather. Otherwise workers
+    gossip along the round's graph. If they form groups, each group also exchanges shards internally before and after that.
     """
     if links.workers == 1:
         return ready
@@ -52,7 +53,7 @@ def gossip_round(
             return ring_all_gather(links, all_to_all(links, ready, shard_bytes), shard_bytes)
         return ring_all_reduce(links, ready, shard_bytes * links.workers)
     graph, size = pool.graph(number), pool.group_size
-    # A message between groups has as many bytes as a shard has on its two ways within a group.
+    # A worker sends its messages along the graph, and two halves of that size to each other member of its group.
     message_bytes = sent_bytes / max(1, len(graph.messages) + size - 1)
     ready = _within_groups(links, ready, size, message_bytes / 2)
     exchanged = along_graph(links, ready, graph, message_bytes)

@@ -56,7 +56,11 @@ def is_quorum(hosts: Collection[int], total: int) -> bool:
 
 
 def next_group(me: int, statuses: Statuses, total: int) -> Group | None:
-    """Returns the group that an idle host is invited to, or that it proposes as its lowest member, or None."""
+    """Returns the group in which the idle host `me` should train next, or None if it has to wait.
+
+    If a group is announced already, it joins that one if it is listed and no member has left. Otherwise the lowest of the
+    hosts that all hear each other proposes them as a group, if they are enough of the `total`.
+    """
     if groups := [status.group for status in statuses.values() if status.group]:
         invitations = (group for group in groups if me in group.hosts and not deserters(group, statuses))
         return next(invitations, None)  # While any group trains, no other is proposed.

@@ -74,16 +74,17 @@ class Supervisor:
 
     def _train_with_each_group(self) -> int:
         """Trains with one group after another, until the run ends or too many starts in a row save nothing."""
+        # `failures` counts the starts in a row with the same hosts that have saved nothing.
         last_hosts, failures, has_saved = set[int](), 0, False
         while group := self._await_group(pause_secs=failures * _PAUSE_SECS):
-            _, before = self._reread_folder()  # A shared folder may have changed while this host waited.
+            _, save_before = self._reread_folder()  # A shared folder may have changed while this host waited.
             code = self._train(group)
             if code in _ENDS_RUN:
                 self._announce(exit_code=code)
                 time.sleep(_LOOK_SECS)  # so that the others hear of it
                 return code
             self._become_idle()
-            made_progress = self._roster.own.save != before
+            made_progress = self._roster.own.save != save_before
             has_saved |= made_progress
             # A refusal before any progress is final. After progress, the fault may be another host's, so it tries again.
             if code in _REFUSES and not has_saved:
@@ -107,11 +108,11 @@ class Supervisor:
             statuses, now = self._roster.statuses(), time.monotonic()
             self._refuse_fork(statuses)
             group = next_group(self._me, statuses, total)
-            is_invited = any(status.group for status in statuses.values())
+            has_started_elsewhere = any(status.group for status in statuses.values())
             ready_at = began + pause_secs
             if group and len(group.hosts) < total:  # The missing hosts may still be starting.
                 ready_at = max(ready_at, self._gather_until)
-            if group and (is_invited or now >= ready_at):
+            if group and (has_started_elsewhere or now >= ready_at):
                 return group
             if now >= reminder:
                 reminder = now + _REMIND_SECS
@@ -120,7 +121,7 @@ class Supervisor:
         return None
 
     def _refuse_fork(self, statuses: Statuses) -> None:
-        """Raises ValueError if a person has let this copy of the run go on, while another one went on too."""
+        """Raises ValueError if this host's checkpoints and another's have diverged, as after a manual resume of one copy."""
         own = statuses[self._me].save
         for host, status in statuses.items():
             if own.has_forked_from(status.save):
@@ -186,24 +187,30 @@ class Supervisor:
             self._standby = Trainer(self._addresses[0])
 
     def _poll_for_newcomers(self, group: Group, statuses: Statuses) -> list[int]:
-        """Returns and prints the hosts that wait to join, if a checkpoint was just committed, so that little is lost."""
+        """Returns the hosts that wait to join, and prints them, if the group should restart now. Otherwise returns [].
+
+        It should restart right after a checkpoint, so that few steps are lost.
+        """
         waiting = connected_with(group.hosts, statuses)[len(group.hosts) :]
         if not waiting:  # Listing a bucket costs money, so the folder is read only while a host waits.
             self._last_seen_save = None
             return []
-        if time.monotonic() < self._read_at + _LOOK_SECS:
-            return []
-        self._read_at = time.monotonic()
-        before = self._last_seen_save
-        with contextlib.suppress(OSError):  # The next poll tries again.
-            self._last_seen_save = newest_save(self._folder / CHECKPOINT_FOLDER)
-        save = self._last_seen_save
-        if before is None or save is None or save == before or save.is_final:
+        save = self._poll_for_new_save()
+        if save is None or save.is_final:
             return []
         if self._is_ending() or deserters(group, statuses):  # The group is about to end anyway.
             return []
         self._say(f"restarting from step {save.step}, to take in {self._names(waiting)}")
         return waiting
+
+    def _poll_for_new_save(self) -> Save | None:
+        """Returns the newest checkpoint if it has changed since the last look, or None. It looks once in `_LOOK_SECS`."""
+        if time.monotonic() < self._read_at + _LOOK_SECS:
+            return None
+        self._read_at, before = time.monotonic(), self._last_seen_save
+        with contextlib.suppress(OSError):  # The next poll tries again.
+            self._last_seen_save = newest_save(self._folder / CHECKPOINT_FOLDER)
+        return None if before in (None, self._last_seen_save) else self._last_seen_save
 
     def _start_trainer(self, group: Group) -> Trainer:
         """Announces the group, and gives the standby trainer the arguments with which it joins that."""

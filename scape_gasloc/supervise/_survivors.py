@@ -9,7 +9,10 @@ from scape_gasloc.config._resolver import spread_batch
 
 
 def for_members(config: Config, members: Sequence[bool]) -> Config:
-    """Returns the settings with the workers of those hosts alone for which `members` is true, and the same batch."""
+    """Returns the settings for training on only some of --hosts: with their workers alone, and the same global batch.
+
+    `members` says for each host whether it takes part.
+    """
     if all(members):
         return config
     per_host = config.linked_workers // len(members)

@@ -59,7 +59,7 @@ def _member_settings(config: Config, processes: int) -> dict[str, Any]:
     mesh, outer, defaults = config.mesh, config.outer, dotted(Config())
     islands = max(1, mesh.worker // processes)
     # In rounds, the replicas of a node are the workers of an island.
-    data = mesh.data if mesh.worker > 1 else max(1, mesh.data // processes) * mesh.replicas
+    island_size = mesh.data if mesh.worker > 1 else max(1, mesh.data // processes) * mesh.replicas
     if outer.name in _ALL_TO_ALL:
         name = outer.name
     else:  # The nearest method that a swarm supports.
@@ -67,10 +67,10 @@ def _member_settings(config: Config, processes: int) -> dict[str, Any]:
     rows_per_device = config.data.global_batch // (mesh.workers * mesh.replicas)
     return {key: defaults[key] for key in _NOT_IN_A_SWARM} | {
         "mesh.worker": islands,
-        "mesh.data": data,
+        "mesh.data": island_size,
         "mesh.replicas": 1,
-        "data.global_batch": rows_per_device * islands * data,
-        "optimizer.bits": config.optimizer.bits if data > 1 else 0,
+        "data.global_batch": rows_per_device * islands * island_size,
+        "optimizer.bits": config.optimizer.bits if island_size > 1 else 0,
         "optimizer.overlap": False,
         "outer.name": name,
         "outer.local_steps": outer.steps_per_round,
@@ -82,18 +82,18 @@ def _member_settings(config: Config, processes: int) -> dict[str, Any]:
 
 def swarm_advice(plan: Plan, step: Prediction) -> list[str]:
     """Describes the upload load on a swarm's only reachable member. Returns [] if the run is unlikely to be a swarm."""
-    config, bits = plan.config, float(np.min(plan.network.upload_bits))
-    is_likely = config.outer.name == "gasloc" and bits <= _HOME_BITS
+    config, bits_per_sec = plan.config, float(np.min(plan.network.upload_bits))
+    is_likely = config.outer.name == "gasloc" and bits_per_sec <= _HOME_BITS
     if plan.workers < 3 or not (config.swarm.is_on or is_likely):  # Between two, nothing is relayed.
         return []
-    load = (plan.workers - 1) * step.sent_bytes * step.local_steps
-    secs, step_secs = 8 * load / bits, step.compute_secs + step.update_secs
-    steps_to_hide_it = math.ceil(secs / step_secs)
+    upload_bytes = (plan.workers - 1) * step.sent_bytes * step.local_steps
+    upload_secs, step_secs = 8 * upload_bytes / bits_per_sec, step.compute_secs + step.update_secs
+    steps_to_hide_it = math.ceil(upload_secs / step_secs)
     remedy = ""
     if steps_to_hide_it > step.local_steps:
         remedy = f" Let more members listen, send less, or use --outer.local_steps {steps_to_hide_it}."
     return [
         f"In a swarm, the table holds if all members reach each other. If only one listens, it uploads what the other "
-        f"{plan.workers - 1} receive: {amount(load)} a round, which takes {secs:,.1f} s beside "
+        f"{plan.workers - 1} receive: {amount(upload_bytes)} a round, which takes {upload_secs:,.1f} s beside "
         f"{step_secs * step.local_steps:,.1f} s of local steps.{remedy}"
     ]

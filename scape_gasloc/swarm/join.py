@@ -19,8 +19,9 @@ def make_member_round(config: Config, schedule: Schedule, mesh: Workers) -> tupl
 
 
 def make_swarm(config: Config, mesh: Workers) -> gasloc_jax.Swarm:
-    """Creates the configured swarm membership, without opening any connection. All members must have the same terms."""
+    """Creates this run's membership in the swarm, without opening any connection."""
     outer, model = config.outer, dataclasses.asdict(config.model.build())
+    # The terms are the settings that all members must have in common.
     terms = {
         **{f"model.{key}": value for key, value in model.items() if key not in _PER_MEMBER},
         **dotted(config.schedule, "schedule."),

@@ -75,7 +75,7 @@ class MemberRounds(Rounds):
     def enter(
         self, params: Params, opt_state: OptState, note: Callable[[str], Any], on_wait: Callable[[], Any]
     ) -> None:
-        """Joins the swarm; see `SwarmRound.join`."""
+        """Connects to the swarm with this state, and prints the member's name and address."""
         self.on_wait = on_wait
         self._swarm.note = lambda text: note(f"swarm: {text}")
         self._round.join(opt_state._replace(params=params))
@@ -93,8 +93,11 @@ class MemberRounds(Rounds):
         return min(super().steps_ahead(step), length - step % length)
 
     def _next_batches(self, loader: BatchLoader, count: int) -> list[dict[str, np.ndarray]]:
-        """Reads from this member's slot of the data at the current step, which jumps when the member catches up."""
-        # By differences, since the loader's position also holds skipped batches and earlier changes of the data.
+        """Reads `count` batches at this member's place in the data: its slot's first batch, plus the current step.
+
+        The loader first moves if the slot has changed, or if the step has jumped because the member caught up.
+        """
+        # The move is relative, since the loader's position also includes skipped batches and earlier changes of the data.
         slot, epoch = self._swarm.slot, loader.batches_per_epoch
         to_new_slot = first_batch(slot, epoch) - first_batch(self._read_slot, epoch)
         distance = to_new_slot + self._step - self._read_until
@@ -106,11 +109,12 @@ class MemberRounds(Rounds):
     def _run_round(
         self, state: gasloc_jax.RoundState, batch: Batch, counts: list[int]
     ) -> tuple[Any, dict[str, Any], list[int]]:
+        """Takes the local steps and exchanges with the swarm. Returns the state, metrics and each worker's step count."""
         began = time.perf_counter()
         state, measured = self._round.local(state, batch, counts)
         stepped = time.perf_counter()
         self.on_wait()
-        # Proposals come and go at their own times and leave gaps, by which the heap would grow for dozens of rounds.
+        # The buffers of peers' messages fragment the heap, which would otherwise grow for dozens of rounds.
         trim_heap()
         state = self._round.exchange(state)
         trim_heap()
@@ -121,13 +125,16 @@ class MemberRounds(Rounds):
         return state, measured, [min(count, self._round.steps_allowed) for count in counts]
 
     def between_advances(self, params: Params, opt_state: OptState, step: int) -> tuple[Any, Any, int]:
-        """Takes the swarm's model if it is ahead; returns the state and its step."""
+        """Takes over the swarm's model if this member has fallen behind. Returns params, opt_state and the step to go on
+        from.
+        """
         self.on_wait()
         before = self._swarm.round
         origin = (self._swarm.lineage or {}).get("origin", "")
         state = self._round.catch_up(opt_state._replace(params=params))
         was_replaced = state.params is not params
-        if was_replaced and step > 0:  # At step 0 no work is lost.
+        # `steps_to_keep` then keeps a checkpoint of the model that was given up.
+        if was_replaced and step > 0:
             self._replaced[origin] = step
         step += (self._swarm.round - before) * self._outer.steps_per_round
         return *split(state), min(step, self._config.run.steps)
@@ -173,7 +180,9 @@ class MemberRounds(Rounds):
         self._outcomes = collections.Counter(state.get("proposals", {}))
 
     def resume(self, saved: Restored) -> tuple[Any, Any]:
-        """Also renumbers the round, from which all members derive their step."""
+        """Returns a checkpoint's (params, opt_state), with the round number recomputed from its step and today's round
+        length.
+        """
         params, state = super().resume(saved)
         self._read_until = saved.step
         self._swarm.pretrained |= saved.step > 0  # in round 0 it would count as new

@@ -16,7 +16,7 @@ _RATE_BY_WIDTH = {"onebit": 0.45, "scape": 0.9}  # the layers' learning rate, ti
 def whitened_defaults(config: Config, chosen: Collection[str] = ()) -> dict[str, Any]:
     """Returns whitening and matching hyperparameters, unless the user's `chosen` settings turn it off or it is no help."""
     optimizer = config.optimizer
-    # The rates were fitted to the published rule. Ours takes dense AdamS's.
+    # For SCAPE these defaults were tuned with the paper's rule. The compensated rule takes dense AdamS's instead.
     is_scape = optimizer.name == "scape" and optimizer.rule == "paper"
     opted_out = "optimizer.whiten" in chosen and not optimizer.whiten
     if opted_out or not (is_scape or optimizer.name == "onebit"):
@@ -60,7 +60,8 @@ def _learning_rate_defaults(config: Config, chosen: Collection[str]) -> dict[str
     values[_END] = min(end, _round_to_two_digits(peak / 10))
     warmup = _round_to_two_digits(_WARMUP * min(1, _STEPS / config.run.steps))
     values["schedule.warmup_fraction"] = max(warmup, config.schedule.warmup_fraction)
-    # The embedding's rate is far too high for a head. The owners of sharded parameters have only one rate.
+    # The embedding gets a higher rate and no decay. That rate is far too high for a tied head, and the sharded optimizer
+    # supports only one rate.
     if _ties_head(config) or optimizer.sharded or "optimizer.no_decay" in chosen:
         return values
     return values | {
