@@ -50,12 +50,14 @@ def needs_mask(config: Config, length: int) -> bool:
 
 
 def _attend(config: Config, q: Array, k: Array, v: Array, documents_BxL: Array | None = None) -> Array:
+    """Computes causal attention for queries (B, L, H, E) and keys and values (B, L, K, E), by XLA or cuDNN."""
     length, window = q.shape[1], config.window_in(q.shape[1])
     # Under a vmap cuDNN takes a mask only for each head, which saves little memory.
     has_mask_per_head = documents_BxL is not None and needs_mask(config, length) and is_batched()
     if attention_implementation(config) == "xla" or (has_mask_per_head and config.attention is None):
         return _attend_by_xla(q, k, v, _visible(length, window, documents_BxL))
-    # JAX trains cuDNN only at even lengths. No token sees a further one at the end.
+    # JAX differentiates cuDNN's attention only at even lengths, so an odd one gets a dummy token at the end, which causal
+    # attention hides from the others. The result loses it again, and the entries that `separate_documents` adds to heads.
     even = jax.tree.map(lambda x: jnp.concatenate([x, x[:, : length % 2]], axis=1), (q, k, v, documents_BxL))
     return _attend_by_cudnn(config, window, *even)[:, :length, :, : config.head_size]
 
@@ -63,11 +65,14 @@ def _attend(config: Config, q: Array, k: Array, v: Array, documents_BxL: Array |
 def _attend_by_cudnn(
     config: Config, window: int | None, q: Array, k: Array, v: Array, documents_BxL: Array | None
 ) -> Array:
+    """Runs cuDNN's flash attention. Documents are kept apart by extra entries in the heads, or by a mask if those do not
+    fit.
+    """
     mask = None
     if documents_BxL is not None and needs_mask(config, q.shape[1]):
         # The mask takes over the window, since not every version of cuDNN takes both.
         mask, window = _visible(q.shape[1], window, documents_BxL)[:, None], None
-        mask = jnp.repeat(mask, q.shape[2] if is_batched() else 1, axis=1)
+        mask = jnp.repeat(mask, q.shape[2] if is_batched() else 1, axis=1)  # one for each head under a vmap
     elif documents_BxL is not None:
         q, k, v = separate_documents(q, k, v, documents_BxL)
     return jax.nn.dot_product_attention(
@@ -111,10 +116,11 @@ def _document_entries(length: int) -> int:
 
 
 def separate_documents(q: Array, k: Array, v: Array, documents_BxL: Array) -> tuple[Array, Array, Array]:
-    """Widens the heads by entries with which plain causal attention stays within documents.
+    """Appends entries to each head, with which plain causal attention cannot attend to an earlier document.
 
-    An earlier document has a smaller number, so it lacks a bit that the query's has. Each bit gets an entry, which is 1 in
-    a query that has it, and a large negative number in a key that lacks it. Within a document all these products are 0.
+    The documents of a row are numbered in order, and each bit of that number gets an entry. It is 1 in a query whose number
+    has the bit, and very negative in a key whose number lacks it. An earlier document lacks at least one bit of the
+    query's, so its scores become very negative. Within a document all these products are 0.
     """
     number_BxL = jnp.cumsum(jnp.diff(documents_BxL, axis=1, prepend=documents_BxL[:, :1]) != 0, axis=1)
     count = _document_entries(q.shape[1])

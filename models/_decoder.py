@@ -11,7 +11,15 @@ from jax import Array
 
 from scape_gasloc.models._attention import causal_attention
 from scape_gasloc.models._config import Config, GPTConfig, LlamaConfig
-from scape_gasloc.models._layers import Embedding, Layer, float32_product, make_norm, rotary_at
+from scape_gasloc.models._layers import (
+    Attend,
+    Embedding,
+    Layer,
+    Rotary,
+    float32_product,
+    make_norm,
+    rotary_at,
+)
 from scape_gasloc.models._partitioning import Partitioning, remat_gathered
 
 
@@ -62,34 +70,40 @@ class Decoder(nnx.Module):
         else:
             x_BxLxD += self.positions(positions_BxL, config.dtype)
 
+        return self.final_norm(self._run_layers(x_BxLxD, rotary, attend))
+
+    def _run_layers(self, x_BxLxD: Array, rotary: Rotary | None, attend: Attend) -> Array:
+        """Applies all layers, in a scan or unrolled, with the rematerialization that the config and the sharding ask for."""
+        config, division = self.config, self.division
         graphdef, stacked = nnx.split(self.layers)
-        # Sharded columns would have to be exchanged to stand side by side, and gathered weights would then be kept.
-        fused = self.division is None or not any(map(self.division.mesh_axis, ("heads", "ff", "batch")))
+        # Projections of one input are fused into one product, unless they are sharded: concatenating their weights would
+        # then communicate, and keep gathered weights in memory.
+        fused = division is None or not any(map(division.mesh_axis, ("heads", "ff", "batch")))
 
         def run(x: Array, one_layer: nnx.State) -> tuple[Array, None]:
-            if self.division is not None:
-                x, one_layer = self.division.rows(x), self.division.gathered(one_layer)
+            if division is not None:
+                x, one_layer = division.rows(x), division.gathered(one_layer)
             return nnx.merge(graphdef, one_layer)(x, rotary, attend, fused), None
 
-        # Only a loop keeps XLA from gathering the sharded weights of many layers at once.
-        gathers = self.division is not None and self.division.mesh_axis("batch") is not None
-        unroll = 1 if gathers else config.layers_unrolled
+        # With FSDP, only a loop keeps XLA from gathering the weights of many layers at once.
+        is_fsdp = division is not None and division.mesh_axis("batch") is not None
+        unroll = 1 if is_fsdp else config.layers_unrolled
         if config.remat:
             # Inside a loop XLA cannot undo the recomputation by common-subexpression elimination; in
             # unrolled code it can.
             run = jax.checkpoint(run, prevent_cse=unroll > 1)
-        elif gathers:
+        elif is_fsdp:
             run = jax.checkpoint(run, prevent_cse=False, policy=remat_gathered)
         if unroll < config.n_layers:
-            x_BxLxD, _ = jax.lax.scan(run, x_BxLxD, stacked, unroll=unroll)
-        else:
-            # Under a vmap an unrolled scan, as jnp.unstack, puts the layers first in the gradients, which costs a transpose.
-            leaves, treedef = jax.tree.flatten(stacked)
-            traced_once = jax.jit(run)
-            for one_layer in zip(*(jnp.split(x, config.n_layers) for x in leaves), strict=True):
-                weights = treedef.unflatten([x.reshape(x.shape[1:]) for x in one_layer])
-                x_BxLxD, _ = traced_once(x_BxLxD, weights)
-        return self.final_norm(x_BxLxD)
+            return jax.lax.scan(run, x_BxLxD, stacked, unroll=unroll)[0]
+        # The layers are sliced by `split`. Under a vmap, an unrolled scan or `unstack` would put the layer axis first in the
+        # gradients, which costs a transpose.
+        leaves, treedef = jax.tree.flatten(stacked)
+        traced_once = jax.jit(run)
+        for one_layer in zip(*(jnp.split(x, config.n_layers) for x in leaves), strict=True):
+            weights = treedef.unflatten([x.reshape(x.shape[1:]) for x in one_layer])
+            x_BxLxD, _ = traced_once(x_BxLxD, weights)
+        return x_BxLxD
 
     def _head_kernel(self) -> Array:
         """Returns the head's float32 weights as (D, V)."""

@@ -143,7 +143,7 @@ def generate(
 def _prefill_and_decode(
     config: Config,
     params: Params,
-    rows: list[np.ndarray],
+    prompts: list[np.ndarray],
     lengths: np.ndarray,
     steps: int,
     sampling: Sampling,
@@ -152,8 +152,8 @@ def _prefill_and_decode(
 ) -> Iterator[np.ndarray]:
     """Fills the key/value cache with the prompts in chunks, then yields each row's next token `steps` times."""
     longest = int(lengths.max())
-    positions = min(_next_power_of_two(longest + steps, _SMALLEST_CACHE), config.max_length)
-    prefill, pick, step = _jit_decoding_fns(config, sampling.temperature == 0, int(sampling.top_k))
+    cache_length = min(_next_power_of_two(longest + steps, _SMALLEST_CACHE), config.max_length)
+    prefill, sample_first, step = _jit_decoding_fns(config, sampling.temperature == 0, int(sampling.top_k))
 
     # One sharding from the start: an array that gets it later would have the programs compiled twice.
     sharding = sharding or _replicated_sharding(params)
@@ -161,22 +161,25 @@ def _prefill_and_decode(
     def place(array: np.ndarray) -> Array:
         return jax.device_put(array, sharding)
 
-    start = place(np.zeros(len(rows), np.int32))
-    cache, last_BxD = _jit_empty_cache(config, positions, sharding)(start)
+    start = place(np.zeros(len(prompts), np.int32))
+    # `last_BxD` gets the features of each prompt's last token, from whichever chunk has it.
+    cache, last_BxD = _jit_empty_cache(config, cache_length, sharding)(start)
     for begin in range(0, longest, _MAX_CHUNK):
         chunk = min(_MAX_CHUNK, _next_power_of_two(longest - begin, _MIN_CHUNK))
-        tokens = np.zeros((len(rows), chunk), np.int32)
-        for row, ids in zip(tokens, rows, strict=True):
+        tokens = np.zeros((len(prompts), chunk), np.int32)
+        for row, ids in zip(tokens, prompts, strict=True):
             part = ids[begin : begin + chunk]
             row[: part.size] = part
         cache, last_BxD = prefill(params, cache, last_BxD, place(tokens), start + begin, place(lengths))
     key, settings = jax.random.key(seed), (np.float32(sampling.temperature), np.float32(sampling.top_p))
-    token, at = pick(params, last_BxD, key, settings), place(lengths)
+    token, next_position_B = sample_first(params, last_BxD, key, settings), place(lengths)
     for number in range(1, steps + 1):
         # The next step is started before this token is fetched, so that the device does not wait for the caller.
         current = token
         if number < steps:
-            token, cache, at = step(params, cache, token, at, jax.random.fold_in(key, number), settings)
+            token, cache, next_position_B = step(
+                params, cache, token, next_position_B, jax.random.fold_in(key, number), settings
+            )
         yield np.asarray(current)
 
 
@@ -194,7 +197,10 @@ def _replicated_sharding(params: Params) -> jax.sharding.Sharding:
 
 @functools.lru_cache(maxsize=16)
 def _jit_empty_cache(config: Config, positions: int, sharding: jax.sharding.Sharding) -> Any:
-    """Returns a jitted function that allocates an empty cache, sharded by rows."""
+    """Returns a jitted function that makes zeros for the cache and for the last tokens' features (B, D), sharded by rows.
+
+    Its argument is any array (B,), which only gives the number of rows.
+    """
 
     def make(start_B: Array) -> tuple[Cache, Array]:
         shape = cache_shape(config, start_B.shape[0], positions)
@@ -216,7 +222,8 @@ def _jit_decoding_fns(config: Config, greedy: bool, top_k: int) -> tuple[Any, An
         params: Params, cache: Cache, last_BxD: Array, tokens_BxL: Array, start_B: Array, lengths_B: Array
     ) -> tuple[Cache, Array]:
         x_BxLxD, cache = extend(merge(config, params), cache, tokens_BxL, start_B)
-        end_B = lengths_B - 1 - start_B  # place of a row's last token in this piece, if it is in there
+        # Rows whose prompt ends in this chunk take the features of that token, and the others keep `last_BxD`.
+        end_B = lengths_B - 1 - start_B
         here_B = (end_B >= 0) & (end_B < tokens_BxL.shape[1])
         end_Bx1x1 = jnp.clip(end_B, 0, tokens_BxL.shape[1] - 1)[:, None, None]
         end_BxD = jnp.take_along_axis(x_BxLxD, end_Bx1x1, axis=1)[:, 0]
@@ -240,10 +247,11 @@ def _jit_decoding_fns(config: Config, greedy: bool, top_k: int) -> tuple[Any, An
 
 
 def sample(logits_BxV: Array, key: Array, temperature: Array, top_p: Array, top_k: int = 0) -> Array:
-    """Draws a token for each row: from the k likeliest, and of these from the fewest whose probabilities add up to p.
+    """Samples a token for each row with top-k and nucleus (top-p) filtering, without sorting the vocabulary.
 
-    Sorting the vocabulary would take as long as a small model's step. So the largest Gumbel-perturbed logit is
-    drawn, and if it lies outside the nucleus, the largest among the likelier ones. That takes about 1 - log(p) draws.
+    It takes the largest logit after adding Gumbel noise. If that token lies outside the nucleus, it and all less likely
+    ones are excluded, and the largest of the rest is taken, and so on. That needs about 1 - log(p) draws, where a sort
+    would take as long as a small model's step.
     """
     if 0 < top_k < logits_BxV.shape[-1]:
         logits_BxK, ids_BxK = jax.lax.top_k(logits_BxV, top_k)
@@ -256,13 +264,16 @@ def sample(logits_BxV: Array, key: Array, temperature: Array, top_p: Array, top_
     def draw(scores_BxV: Array) -> tuple[Array, Array]:
         """Returns the scores of the tokens that are left, and whether any row must draw again."""
         drawn_Bx1 = jnp.argmax(scores_BxV, axis=-1, keepdims=True)
-        own_Bx1 = jnp.take_along_axis(logits_BxV, drawn_Bx1, axis=-1)
-        likelier_BxV = (logits_BxV > own_Bx1) | ((logits_BxV == own_Bx1) & (ids_1xV < drawn_Bx1))
-        before_Bx1 = jnp.sum(probs_BxV, axis=-1, where=likelier_BxV, keepdims=True)
+        drawn_logit_Bx1 = jnp.take_along_axis(logits_BxV, drawn_Bx1, axis=-1)
+        likelier_BxV = (logits_BxV > drawn_logit_Bx1) | (
+            (logits_BxV == drawn_logit_Bx1) & (ids_1xV < drawn_Bx1)
+        )
+        mass_above_Bx1 = jnp.sum(probs_BxV, axis=-1, where=likelier_BxV, keepdims=True)
         # The likeliest token always stays, even if p rounds to 0.
-        outside_Bx1 = (before_Bx1 >= top_p) & (before_Bx1 > 0)
+        outside_Bx1 = (mass_above_Bx1 >= top_p) & (mass_above_Bx1 > 0)
         return jnp.where(outside_Bx1 & ~likelier_BxV, -jnp.inf, scores_BxV), outside_Bx1.any()
 
+    # The loop's state is (the noisy scores, whether to draw again).
     first = logits_BxV + jax.random.gumbel(key, logits_BxV.shape), jnp.bool(True)
     scores_BxV, _ = jax.lax.while_loop(lambda x: x[1], lambda x: draw(x[0]), first)
     return jnp.argmax(scores_BxV, axis=-1).astype(jnp.int32)

@@ -142,7 +142,7 @@ def config_from_hf(hf: dict[str, Any], settings: dict[str, Any]) -> Config:
     theta, scaling = _rope_from_hf(hf)
     fields = _map_hf_fields({**hf, "rope_theta": theta}, _LLAMA, _LLAMA_DEFAULTS | family.defaults)
     config = FAMILIES[model_type](**{**fields, "rope_scaling": scaling, **compute, **settings})
-    if isinstance(config, WindowedConfig):  # afterwards, since it counts with numbers that are checked by now
+    if isinstance(config, WindowedConfig):  # The window is read last, since it needs valid layer counts.
         return dataclasses.replace(config, sliding_window=settings.get("sliding_window", _window_from_hf(hf)))
     if (window := hf.get("sliding_window")) is not None and window < fields["max_length"]:
         raise ValueError(
@@ -159,6 +159,7 @@ def _window_from_hf(hf: dict[str, Any]) -> int | None:
     window = hf.get("sliding_window", _WINDOW) if may_slide else None
     kinds = hf.get("layer_types")
     if kinds is None:
+        # In Qwen, the first `max_window_layers` layers have full attention, and only the later ones a window.
         num_full = hf.get("max_window_layers", _FULL_LAYERS) if is_qwen else 0
         kinds = [_SLIDING if window is not None and layer >= num_full else _FULL for layer in range(layers)]
     if len(kinds) != layers or any(kind not in (_FULL, _SLIDING) for kind in kinds):
@@ -211,6 +212,7 @@ def _check_supported_values(hf: dict[str, Any], values: dict[str, Any]) -> None:
 
 def _rope_from_hf(hf: dict[str, Any]) -> tuple[float, RopeScaling | None]:
     """Reads the rotary base and scaling from `rope_theta` and `rope_scaling`, or from the newer `rope_parameters`."""
+    # A file may state them in several places, which must then agree.
     scalings = [dict(hf[key]) for key in ("rope_scaling", "rope_parameters") if hf.get(key)]
     thetas = [d.pop("rope_theta") for d in scalings if "rope_theta" in d]
     thetas += [hf["rope_theta"]] if hf.get("rope_theta") is not None else []

@@ -41,7 +41,7 @@ def loss_sums(
     vocab_size, total = model.config.vocab_size, jnp.sum(weight_BxL)
     is_unlearnable_BxL = invalid_targets(tokens_BxL1, weight_BxL, documents_BxL, vocab_size)
     weight_BxL = jnp.where(is_unlearnable_BxL, jnp.nan, weight_BxL)
-    # Other ids are read as token 0. A NaN embedding would spread to targets that do not depend on it.
+    # Ids outside the vocabulary are read as token 0, since their NaN embedding would spread to unrelated targets.
     tokens_BxL1 = jnp.where(in_vocab(tokens_BxL1, vocab_size), tokens_BxL1, 0)
     targets_BxL = tokens_BxL1[:, 1:]
     x_BxLxD = model.features(tokens_BxL1[:, :-1], documents_BxL)
@@ -73,24 +73,27 @@ def _chunked_loss(kernel_DxV: Array, x: Array, targets: Array, weight: Array) ->
     aligned = _aligned(kernel_DxV, x.dtype)
 
     def chunk_loss(arrays: _Triple) -> Array:
-        return _summed_loss(kernel_DxV.shape[1], head_product(arrays[0], aligned), *arrays[1:])
+        x_BxLxD, targets_BxL, weight_BxL = arrays
+        return _summed_loss(kernel_DxV.shape[1], head_product(x_BxLxD, aligned), targets_BxL, weight_BxL)
 
     return jnp.sum(jax.lax.map(chunk_loss, (x, targets, weight)))
 
 
 @_chunked_loss.defjvp
 def _chunked_loss_jvp(primals: tuple[Array, ...], tangents: tuple[Array, ...]) -> tuple[Array, Array]:
-    """Computes each chunk's gradients while its logits exist, so that the backward pass only scales them.
+    """Returns the chunked loss and its derivative along `tangents`, as inner products with its gradients.
 
-    That takes three products, where recomputing the logits would take a fourth.
+    A chunk's gradients are computed while its logits exist, so the backward pass only scales them. That takes three matrix
+    products per chunk, where recomputing the logits would take four. d_NAME is the gradient of the loss for NAME, and
+    t_NAME its tangent.
     """
     kernel_DxV, x, targets, weight = primals
     vocab_size, aligned = kernel_DxV.shape[1], _aligned(kernel_DxV, x.dtype)
     loss_and_grads = jax.value_and_grad(functools.partial(_summed_loss, vocab_size), argnums=(0, 2))
 
     def add_chunk(d_kernel: Array, arrays: _Triple) -> tuple[Array, _Triple]:
-        x_BxLxD = arrays[0]
-        loss, (d_logits, d_weight) = loss_and_grads(head_product(x_BxLxD, aligned), *arrays[1:])
+        x_BxLxD, targets_BxL, weight_BxL = arrays
+        loss, (d_logits, d_weight) = loss_and_grads(head_product(x_BxLxD, aligned), targets_BxL, weight_BxL)
         x_NxD, d_NxV = jax.lax.collapse(x_BxLxD, 0, 2), jax.lax.collapse(d_logits, 0, 2).astype(x.dtype)
         d_kernel += jnp.dot(x_NxD.T, d_NxV, preferred_element_type=jnp.float32)
         return d_kernel, (loss, (d_NxV @ aligned.T).reshape(x_BxLxD.shape), d_weight)

@@ -68,12 +68,12 @@ class Partitioning:
             )
         sizes, entries = dict(self.sizes), list[Any](mesh_axes)
         if "vocab" in logical:
-            table, width = logical.index("vocab"), logical.index("width")
-            axis = mesh_axes[table]
-            if axis is not None and shape[len(shape) - 2 + table] % sizes[axis]:
-                # Vocabularies are often odd: all devices along the axis then split the width instead.
-                entries[table] = None
-                entries[width] = tuple(a for a in (mesh_axes[width], axis) if a is not None)
+            vocab_dim, width_dim = logical.index("vocab"), logical.index("width")
+            vocab_axis = mesh_axes[vocab_dim]
+            if vocab_axis is not None and shape[-2:][vocab_dim] % sizes[vocab_axis]:
+                # A vocabulary often does not divide evenly. Its mesh axis then shards the width instead.
+                entries[vocab_dim] = None
+                entries[width_dim] = tuple(a for a in (mesh_axes[width_dim], vocab_axis) if a is not None)
         for n, entry, name in zip(shape[-2:], entries, logical, strict=True):
             shards = math.prod(sizes[axis] for axis in ((entry,) if isinstance(entry, str) else entry or ()))
             if n % shards:

@@ -45,6 +45,7 @@ def invalid_targets(tokens: Any, weight: Any, documents: Any, vocab_size: int) -
     """Returns a mask of the weighted targets that are out of vocabulary, or follow such an id in their document."""
     xp, known = _array_namespace(tokens), in_vocab(tokens, vocab_size)
     positions = xp.broadcast_to(xp.arange(weight.shape[-1], dtype=np.int32), weight.shape)
+    # For each input: the position of the latest unknown id up to it, or -1, and the position where its document begins.
     last_unknown = _cumulative_max(xp.where(known[..., :-1], -1, positions))
     document_start = 0
     if documents is not None:

@@ -62,6 +62,7 @@ def batch_on_host(
         return batch
     if tokens.min() >= 0 and tokens.max() < vocab_size:
         return batch
+    # Weights or documents that are on a device cannot be checked here.
     if any(on_host[name] is None for name in batch if name in on_host):
         return batch
     weights = weights_of_taken = target_weights(tokens, weight)
@@ -70,18 +71,22 @@ def batch_on_host(
         weights_of_taken = np.where(taken[:, :, None, None], weights, 0)
     invalid = np.argwhere(invalid_targets(tokens, weights_of_taken, on_host["documents"], vocab_size))
     if invalid.size:
-        # The target, or the last id before it that is outside the vocabulary.
-        *row, target = invalid[0]
-        up_to_target = tokens[tuple(row)][: target + 2]
-        at = (*row, np.flatnonzero(~in_vocab(up_to_target, vocab_size))[-1])
-        if tokens[at] != IGNORED:
-            raise _out_of_vocab_error(tokens, at, vocab_size)
-        raise ValueError(
-            f"targets after an ignored token, {IGNORED}, must have weight 0, since the model would have to read that token; "
-            f"got one after position {tuple(int(i) for i in at)}. Keep the token's own id, and set batch['weight'] to 0 for "
-            "targets that should not be learned."
-        )
+        raise _invalid_target_error(tokens, invalid[0], vocab_size)
     return batch if weight is not None or weights.all() else {**batch, "weight": weights}
+
+
+def _invalid_target_error(tokens: np.ndarray, where: np.ndarray, vocab_size: int) -> ValueError:
+    """Returns the error for the target at index `where`, which is outside the vocabulary or follows such an id."""
+    *row, target = where
+    up_to_target = tokens[tuple(row)][: target + 2]  # Target t is token t + 1.
+    culprit = (*row, np.flatnonzero(~in_vocab(up_to_target, vocab_size))[-1])
+    if tokens[culprit] != IGNORED:
+        return _out_of_vocab_error(tokens, culprit, vocab_size)
+    return ValueError(
+        f"targets after an ignored token, {IGNORED}, must have weight 0, since the model would have to read that token; "
+        f"got one after position {tuple(int(i) for i in culprit)}. Keep the token's own id, and set batch['weight'] to 0 "
+        "for targets that should not be learned."
+    )
 
 
 def _to_numpy_if_on_host(x: Any) -> np.ndarray | None:
