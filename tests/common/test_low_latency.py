@@ -82,8 +82,7 @@ def test_a_swap_of_joined_arrays_keeps_every_bit(between_processes):
 
 
 @pytest.mark.long
-# SCAPE has two branches, of which a step takes one.
-@pytest.mark.parametrize(("name", "trips"), [("adamw", 2), ("scape", 2 * 2), ("onebit", 3)])
+@pytest.mark.parametrize(("name", "trips"), [("adamw", 2), ("scape", 2), ("onebit", 3)])
 def test_a_step_is_the_same_in_few_round_trips(request, name, trips):
     mesh, rng = Mesh(np.array(jax.devices()[:4]), ("data",)), np.random.default_rng(0)
     params = {
