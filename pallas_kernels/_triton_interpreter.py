@@ -37,12 +37,13 @@ def interpret(
     _compat.patch_interpreter(interpreter)
 
     def run(*arrays: Any) -> list[np.ndarray]:
-        arrays = [np.array(x) for x in arrays]
-        replaced = dict(zip(old, arrays[len(operands) :], strict=True))
-        outs = [replaced[i] if i in replaced else _poisoned_output(shape) for i, shape in enumerate(shapes)]
+        """Runs the kernel on the host. `arrays` are the operands, and then the first contents of the in-place outputs."""
+        copies = [np.array(x) for x in arrays]
+        inputs, in_place = copies[: len(operands)], dict(zip(old, copies[len(operands) :], strict=True))
+        outs = [in_place[i] if i in in_place else _poisoned_output(shape) for i, shape in enumerate(shapes)]
         # The interpreter also computes masked lanes.
         with _one_at_a_time, np.errstate(all="ignore"):
-            kernel[(programs,)](*map(_Buffer, [*arrays[: len(operands)], *outs]), **constants)
+            kernel[(programs,)](*map(_Buffer, [*inputs, *outs]), **constants)
         return outs
 
     return jax.pure_callback(run, list(shapes), *operands, *old.values())

@@ -1,4 +1,8 @@
-"""Builds a `Graph` from two traces of a function at different batch sizes. A value has rows if its two shapes differ."""
+"""Builds a `Graph` from two traces of a function at different batch sizes, the base trace and its twin.
+
+A value has rows if its two shapes differ. A part is one worker's micro-batch, and a value's degree is the power of the
+batch size with which it grows.
+"""
 
 import contextlib
 import copy
@@ -6,7 +10,6 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Sequence
-from fractions import Fraction
 from typing import Any
 
 import jax
@@ -18,7 +21,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal
 from _scape_common.jaxpr_interpreter import all_equations, named_axes
 from _scape_common.split import row_indices, row_rules
 from _scape_common.split.graph import (
-    ORIGINAL,
+    AS_IN_BATCH,
     Apply,
     Barrier,
     Bind,
@@ -60,22 +63,29 @@ class Builder:
     """Adds the operations of two traces to a graph.
 
     Args:
-      traces: the base trace, and a function that yields traces for a part, since kernels cannot be extrapolated to it.
+      base_trace: the first of the two traces.
+      part_traces: yields traces at the size of a part, since kernels cannot be extrapolated to it.
       nested: by primitive, the functions (builder, equation, its twin, inputs) -> outputs for control flow.
 
     Attributes:
       ops: the list that gets the operations.
-      calls, predicates: of the jitted functions and of the branches around them.
+      names, calls, predicates: the name stack, the jitted calls and the branch conditions around these operations.
+      is_backward, in_while: whether they belong to a backward pass, and whether they stand in a while loop.
       is_per_device: whether they run on one device's or one iteration's rows, so that they reduce nothing.
       worker_sizes: inside a `shard_map`, the sizes of the workers' axes that it maps.
       has_varying_types: whether that `shard_map` says in its values' types which of them differ between devices.
     """
 
     def __init__(
-        self, graph: Graph, traces: tuple[Any, Callable[[], Any]], nested: dict[str, Callable[..., Any]]
+        self,
+        graph: Graph,
+        base_trace: Any,
+        part_traces: Callable[[], Any],
+        nested: dict[str, Callable[..., Any]],
     ):
+        """Starts at the function's top level, outside of all calls, branches and loops. `enter` steps into these."""
         self.graph, self.ops, self._nested = graph, graph.ops, nested
-        self._base_trace, self._part_traces = traces
+        self._base_trace, self._part_traces = base_trace, part_traces
         self.names = source_info_util.NameStack()
         self.calls: tuple[JaxprEqn, ...] = ()
         self.predicates: tuple[Value, ...] = ()
@@ -181,7 +191,10 @@ class Builder:
         return self.apply(eqn, lambda _, a, b: a + b, total, inputs=[start, total], name="add")
 
     def _constant(self, var: Any, twin: Any, x: Any, twin_x: Any) -> Value:
-        """Adds a literal or a closed-over array. Those on the devices become inputs of the graph."""
+        """Adds a literal or a closed-over array, which is `x` in the base trace and `twin_x` in the other.
+
+        An array on the devices that has no rows becomes an input of the graph. All others are stored in it.
+        """
         value = self.new_value(var, twin, name="constant")
         if isinstance(x, jax.Array | jax.Ref) and value.axis is None:
             self.graph.inputs.append(value)
@@ -190,8 +203,9 @@ class Builder:
         x, twin_x = np.asarray(x, var.aval.dtype), np.asarray(twin_x, var.aval.dtype)
         value.constant = x, twin_x
         if value.axis is not None:
+            # It has an entry for each row of the batch, which may be that row's index.
             is_arange = is_integer(value) and np.array_equal(x.ravel(), np.arange(value.length))
-            value.layout = row_indices.arange_layout(value) if is_arange else Layout(Fraction(1), ORIGINAL)
+            value.layout = row_indices.arange_layout(value) if is_arange else AS_IN_BATCH
         elif x.size == 1 and x != twin_x and np.isfinite(x * twin_x) and x * twin_x != 0:
             # A number such as len(batch) grows with some power of the batch size.
             sizes = self.graph.sizes

@@ -1,7 +1,6 @@
 """Adds loops and branches to a `Graph`, and builds a whole one."""
 
 from collections.abc import Callable
-from fractions import Fraction
 from typing import Any
 
 from jax import lax
@@ -11,7 +10,7 @@ from _scape_common.jaxpr_interpreter import scan_counts
 from _scape_common.split import row_rules
 from _scape_common.split.builder import Builder
 from _scape_common.split.graph import (
-    ORIGINAL,
+    AS_IN_BATCH,
     Cond,
     Form,
     Graph,
@@ -47,10 +46,10 @@ def fill_graph(graph: Graph, base: Any, twin: Any, part_traces: Callable[[], Any
         "shard_map": add_shard_map,
         "collective": add_collective,
     }
-    builder = Builder(graph, (base, part_traces), nested)
+    builder = Builder(graph, base, part_traces, nested)
     arguments = [builder.new_value(*pair) for pair in zip(base.invars, twin.invars, strict=True)]
     for x in arguments:
-        x.layout = Layout(Fraction(1), ORIGINAL) if x.has_rows else Layout()
+        x.layout = AS_IN_BATCH if x.has_rows else Layout()
     graph.outputs = builder.add_jaxpr(base, twin, arguments)
     graph.inputs += arguments
     return graph

@@ -86,6 +86,9 @@ class Layout(NamedTuple):
         return self.order not in (None, ORIGINAL)
 
 
+AS_IN_BATCH = Layout(cycles=Fraction(1), order=ORIGINAL)  # each row once, in the batch's order
+
+
 @dataclasses.dataclass(eq=False)
 class Value:
     """Holds one array of the function.

@@ -138,13 +138,17 @@ class Plan:
         return [_LINEAR_IN_ONE[value.name]] if value.name in _LINEAR_IN_ONE and is_float(value) else []
 
     def _with_estimates(self, statistics: set[Value], counts: set[Value]) -> Liveness:
-        """Returns the liveness of passes in which each part estimates `statistics` from its rows. Predicates stay exact."""
+        """Returns the analysis of which values a pass needs, if each part estimates `statistics` from its own rows."""
         readers = self._liveness.readers
-        estimates = reachable(
-            statistics, lambda x: [y for y in readers[x] if not y.has_rows and (is_float(y) or is_integer(y))]
-        )
+
+        def is_number(y: Value) -> bool:
+            return not y.has_rows and (is_float(y) or is_integer(y))
+
+        # A number that follows from an estimate is one too. A boolean, such as a branch's condition, stays exact.
+        estimates = reachable(statistics, lambda x: list(filter(is_number, readers[x])))
 
         def is_curved(y: Value) -> bool:
+            """Returns whether `y` is not linear in an estimate, so that its mean over the parts would be biased."""
             linear = () if y.has_rows else self._linear_positions(y)
             return any(x in estimates and i not in linear for i, x in enumerate(y.inputs))
 

@@ -6,6 +6,7 @@ from fractions import Fraction
 
 from _scape_common.split import row_indices
 from _scape_common.split.graph import (
+    AS_IN_BATCH,
     BY_GROUP,
     ORIGINAL,
     Form,
@@ -69,7 +70,7 @@ def follow_rows(
         if name == "iota" and out.axis == params["dimension"]:
             out.layout = row_indices.arange_layout(out)
         elif not rows:
-            out.layout = Layout() if rule.fills else Layout(Fraction(1), ORIGINAL)
+            out.layout = Layout() if rule.fills else AS_IN_BATCH
         elif out.axis is not None and row_indices.follow_bounds(name, inputs, out):
             continue
         elif mixes:
@@ -154,13 +155,21 @@ def _follow_resizing(name: str, params: Params, rows: Sequence[Value], out: Valu
 
 
 def _keeps_cycles(name: str, params: Params, x: Value, out: Value) -> bool:
-    """Returns whether a slice, a padding or a concatenation begins and ends only where a cycle through the batch does."""
-    cycle = x.length / Fraction(x.layout.cycles or 1)
+    """Returns whether a slice, a padding, a split or a concatenation takes or adds only whole cycles of rows.
+
+    A cycle holds each row of the batch once, so the rows of `concatenate([a, b])` are two cycles.
+    """
+    cycle_length = x.length / Fraction(x.layout.cycles or 1)
+
+    def are_whole_cycles(lengths: Sequence[int]) -> bool:
+        return not any(n % cycle_length for n in lengths)
+
     if name == "slice":
-        ends = [params["start_indices"][x.axis], params["limit_indices"][x.axis]]
-        return not any(n % cycle for n in ends) and out.length == ends[1] - ends[0]
-    ends = params["padding_config"][x.axis] if name == "pad" else params.get("sizes", [out.length])
-    return not any(n % cycle for n in ends)
+        start, limit = params["start_indices"][x.axis], params["limit_indices"][x.axis]
+        return are_whole_cycles([start, limit]) and out.length == limit - start
+    if name == "pad":
+        return are_whole_cycles(params["padding_config"][x.axis])
+    return are_whole_cycles(params.get("sizes", [out.length]))
 
 
 def _is_strided(params: Params, x: Value) -> bool:

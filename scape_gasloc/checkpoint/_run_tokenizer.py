@@ -58,9 +58,8 @@ def _save_with_prompt_format(
 ) -> bool:
     """Saves the tokenizer in `to` with the chat template and special tokens by which the model is prompted.
 
-    These come from the token folders `sources` if those define them, and otherwise from the base model
-    `origin`. Returns whether it has saved anything, which it does not for a new model that sees only plain
-    text.
+    These come from the chats among the token folders `sources`, else from the base model `origin`, and else from the
+    first folder if its documents begin with a special token. Returns whether it has found and saved a fitting tokenizer.
     """
     files = [open_tokens(Path(x) / "train.tokens", verify=False) for x in sources if x != "stdlib"]
     # The template that made the chats counts, whichever the model had before.

@@ -70,7 +70,7 @@ def replace_lost_workers(
     survivors are repeated in the order of those ranks, so that a rank finds its new workers on its own disk.
     """
     survivors = workers_left(shape, readers)
-    workers_per_shard = survivors[0][1] - survivors[0][0]  # workers in a shard
+    workers_per_shard = survivors[0][1] - survivors[0][0]
     # The shards that are left fill the places in turn.
     origins = [survivors[slot % len(survivors)] for slot in range(shape[0] // workers_per_shard)]
     new_readers = {

@@ -55,7 +55,7 @@ def make_topology(config: Config) -> gasloc_jax.Topology:
 def disagreement_growth(config: Config) -> float | None:
     """Returns the factor by which an outer step alone multiplies the workers' squared distance from their mean.
 
-    Returns None for methods without an outer step, whose plain averaging never lets that distance grow, and for sparse
+    Returns None for the methods in WITHOUT_STEP, whose plain averaging never lets that distance grow, and for sparse
     gossip, whose mixing depends on the data.
     """
     settings, workers, momentum = config.outer, config.mesh.worker, config.outer.momentum_in_use

@@ -187,7 +187,7 @@ def _tune_preset(settings: Resolution) -> Resolution:
     if not settings.preset or preset(settings.preset).outer.momentum is None:
         outer_step = tuning.outer_step(settings.config, settings.given)
         settings = settings.derive(outer_step, "the length and number of the rounds")
-    # The presets in `_UNTUNED` take their hyperparameters from the rule for whitened optimizers.
+    # If a preset in `_UNTUNED` runs a whitened optimizer, a fitted rule may set its hyperparameters.
     whitened = whitened_defaults(settings.config, settings.given) if settings.preset in _UNTUNED else {}
     # The scaling rule is for training from scratch, and yields to any other choice of the rate.
     has_rate = _PEAK in whitened or _PEAK in settings.given

@@ -275,7 +275,7 @@ class Supervisor:
         worker.streams.clear()
 
     def _on_all_exited(self) -> None:
-        """Kills whatever the workers have left running, and reports the command's exit code."""
+        """Reports the command's exit code. In a pid namespace of its own, it first kills what the workers left running."""
         if os.getpid() == 1:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(-1, signal.SIGKILL)  # everything in this pid namespace except process 1

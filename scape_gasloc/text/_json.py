@@ -41,7 +41,7 @@ def _may_go_on(error: Exception) -> bool:
 def has_record_per_line(file: TextIO, is_named_so: bool) -> bool:
     """Returns whether a file is JSON Lines, judging by its first two lines that are not blank.
 
-    If the first line is broken JSON, the file's name decides: `is_named_so` says that its suffix is not .json.
+    If the first line is broken JSON that the second does not continue, `is_named_so` decides: the suffix is not .json.
     """
     first, following = _next_line(file, most=2**24), _next_line(file, most=2**16)
     if value := first_value(first, is_cut=False):

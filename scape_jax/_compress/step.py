@@ -1,4 +1,8 @@
-"""Runs one exchange of `compress` on a worker's flattened gradients."""
+"""Runs one exchange of `compress` on a worker's flattened gradients.
+
+A leaf is viewed as a stack of matrices. Leaves whose matrices have one shape form a group, which is encoded at once, and
+equal groups form a series, which shares its compiled code. Sketches are the running estimates of the dominant subspaces.
+"""
 
 import functools
 from collections.abc import Sequence
@@ -57,15 +61,11 @@ def exchange_leaves(
     messages, local_flags, local_parts = [], [], []
     squares = sum_of_squares([grads[i] for i in exact], [copies[i] for i in exact])
     for one_series, codec in zip(series, codecs, strict=True):
-        matrices = [
-            [group.stack_matrices(grads), group.stack_matrices(old.residuals)] for group in one_series.groups
-        ]
-        local, (message, flags, squared_norms) = one_series.map(_encode, matrices, codec)
+        message, flags, local, its_squares = _encode_series(one_series, codec, grads, old.residuals, copies)
         messages.append(_by_owner(message, workers))
         local_flags.append(flags)
         local_parts.append(local)
-        replicas = np.array([copies[i] for i in one_series.joint_group.members], np.float32)
-        squares += jnp.sum(squared_norms.reshape(-1) / np.repeat(replicas, one_series.joint_group.counts))
+        squares += its_squares
     squares, control = reduce_within_worker(squares, gradients.control, gradients.parts)
 
     # The owner of each shard averages it, and quantizes the mean for all.
@@ -110,6 +110,20 @@ def _make_codecs(
         blocks, owner = one_series.stack.blocks(workers, bits), jnp.full(len(one_series.groups), worker)
         codecs.append(Codec(blocks, v, u, owner, implementation))
     return codecs
+
+
+def _encode_series(
+    series: Series, codec: Codec, grads: dict[int, Any], residuals: dict[int, Any], copies: Sequence[int]
+) -> tuple[Message, Any, Any, jax.Array]:
+    """Returns a series' message, the flags of its rows and columns, what stays on this worker, and its squared norm.
+
+    `copies` says for each leaf how many of the worker's devices hold it, so that their sum counts it once in the norm.
+    """
+    matrices = [[group.stack_matrices(grads), group.stack_matrices(residuals)] for group in series.groups]
+    local, (message, flags, squared_norms) = series.map(_encode, matrices, codec)
+    replicas = np.array([copies[i] for i in series.joint_group.members], np.float32)
+    squares = jnp.sum(squared_norms.reshape(-1) / np.repeat(replicas, series.joint_group.counts))
+    return message, flags, local, squares
 
 
 def _reduce_owned(

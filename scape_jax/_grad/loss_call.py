@@ -257,22 +257,24 @@ def _find_batch_axes(
       places: maps each argument's position or keyword to a tree of indices into `values`.
       state: the indices of modules' variables, which are never part of the batch.
     """
+    # Candidates are the arrays of the named arguments, or else of all. Variables, scalars and raw keys have no rows.
     named = loss.batch_argnums
     candidates = places if named is None else {place: x for place, x in places.items() if place in named}
     boxed = jax.tree.leaves(find_nodes(list(places.values()), is_box)) if named is None else []
     excluded = {*state, *boxed}
-    place_of, name_of = {}, {}
+    place_of, name_of = {}, {}  # each candidate's argument, and its name for messages
     for place, tree in candidates.items():
         for path, i in jax.tree.leaves_with_path(tree):
             if i not in excluded and values[i].ndim and not is_raw_key(values[i]):
                 place_of[i], name_of[i] = place, f"{place}/{path_name(path)}" if path else str(place)
 
-    trees = [places[place] for place in dict.fromkeys(place_of.values())]
-    axes = _resolve_axes(
-        loss.batch_axis, trees[0] if len(trees) == 1 else tuple(trees), list(place_of), values
-    )
+    # `batch_axis` describes the one argument that holds the batch, or the tuple of several.
+    arguments = [places[place] for place in dict.fromkeys(place_of.values())]
+    batch = arguments[0] if len(arguments) == 1 else tuple(arguments)
+    axes = _resolve_axes(loss.batch_axis, batch, list(place_of), values)
+
+    # All must have equally many rows. Keys belong to the batch only if there is one for each row.
     rows = {i: values[i].shape[axis] for i, axis in axes.items()}
-    # Keys belong to the batch only if there is one for each row.
     counts = {n for i, n in rows.items() if not is_key(values[i])}
     rows = {i: n for i, n in rows.items() if n in counts}
     if not rows:

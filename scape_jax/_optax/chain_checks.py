@@ -84,9 +84,9 @@ def check_before_exchange(
                 f"and linear. Put the step under jax.jit, where that can be checked. {advice}"
             )
         return
-    inputs = set(filter(None, map(tracer_variable, leaves)))
-    sources, between, marks = _trace_back(readers[0](), inputs)
-    if any(mark.returns_mean for mark in marks):
+    inputs, equations_so_far = set(filter(None, map(tracer_variable, leaves))), readers[0]()
+    sources, between, earlier_exchanges = _trace_back(equations_so_far, inputs)
+    if any(exchange.returns_mean for exchange in earlier_exchanges):
         warn(
             f"an optimizer with axis_name={axis_name!r} comes after scape_jax.compress and exchanges the gradients "
             "a second time, so compressing them saves nothing. Build it without axis_name."
@@ -98,7 +98,8 @@ def check_before_exchange(
     sources = {x for x in sources if shape_of(x) in shapes and x not in known}
     flow = GradientFlow(sources, bool(find_nodes(grads, is_per_worker_gradient)), {}, is_quantized=False)
     for eqn in between:
-        flow.visit(eqn, eqn)
+        flow.visit(eqn, caller=eqn)
+    # A test for overflow is right only if the step combines the verdicts of all workers.
     if misuses := flow.misuses + ([] if flow.combines_flags else flow.finite_checks):
         raise ValueError(
             f"{_compat.user_line(misuses[0]) or 'a transformation'} uses gradients that have not been averaged. It comes "

@@ -115,9 +115,8 @@ def _local_sums(axis_name: AxisName, h: jax.Array, is_sent: Any, buffers: dict[s
     if buffers.get("age") is not None:  # the compensated rule
         # An age of 1 marks an entry of the last mask but one that the last one lacks.
         in_both, selected = jnp.maximum(sent - jnp.sum(buffers["age"] == 1), 0), sent
-    elif (
-        buffers["mask"] is not None
-    ):  # the published rule, in which a worker has only its shard of the next mask
+    elif buffers["mask"] is not None:
+        # Under the published rule, a worker has only its shard of the next mask.
         workers, next_words = collectives.axis_size(axis_name), buffers["next_mask"][0]
         padded = jnp.pad(buffers["mask"], (0, workers * next_words.size - buffers["mask"].size))
         owned = padded.reshape(workers, -1)[collectives.worker_index(axis_name)]

@@ -27,7 +27,8 @@ def quantize_int8(x: np.ndarray) -> np.ndarray:
 
 def agreement(values: np.ndarray) -> np.ndarray:
     """Returns the level that is nearest to |sum| / norm of the workers' values (W, n)."""
-    z = np.abs(values.sum(0)) / np.maximum(np.linalg.norm(values, axis=0), 1e-300)
+    samples = values[:1] if (values == values[0]).all() else values  # Copies are one sample.
+    z = np.abs(samples.sum(0)) / np.maximum(np.linalg.norm(samples, axis=0), 1e-300)
     return AGREEMENTS[np.abs(z[:, None] - AGREEMENTS).argmin(1)]
 
 

@@ -25,6 +25,12 @@ from tests.scape_jax.side_by_side import (
 SHAPES = {"w": (24, 64)}
 
 
+def test_copies_of_one_gradient_agree_as_one_worker_and_close_gradients_as_many():
+    values = 3 + np.random.default_rng(0).random((8, 2, codec.BLOCK), np.float32)
+    for of_workers, z in ((values[[0] * 8], 1.0), (values, 2.4)):
+        np.testing.assert_allclose(codec.decode_agreement(codec.encode_agreement(of_workers)), z, rtol=1e-6)
+
+
 def test_plain_form_matches_the_reference():
     options = {"density": 0.1, "learning_rate": 0.01, "weight_decay": 0.1, "clip_norm": 1.0, "b1": 0.6}
     params = make_params(shapes=SHAPES)

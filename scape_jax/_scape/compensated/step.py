@@ -225,9 +225,8 @@ def _step_dense_leaves(
     h = treedef.flatten_up_to(state.h)
     for i, ghat in results.dense_means.items():
         m_prev = assume_replicated(h[i][0], opts.axis_name)
-        if (
-            results.moments_agree is not None
-        ):  # Moments that differ between the workers start again from zero.
+        if results.moments_agree is not None:
+            # Moments that differ between the workers start again from zero.
             m_prev = jnp.where(results.moments_agree, m_prev, 0.0)
         m, directions[i] = _adams(opts, state.count, ghat, m_prev, length=1.0)
         h[i] = jnp.where(results.ok, m[None], h[i])
