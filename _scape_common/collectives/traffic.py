@@ -162,6 +162,7 @@ class Traffic:
         return total
 
     def _steady_branch_index(self, choice: Choice) -> int:
+        """Returns the branch that counts after a warm-up: the last if it has a collective, else that which sends most."""
         if choice.branches[-1]:
             return len(choice.branches) - 1
         sent = [self._sent_bytes(branch, tuple(self._shape), steady=True).sum() for branch in choice.branches]

@@ -1,7 +1,9 @@
 """Builds a `Graph` from two traces of a function at different batch sizes, the base trace and its twin.
 
-A value has rows if its two shapes differ. A part is one worker's micro-batch, and a value's degree is the power of the
-batch size with which it grows.
+Rows are the examples of the batch, and a value has rows if its two shapes differ. An argument `twin` is the same jaxpr,
+equation or variable in the second trace. A part is one worker's micro-batch. A value's degree is the power of the batch size
+with which it grows, its layout says in which order its rows lie, and its refusal is the error to raise if a part turns out
+to need it. Its global form is its value on the whole batch, and its local form that on the part alone.
 """
 
 import contextlib
@@ -180,11 +182,13 @@ class Builder:
         """Adds the reduction of the parts' values `local`, plus `start`. Without a kind, it is assumed to be a sum."""
         local.is_per_device = True
         total = self.derive(local, axis=None, is_per_device=False, layout=Layout(), name="reduction")
+        # The conditions of the branches around it are further inputs, since they decide whether it runs.
         total.inputs += self.predicates
         total.forms = dict.fromkeys(range(1, len(total.inputs)), Form.GLOBAL)
-        total.degree += kind == "sum"
+        total.degree += kind == "sum"  # A sum over the rows grows with their number.
+        is_assumed = not kind
         self.graph.reductions[total] = self.append(
-            Reduction, eqn, [total], kind or "sum", not kind, self.in_while
+            Reduction, eqn, [total], kind or "sum", is_assumed, self.in_while
         )
         if start is None:
             return total
@@ -236,6 +240,7 @@ class Builder:
 
     def _inline(self, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) -> list[Value]:
         """Inlines a call. The function is not differentiated again, so custom rules are no longer needed."""
+        # A barrier keeps XLA from merging the recomputation of a `remat` with the forward pass.
         if eqn.params.get("differentiated") and np.any(eqn.params["prevent_cse"]):
             inputs = self.append(Barrier, eqn, [self.derive(x) for x in inputs]).outputs
         key = next(key for key in ("call_jaxpr", "call", "jaxpr") if key in eqn.params)
@@ -250,6 +255,7 @@ class Builder:
         # Each part scatters into zeros, so that the operand is added only once.
         if name == "scatter-add" and takes_rows and not inputs[0].has_rows and not self.is_per_device:
             start, inputs = inputs[0], [self.zeros_like(eqn, inputs[0]), *inputs[1:]]
+        # Record the operation, with a function that gives its parameters at the size at which it will run.
         degree = row_rules.degree(name, eqn.params, inputs)
         outputs = [
             self.new_value(x, y, name=name, inputs=inputs, source=self.source(eqn), degree=degree)
@@ -260,6 +266,7 @@ class Builder:
         has_part_sizes = has_rows or (name == "pallas_call" and self.worker_sizes is None)
         # Rows that come from no rows, and are not all alike, can only be made for the whole batch.
         is_whole = has_rows and not takes_rows and not rule.fills
+        # If parameters other than plain sizes differ between the traces, as a kernel's grid does, it is traced again.
         is_kernel = has_part_sizes and bool(outputs) and not _has_same_params(eqn, twin)
         if is_whole:
             params = functools.partial(self.graph.sizes.of_whole, eqn.params, twin.params)
@@ -275,6 +282,7 @@ class Builder:
         is_invariant = self.worker_sizes is None and all(x.axis is not None for x in outputs)
         if any(x.is_per_device for x in inputs) or (self.is_per_device and not is_invariant):
             return self._follow_per_device(eqn, inputs, outputs)
+        # Find where the outputs' rows lie, and complete over all parts each output that has lost them.
         for out in outputs:
             out.forms = row_rules.input_forms(name, eqn.params, inputs, is_kernel)
             if name not in RULES:
@@ -295,8 +303,8 @@ class Builder:
         return [effect]
 
     def _draws(self, key: Value, out: Value) -> str | None:
-        """Returns for which unit a random primitive needs a fresh key: each "part", each "micro-batch", or None."""
-        if key.axis is not None:
+        """Returns what a random primitive must fold into its `key`: the index of the "part" or "micro-batch", or None."""
+        if key.axis is not None:  # Each row has its own key already.
             return None
         if out.axis is not None:
             return "part"
@@ -305,7 +313,11 @@ class Builder:
         return "micro-batch" if self.is_per_device and self.worker_sizes and has_micro_batches else None
 
     def _follow_per_device(self, eqn: JaxprEqn, inputs: list[Value], outputs: list[Value]) -> list[Value]:
-        """Follows values that differ by device. Outside their `shard_map` they are stacked, and can only be reduced."""
+        """Marks an equation's outputs as differing between devices, and returns them or their reduction over the parts.
+
+        Outside their `shard_map`, such values are stacked with an entry for each worker. They may then only be reduced along
+        that axis, or go through a unary operation that keeps their shape.
+        """
         name, first = eqn.primitive.name, inputs[0] if inputs else outputs[0]
         for out in outputs:
             out.is_per_device = True
@@ -339,6 +351,7 @@ class Builder:
         def calls(trace: Any) -> list[JaxprEqn]:
             return [x for x in all_equations(trace) if x.primitive is eqn.primitive]
 
+        # The same call is the one at the same position among the primitive's calls, if it has a part's shapes.
         wanted, base_calls = self.graph.sizes.of_part(shapes(eqn), shapes(twin)), calls(self._base_trace)
         position = next(i for i, x in enumerate(base_calls) if x is eqn)
         for part_calls in map(calls, self._part_traces()):

@@ -1,4 +1,8 @@
-"""Finds which of several equal chunks a slice takes."""
+"""Finds which of several equal chunks a slice takes.
+
+The answer must hold at two batch sizes: that of the base trace, from which the graph has its shapes, and that of a part,
+which is one worker's micro-batch. `x.axis` is the batch axis of a value, and `x.constant` a literal's values in two traces.
+"""
 
 import math
 from collections.abc import Mapping
@@ -16,6 +20,7 @@ def chunk_of(x: Value, op: Bind, axis: int, loops: Mapping[Value, Scan], sizes: 
     """Returns the number of the chunk that `x` is, or the loop that takes each chunk in turn, or None if it is neither.
 
     Args:
+      x, op: the result of a slice, dynamic slice, split or unstack, and that operation.
       axis: along which its operand is cut.
       loops: the loop of each carry and scanned slice.
     """
@@ -35,6 +40,7 @@ def chunk_of(x: Value, op: Bind, axis: int, loops: Mapping[Value, Scan], sizes: 
         sources = reachable([start], lambda y: [] if y in loops else y.inputs)
         loop = next((loops[y] for y in sources if y in loops), None)
         starts = [_evaluate(start, loop, sizes, on_part) for on_part in (False, True)]
+    # A chunk's number is its start over its size. In a loop, that is an array with an entry for each iteration.
     numbers = [np.divide(first, n) for first, n in zip(starts, in_both(size, x.axis == axis), strict=True)]
     if loop:
         counts = in_both(length / size, x.is_per_device)
@@ -46,7 +52,10 @@ def chunk_of(x: Value, op: Bind, axis: int, loops: Mapping[Value, Scan], sizes: 
 
 
 def _evaluate(x: Value, loop: Scan | None, sizes: Sizes, on_part: bool) -> Any:
-    """Returns an integer's value in each iteration of a loop, or NaN if that takes more than sums and products."""
+    """Returns an integer's value in each iteration of a loop, or NaN if that takes more than sums and products.
+
+    The value is that at the size of a part if `on_part`, and otherwise that in the base trace.
+    """
     x = unwrapped(x)
     if x.constant is not None:
         return sizes.of_part(*x.constant) if on_part and x.axis is None else x.constant[0]

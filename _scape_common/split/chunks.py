@@ -1,7 +1,13 @@
 """Checks that a function that cuts its rows into chunks would give the same results for other chunks.
 
-A part cuts its own rows, so its chunks are not the batch's. That is right if every chunk gets the same operations, and
+Rows are the examples of the batch, and `x.axis` is the axis on which a value has them. A part, which is one worker's
+micro-batch, cuts its own rows, so its chunks are not the batch's. That is right if every chunk gets the same operations, and
 their results are only added up or put together again.
+
+A value `is_cut` where the rows are sliced or reshaped into chunks. From there on each value has a `Share`, with a term for
+each chunk that it depends on, until all chunks have been combined. `chunked` are the inputs that have a share, and a share's
+`kind` is "sum", "max" or "min" once the chunk's rows are reduced. A value's readers are the values computed directly from
+it, and its `cycles` say how often its row axis runs through the batch. GROUPS and SLICES are error texts.
 """
 
 import collections
@@ -43,6 +49,7 @@ def check_chunks(liveness: Liveness, results: Sequence[Value]) -> bool:
         return False
     chunks = _Chunks(liveness, needed)
     for x in results:
+        # A result that still has a share depends on how the rows were cut. The error names the first cut.
         if x in chunks.shares:
             cut = min((y for y in reachable([x], lambda y: y.inputs) if y.is_cut), key=lambda y: y.id)
             raise refusal(cut, _why_cut(cut))
@@ -120,6 +127,7 @@ class _Chunks:
         is_last_carry = isinstance(op, Scan) and x.inputs[0] in op.carries
         inputs = x.inputs[0].inputs if is_last_carry else x.inputs
         chunked = [y for y in inputs if y in self.shares]
+        # A share begins at a slice, or at a reshape that stacks the chunks along a new first axis.
         if (axis := self._cut_axis(x)) is not None:
             return self._take_chunk(x, axis)
         if x.is_cut and not loop:
@@ -137,10 +145,11 @@ class _Chunks:
             return None
         if is_last_carry and not x.has_rows:  # The loop has now added all of its chunks.
             return share._replace(terms=tuple(term for term in share.terms if term.chunk is not op))
+        # A scan over a stack gives each iteration one chunk.
         if loop and x in loop.slices and chunks == {_STACKED}:
             self._chunked.add(loop)
             return _moved(share, loop)
-        if chunks == {op}:  # which stacks its iterations' results
+        if chunks == {op}:  # The scan `op` stacks its iterations' results.
             return _moved(share, _STACKED)
         if x.name in ("concatenate", "stack") and chunks != self._chunks_of(chunked[-1]):
             return self._join(x)
@@ -149,7 +158,7 @@ class _Chunks:
         return self._follow_totals(x, chunked) if share.kind else self._follow_rows(x, chunked)
 
     def _take_chunk(self, x: Value, axis: int) -> Share | None:
-        """Follows a slice, which must be one of several equal chunks of the rows, or one entry of their stack."""
+        """Returns the share of a slice, which must be one of several equal chunks of the rows, or an entry of a stack."""
         operand, op, sizes = x.inputs[0], self._ops[x], self._graph.sizes
         assert isinstance(op, Bind)
         chunk = chunk_of(x, op, axis, self._loops, sizes)
@@ -168,7 +177,7 @@ class _Chunks:
         return None
 
     def _join(self, x: Value) -> Share | None:
-        """Follows a concatenation or a stack, which must have all chunks in their order."""
+        """Returns the share of a stack of all chunks in their order, or None if they are concatenated along the rows."""
         params, count = self._ops[x].eqn.params, len(x.inputs)
         first = self.shares.get(x.inputs[0])
         axis = params.get("dimension", params.get("axis"))
@@ -194,6 +203,7 @@ class _Chunks:
             if chunked == x.inputs[:1] and 0 not in contracted and not batch:
                 return False  # Each chunk is multiplied by the same matrix.
         elif x.aval.shape[:1] == (count,) and x.name not in ("rev", "gather", "pad", "sort", "concatenate"):
+            # Any other primitive must keep the chunks on the first axis, not mix along it, and give all the same operands.
             others = [y for y in x.inputs if y not in chunked and y.scalar is None]
             stays_first = params.get("permutation", params.get("broadcast_dimensions", [0]))[0] == 0
             is_along = x.name in RULES and 0 in RULES[x.name].along(params, 0, stack.aval.ndim)
@@ -203,7 +213,7 @@ class _Chunks:
         raise refusal(x, GROUPS)
 
     def _follow_rows(self, x: Value, chunked: Sequence[Value]) -> Share:
-        """Follows an operation on one chunk, which may meet only that chunk, broadcasts, and indices into it."""
+        """Returns the share of an operation on one chunk, which may meet only that chunk, broadcasts and row positions."""
         shares = [self.shares[y] for y in chunked]
         if len({(share.kind, share.terms[0].chunk, share.terms[0].num_chunks) for share in shares}) > 1:
             raise refusal(x, SLICES)
@@ -214,7 +224,7 @@ class _Chunks:
         return Share((term,), self._graph.reductions[x].kind if x in self._graph.reductions else None)
 
     def _follow_totals(self, x: Value, chunked: Sequence[Value]) -> Share:
-        """Follows a linear operation on reductions of chunks, and drops the terms of which it has every chunk."""
+        """Returns the share of a linear operation on reductions of chunks, without the terms of which it has every chunk."""
         kind = self.shares[chunked[0]].kind
         terms = [term for y in chunked for term in self.shares[y].terms]
         is_scaled = len(chunked) == 1 and (x.name == "mul" or (x.name == "div" and chunked[0] is x.inputs[0]))
@@ -225,8 +235,8 @@ class _Chunks:
         if x.has_rows or not are_alike:
             raise refusal(x, GROUPS)
         if x.name == "sub" and kind == "sum":  # The terms of the second operand change their sign.
-            first = len(self.shares[chunked[0]].terms) if chunked[0] is x.inputs[0] else 0
-            terms[first:] = [t._replace(operations=(t.operations, "neg")) for t in terms[first:]]
+            num_kept = len(self.shares[chunked[0]].terms) if chunked[0] is x.inputs[0] else 0
+            terms[num_kept:] = [t._replace(operations=(t.operations, "neg")) for t in terms[num_kept:]]
         elif is_linear and len({t.chunk for t in terms}) == 1:
             terms = [terms[0]._replace(operations=self._operations[x])]
         elif ACCUMULATING.get(x.name) != kind and x.name not in COPIES:
@@ -245,6 +255,7 @@ class _Chunks:
             """Leaves out those that may know the iteration: to cut its chunk, and to draw its random numbers."""
             return [y for y in liveness.readers[x] if self._cut_axis(y) is None and not self._draws(y)]
 
+        # These may tell the iterations apart: carries that neither stay nor accumulate, and slices that are no chunks.
         carried = [x for x, kind in zip(loop.carries, loop.kinds, strict=True) if not kind]
         scanned = [
             x for x in loop.slices if x not in self.shares and not x.is_per_device and x.scalar is None
@@ -257,6 +268,7 @@ class _Chunks:
         """Refuses custom gradients that take statistics of a chunk, or that only some of the chunks have."""
 
         def has_one_chunk(x: Value) -> bool:
+            """Returns whether the row axis holds a fraction of the batch."""
             return x.axis is not None and (x.layout.cycles or 1) % 1 != 0
 
         def rows_after(chunks: list[Value]) -> set[Value]:

@@ -1,4 +1,10 @@
-"""Adds loops and branches to a `Graph`, and builds a whole one."""
+"""Adds loops and branches to a `Graph`, and builds a whole one.
+
+The graph merges two traces at different batch sizes, and `twin` is an equation's counterpart in the second. Rows are the
+examples of the batch, and a part is one worker's micro-batch. A `Value` has its rows along `axis`, in the order that its
+`layout` gives, or `is_per_device` if it differs between parts without such an axis. It grows with the power `degree` of the
+batch size. `Form.GLOBAL` asks for an input as on the whole batch, and `builder.derive` copies a value with changes.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -36,8 +42,10 @@ ACCUMULATING: dict[str, Kind] = {
 def fill_graph(graph: Graph, base: Any, twin: Any, part_traces: Callable[[], Any]) -> Graph:
     """Merges two closed jaxprs of one function into an empty graph, and returns it.
 
+    `part_traces()` yields the function's jaxprs at the size of a part, from which kernels take their parameters.
+
     Raises:
-      SplitError: the two do not correspond.
+      SplitError: the two do not have the same operations.
     """
     nested = {
         "scan": _scan,
@@ -126,7 +134,10 @@ def _stacked_fields(y: Value, xs: list[Value], over_rows: bool) -> dict[str, Any
 
 
 def _carry_kind(carry: Value, result: Value, in_body: list[Value], results: list[Value]) -> str | None:
-    """Returns "constant" if a body returns a carry unchanged, or "sum", "max" or "min" if it only accumulates in it."""
+    """Returns "constant" if a body returns a carry unchanged, or "sum", "max" or "min" if it only accumulates in it.
+
+    Otherwise it returns None. `result` is the carry's next value, among the body's `results` and its values `in_body`.
+    """
     origin = result
     while origin is not carry and origin.name in COPIES and len(origin.inputs) == 1:
         origin = origin.inputs[0]
@@ -170,7 +181,7 @@ def _while(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value])
         predicate = any_row
     for carry, result in zip(carries, results, strict=True):
         carry.inputs += [result, predicate]
-        carry.forms = {2: Form.GLOBAL}  # the predicate's
+        carry.forms = {2: Form.GLOBAL}  # Its inputs are now the start, the body's result and the predicate.
     _guard_effects(builder.graph, first_inner, predicate)
     builder.append(While, eqn, carries, [cond.ops, body.ops], builder.graph.values[first_inner:], predicate)
     if len(builder.graph.reductions) == num_reductions:
@@ -200,7 +211,7 @@ def _cond(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[Value]) 
     bodies = [builder.enter(ops=[], predicates=(*builder.predicates, index)) for _ in eqn.params["branches"]]
     branches = zip(bodies, eqn.params["branches"], twin.params["branches"], strict=True)
     results = [body.add_jaxpr(branch, other, inputs[1:]) for body, branch, other in branches]
-    # An output is like that branch's result which says the most, since another may be a mere zero.
+    # A branch may return a mere zero. So an output is modelled on a result with rows, else a nonzero one of highest degree.
     outputs = [
         builder.derive(
             max(choices, key=lambda x: (x.has_rows, x.scalar != 0, x.degree)),

@@ -1,4 +1,10 @@
-"""Evaluates the live values of a `Graph` on one part of the batch, inside a worker."""
+"""Evaluates a `Graph` on one part of the batch, which is one worker's micro-batch.
+
+A value may be needed in several forms: GLOBAL as on the whole batch, LOCAL as if the part's rows (examples) were the whole
+batch, and ESTIMATED with counts that are extrapolated from the part. A key is a pair (value, form), and is live if the
+current pass needs it. A pass also collects the part's own results of reductions over rows, by the id of their value, and the
+caller combines these over all parts into totals.
+"""
 
 import dataclasses
 from collections import ChainMap
@@ -45,6 +51,8 @@ class Evaluator:
       estimate: (a reduction, the part's result of it) -> what stands for its total.
       totals: of the reductions that are already complete.
       own_draws: the random numbers that each part draws anew. By default they are those for its rows.
+      arrays: what has been computed so far, by key.
+      mark: types an array as varying over the workers' mesh axes.
     """
 
     task: Pass
@@ -106,7 +114,7 @@ class Evaluator:
         return [self._read(self.liveness.input_keys(key)[position]) for key in keys]
 
     def _next_carries(self, keys: Iterable[Key]) -> list[Any]:
-        """Returns the carries for a loop's next turn. A carry's inputs are its initial value and the body's result."""
+        """Returns the carries for a loop's next iteration. A carry's inputs are its initial value and the body's result."""
         return self._inputs(keys, 1)
 
     def _run(self, ops: Sequence[Op]) -> ById:
@@ -139,6 +147,7 @@ class Evaluator:
         return {x.id: self.totals[x.id] for x in op.inner if x.id in self.totals}
 
     def _bind(self, op: Bind) -> None:
+        """Applies a primitive to this part's arrays, and stores its live results."""
         params = {key: localize_param(x, self.liveness.graph.axes) for key, x in op.params().items()}
         # The primitive runs once for each form in which any of its outputs is needed.
         for form, key in {form: (x, form) for x, form in self._live_keys(op.outputs)}.items():
@@ -150,12 +159,13 @@ class Evaluator:
                 operands[0] = per_worker_keys(operands[0], stream)
             first, count = op.outputs[0], len(op.eqn.invars)
             results = bind_equation(op.eqn, operands[:count], params)
-            # A bound such as `max` chooses by its first operands, and takes the further one in the winner's place.
+            # `min`, `max` and `clamp` may get their operands twice: as estimates that decide which one wins, and then in
+            # the form that is returned.
             if choices := operands[count:]:
                 results = [jnp.select([results[0] == x for x in operands[:count]], choices, results[0])]
-            if op.is_whole:
+            if op.is_whole:  # It has made the rows of the whole batch.
                 results = [self._own_rows(x, y, self.part) for x, y in zip(op.outputs, results, strict=False)]
-            # Positions in the batch go on from those of the parts before.
+            # An `arange` over the rows continues where that of the previous part ends.
             if first.name == "iota" and first.layout.points_to == OWN_ROW and form == Form.GLOBAL:
                 start = on_context_mesh(self.part) * params["shape"][params["dimension"]]
                 results = [results[0] + jnp.asarray(start, results[0].dtype)]
@@ -163,21 +173,15 @@ class Evaluator:
 
     def _apply(self, op: Apply) -> None:
         for key in self._live_keys(op.outputs):
-            self._write(
-                [key],
-                [
-                    op.fn(
-                        on_context_mesh(self.part) // self.accumulate,
-                        *self._read_all(self.liveness.input_keys(key)),
-                    )
-                ],
-            )
+            worker = on_context_mesh(self.part) // self.accumulate
+            self._write([key], [op.fn(worker, *self._read_all(self.liveness.input_keys(key)))])
 
     def _barrier(self, op: Barrier) -> None:
         keys = self._live_keys(op.outputs)
         self._write(keys, lax.optimization_barrier(self._inputs(keys)))
 
     def _reduction(self, op: Reduction) -> ById:
+        """Stores a reduction's total if it is known, or else its local result or estimate. Returns what is collected."""
         (total,) = op.outputs
         for _, form in self._live_keys(op.outputs):
             known_total = on_context_mesh(self.totals[total.id]) if total.id in self.totals else None
@@ -192,6 +196,7 @@ class Evaluator:
         return {total.id: self._read((total.inputs[0], Form.GLOBAL))} if total in self.task.collected else {}
 
     def _scan(self, op: Scan) -> ById:
+        """Runs a scan on its live carries and slices, and returns what its body collects, stacked over the iterations."""
         carries, slices = self._live_keys(op.carries), self._live_keys(op.slices)
         stacked = self._live_keys(op.outputs[len(op.carries) :])
 
@@ -209,6 +214,7 @@ class Evaluator:
         return collected
 
     def _while(self, op: While) -> None:
+        """Runs a while loop on its live carries. The step runs the condition too, since it may read that one's values."""
         carries = self._live_keys(op.outputs)
 
         def run(carry: list[Any], bodies: list[list[Op]]) -> Evaluator:
@@ -222,6 +228,7 @@ class Evaluator:
         self._write(carries, lax.while_loop(goes_on, step, self._inputs(carries)))
 
     def _cond(self, op: Cond) -> ById:
+        """Runs a conditional, stores its live outputs, and returns what the chosen branch collects."""
         keys = self._live_keys(op.outputs)
 
         def run(i: int) -> tuple[list[Any], ById]:
@@ -254,6 +261,7 @@ class Evaluator:
         return collected
 
     def _shard_map(self, op: ShardMap) -> ById:
+        """Runs the body of a user's `shard_map` over the mesh axes inside this worker, and returns what it collects."""
         arguments, outputs = self._live_keys(op.arguments), self._live_keys(op.outputs)
 
         def body(part: Any, totals: ById, arrays: list[Any]) -> Any:

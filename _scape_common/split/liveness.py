@@ -1,4 +1,9 @@
-"""Finds the values of a `Graph`, and the forms of them, that a pass over it must compute."""
+"""Finds the values of a `Graph`, and the forms of them, that a pass over it must compute.
+
+Rows are the examples of the batch, and a part is one worker's micro-batch. A value's form is GLOBAL as on the whole batch,
+LOCAL as if the part were the whole batch, or ESTIMATED with counts (such as that of the targets) extrapolated from the part.
+A key is a pair (value, form), and is live if a pass needs it. A value's readers are computed directly from it.
+"""
 
 import collections
 import copy
@@ -53,12 +58,14 @@ class Liveness:
         """Returns the inputs of a value, each in the form in which it is needed."""
         value, form = key
         keys = [(x, value.forms.get(i, form)) for i, x in enumerate(value.inputs)]
-        # The parts' masked means add up to the batch's if they divide by its count, but each is near it only with its own.
+        # The parts' masked means average to the batch's if they divide by the batch's count. But a nonlinear function needs
+        # each of them to be near the batch's mean, which it is only if it divides by the part's own count.
         is_curved = form == Form.GLOBAL and value in self._curved
         if is_curved or (form == Form.ESTIMATED and value in self._estimates):
             near = [(x, self._nearest_form(value, x, x_form)) for x, x_form in keys]
-            # A bound takes both: those to choose by, and those to choose from.
+            # `min`, `max` and `clamp` get their operands twice: as estimates that pick the winner, and then as they are.
             keys = near + keys if is_curved and value.name in BOUNDS and not value.has_rows else near
+        # An input that has no separate version in the form asked for is taken in its global one.
         return [(x, form if x in self._with_form.get(form, ()) else Form.GLOBAL) for x, form in keys]
 
     def _nearest_form(self, value: Value, operand: Value, form: Form) -> Form:
@@ -98,6 +105,7 @@ class Liveness:
         return reachable(start, lambda x: [y for y in self.readers[x] if through_rows or not y.has_rows])
 
     def _readers_of_local_form(self, x: Value) -> Iterator[Value]:
+        """Yields the readers that have a local form if `x` has one. Floats with rows never have one."""
         for y in self.readers[x]:
             takes_own_form = any(z is x and i not in y.forms for i, z in enumerate(y.inputs))
             if takes_own_form and not (y.has_rows and is_float(y)):

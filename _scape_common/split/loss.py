@@ -1,4 +1,11 @@
-"""Chooses how a loss is split: by the rule that keeps its results, or as the mean of the parts' own losses."""
+"""Chooses how a loss is split: by the rule that keeps its results, or as the mean of the parts' own losses.
+
+A part is one worker's micro-batch, and rows are the examples of the batch. A `Program` is the traced loss as a graph, whose
+outputs are the loss and the gradients (the linear outputs, which are averaged over the parts) and then the other results:
+auxiliary values and new state. A value's degree is the power of the batch size with which it grows, so that a sum has 1 and
+a mean 0. Counts are totals over the batch that are needed before the forward pass, such as the number of targets. Pending
+values are the parts' results that `finish` combines after the backward pass.
+"""
 
 import dataclasses
 import functools
@@ -55,20 +62,21 @@ def split_loss(
     # A single part needs no analysis, and nor does a loss that states its weight and has no other results.
     is_declared = split.parts == 1 or (weight is not None and not has_results)
     if is_declared and not is_outside:
-        return _MeanOfParts(split, model, None, weight, fn=fn)
+        return _MeanOfParts(split, model, program=None, weight=weight, fn=fn)
     row_axes = [None] * len(jax.tree.leaves(model)) + [0] * len(jax.tree.leaves(batch))
     tracing = Tracing(fn, (model, batch), row_axes, split.workers, mesh)
     whole = tracing.rows * (1 if is_outside else split.num_workers)
     is_local = local_statistics or is_per_worker
     mean_of_parts = functools.partial(_mean_of_parts, tracing, whole // split.parts, split, model, weight)
-    if is_declared and (loss := mean_of_parts(None)):
+    if is_declared and (loss := mean_of_parts(whole=None)):
         return loss
     try:
         tracing.trace(whole)
     except Exception:  # it may be written for the rows of a part
-        if loss := mean_of_parts(None):
+        if loss := mean_of_parts(whole=None):
             return loss
         raise
+    # Split the loss exactly. If that is refused, average the parts' own losses where the settings allow it.
     program = None
     try:
         program = tracing.global_program(whole, split.accumulate)
@@ -102,7 +110,8 @@ def _is_loss_exact(program: Program, is_local: bool) -> bool:
     """Returns whether the loss and its gradients could be split, if there were no other results."""
     count = len(jax.tree.leaves(program.trace.like[:2]))
     try:
-        Plan(dataclasses.replace(program.graph, outputs=program.graph.outputs[:count]), count, (), is_local)
+        graph = dataclasses.replace(program.graph, outputs=program.graph.outputs[:count])
+        Plan(graph, num_linear=count, model=(), is_local=is_local)
     except SplitError:
         return False
     return True
@@ -128,6 +137,8 @@ class _GlobalLoss(SplitLoss):
         self._how: dict[int, Combination] = {x.id: op.kind for x, op in graph.reductions.items()}
 
     def sum_counts(self, inputs: list[Any], batch: Batch, share: Any = None) -> ById:
+        """Runs each counting pass on all micro-batches, and returns the totals over the batch by their reductions' ids."""
+
         def count(task: Pass, counts: ById, batch: Batch, part: jax.Array) -> ById:
             return Evaluator(task, part, self.split.accumulate, totals=counts)(
                 [*inputs, *jax.tree.leaves(batch)]
@@ -142,6 +153,7 @@ class _GlobalLoss(SplitLoss):
     def _run_part(
         self, inputs: list[Any], counts: ById, batch: Batch, part: jax.Array
     ) -> tuple[Any, ById, Any]:
+        """Returns a micro-batch's (loss, gradients), its pending values, and None since all parts weigh the same."""
         evaluate = Evaluator(self._plan.main, part, self.split.accumulate, self._estimate, counts)
         outputs, collected = evaluate([*inputs, *jax.tree.leaves(batch)])
         linear_outputs = self.program.graph.outputs[: self._linear.num_leaves]
@@ -152,15 +164,17 @@ class _GlobalLoss(SplitLoss):
         """Returns what stands for a reduction's total in the passes, all-reducing it if they need it exact."""
         parts = self.split.parts
         if op.outputs[0] in self._plan.exact and not self._is_local:
-            x = Split(self.split.workers, 1).combine({0: x[None]}, {0: op.kind})[0]
+            x = Split(self.split.workers, accumulate=1).combine({0: x[None]}, {0: op.kind})[0]
             parts = self.split.accumulate
         return x * parts if op.kind == "sum" and parts > 1 else x
 
     def finish(
         self, inputs: list[Any], counts: ById, pending: ById, loss: Any = None
     ) -> tuple[Any, list[Any]]:
+        """Combines the pending values over all parts, and returns the mean loss and the leaves of the other results."""
         how = self._how | {_result_key(x): "mean" if x.axis is None else x.axis for x in self._from_passes}
         loss, totals = _combine_with_loss(self.split, pending, how, loss)
+        # The final pass computes results without rows from the totals, so it never reads the batch.
         batch = [None] * (len(self.program.graph.inputs) - len(inputs))
         outputs, _ = Evaluator(self._plan.final, jnp.int32(0), totals=counts | totals)([*inputs, *batch])
         replicated = {x: assume_replicated(y, self.split.axes) for x, y in outputs.items()}
@@ -193,7 +207,7 @@ class _MeanOfParts(SplitLoss):
         self.row_axes = [x if isinstance(x, int) else None for x in how]
 
     def sum_counts(self, inputs: list[Any], batch: Batch, share: Any = None) -> Any:
-        """Returns the mean weight of a worker's batch, or None if batches are unweighted."""
+        """Returns the workers' mean batch weight, or None if there are no weights. `share` is this one's over that mean."""
         if self._weight is None or (weight := self._weight(batch)) is None:
             return None
         weight = jnp.asarray(weight, jnp.float32)
@@ -206,6 +220,7 @@ class _MeanOfParts(SplitLoss):
     def _run_part(
         self, inputs: list[Any], counts: Any, batch: Batch, part: jax.Array
     ) -> tuple[Any, ById, Any]:
+        """Returns a micro-batch's (loss, gradients), its other results by position, and its relative weight or None."""
         if self.program is None:
             loss, grads, results = self._fn(self._unflatten_model(inputs), batch)
             others, self._results = jax.tree.flatten(results)
@@ -239,6 +254,7 @@ def _combine_with_loss(
     if loss is None:
         return None, split.combine(pending, how)
     widened = jnp.asarray(loss, jnp.promote_types(loss.dtype, jnp.float32))
+    # A mean divides by the number of parts, but this loss is already the mean of the worker's micro-batches.
     totals = split.combine(pending | {_LOSS: widened[None] * split.accumulate}, how)
     return totals.pop(_LOSS).astype(loss.dtype), totals
 
@@ -249,7 +265,7 @@ def _mean_of_parts(
     """Returns the mean of the losses of `rows` rows each, or None if the function does not run on so few.
 
     Args:
-      whole: the function of the global batch, which shows what its other results are. Without it their types must do.
+      whole: the program for the global batch, which shows how to combine the other results. Without it that is guessed.
     """
     try:
         program = tracing.part_program(rows)
@@ -297,7 +313,7 @@ def classify_results(program: Program, *, averages_floats: bool = False) -> list
 def _guess_combinations(tracing: Tracing, program: Program, rows: int) -> list[Combination]:
     """Guesses how to combine each output: concatenate rows, add integers that depend on the batch, and average floats."""
     graph = program.graph
-    try:
+    try:  # An output's rows lie along the axis that grows in a trace with twice as many.
         twins = jax.tree.leaves(next(tracing.part_traces(2 * rows)).like)
     except Exception:  # it is written for this number of rows
         twins = []

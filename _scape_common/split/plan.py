@@ -6,6 +6,11 @@
   also run the model ahead for a count of finite values, and for a statistic that only other results need.
 - Any other statistic that the passes need is all-reduced where it arises.
 - What only auxiliary values or a model's state need is collected, and all-reduced at once after the passes.
+
+Rows are the examples of the batch, and a part is one worker's micro-batch. A pass is the set of values that some outputs
+need (its `live` ones), and it collects the part's results of reductions. `Liveness` builds passes, and knows each value's
+readers, which are computed directly from it, and its followers, which are computed from it in any number of steps, by
+default without passing through rows.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -70,11 +75,13 @@ class Plan:
         for x in [*of_loss, *self.exact, *late]:
             if graph.reductions[x].is_assumed:
                 raise refusal(x, f"reduces the rows by {x.inputs[0].name}")
+        # Plan the counting passes. The exact reductions that they cannot complete are statistics.
         early = self._early_reductions(linear, model, accumulates, is_local)
         self.counting = self._plan_counts(early)
         counts = {x for counting in self.counting for x in counting.collected}
         statistics = set(self.exact) - counts
 
+        # Plan the final pass, and then the main one, which collects the totals that the final one still lacks.
         averaged = self._local_averages(without_rows, statistics) if is_local else []
         self.final = self._liveness.make_pass(
             [x for x in without_rows if x not in averaged], given=graph.reductions
@@ -100,7 +107,10 @@ class Plan:
     def _early_reductions(
         self, linear: Sequence[Value], model: Collection[Value], accumulates: bool, is_local: bool
     ) -> list[Value]:
-        """Returns the exact reductions that passes before the main one complete, such as counts of targets."""
+        """Returns the exact reductions that passes before the main one complete, such as counts of targets.
+
+        `linear` are the loss and the gradients, `model` the parameters, and `accumulates` says that there are micro-batches.
+        """
         costly = self._from_model  # An earlier pass would have to run the model for these.
         if accumulates or is_local:
             readers = self._liveness.readers

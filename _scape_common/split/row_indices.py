@@ -1,4 +1,12 @@
-"""Follows integers that index the rows or bound groups of them, and the sorts, gathers and scatters that use these."""
+"""Follows integers that index the rows or bound groups of them, and the sorts, gathers and scatters that use these.
+
+Rows are the examples of the batch, and a part is one worker's micro-batch, which can index only its own rows. To follow an
+operation is to set its result's `layout`, or its `refusal`: the error to raise if the result is needed. In a layout, `order`
+is the order of the rows, and `cycles` how often the row axis runs through the batch. For indices, `points_to` is the order
+of the rows that they index (OWN_ROW for an `arange`), `span` the number of those rows, and `column` their place in an index
+vector. `x.length` is the length of a value's row axis, `x.scalar` the literal of which it is a broadcast, if any, and
+`x.degree` the power of the batch size with which it grows.
+"""
 
 from collections.abc import Sequence
 from fractions import Fraction
@@ -44,9 +52,10 @@ def local_positions(name: str, params: Params, inputs: Sequence[Value]) -> list[
     """Returns the positions of the inputs that index a primitive's rows, or say how many of them go where."""
     axis = inputs[0].axis if inputs else None
     if row_column(name, params, inputs) is not None:
-        return [1]
+        return [1]  # the indices of a gather or a scatter
     if name in ("dynamic_slice", "dynamic_update_slice") and axis is not None:
-        return [len(inputs) - inputs[0].aval.ndim + axis]
+        return [len(inputs) - inputs[0].aval.ndim + axis]  # The last inputs are a start for each axis.
+    # The third input of `ragged_dot` holds the sizes of the groups.
     return [2] if name == "ragged_dot_general" and inputs[2].axis is None else []
 
 
@@ -83,6 +92,7 @@ def follow_arithmetic(
         span /= divisor
     elif not _keeps_span(name, inputs, indices, out):
         return
+    # The span must still be a whole number when it is scaled from the traced batch to a part.
     if span * sizes.part % sizes.base == 0:
         out.layout = out.layout._replace(points_to=index.layout.points_to, span=span, column=column)
 
@@ -105,7 +115,10 @@ def _keeps_span(name: str, inputs: Sequence[Value], indices: Sequence[Value], ou
 
 
 def _stays_in_row(name: str, index: Value, offset: Value) -> bool:
-    """Returns whether `arange(n) * width + i - 1` is a flat index. An i from the batch is trusted to be in bounds."""
+    """Returns whether adding or subtracting `offset` keeps a flat `index`, such as `arange(n) * width`, inside its row.
+
+    This accepts `arange(n) * width + i - 1`, where an `i` that comes from the batch is trusted to be in bounds.
+    """
     width = (index.layout.span or 0) / index.length  # entries in a row
     if offset.degree or width <= 1:
         return False
@@ -117,7 +130,10 @@ def _stays_in_row(name: str, index: Value, offset: Value) -> bool:
 
 
 def unwrapped(x: Value) -> Value:
-    """Looks through JAX's corrections of negative indices and quotients, since no index of a row is negative."""
+    """Returns the value before JAX's correction of a negative index or quotient, if `x` is one, and otherwise `x`.
+
+    No index of a row is negative, so these corrections change nothing.
+    """
     if x.name != "select_n":
         return x
     test, first = x.inputs[:2]
@@ -145,7 +161,10 @@ def follow_sort(inputs: Sequence[Value], outputs: Sequence[Value]) -> None:
 
 
 def follow_indexing(inputs: Sequence[Value], out: Value, column: int) -> None:
-    """Follows a gather or a scatter whose indices are rows, and so must come from `arange` or `argsort`."""
+    """Follows a gather or a scatter whose indices are rows, and so must come from `arange` or `argsort`.
+
+    `inputs` are the operand, the indices and a scatter's updates. Entry `column` of an index vector picks the row.
+    """
     operand, index = inputs[0].layout, inputs[1].layout
     is_identity = index.points_to == OWN_ROW
     # It fits if the operand's rows are in the order to which the indices refer.

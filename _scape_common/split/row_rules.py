@@ -1,4 +1,11 @@
-"""Applies the table of `primitives` to one operation: where its results' rows lie, and whether a part can compute them."""
+"""Applies the table of `primitives` to one operation: where its results' rows lie, and whether a part can compute them.
+
+Rows are the examples of the batch, and a part is one worker's micro-batch. A value has its rows along `axis`, of `length`
+entries. To follow an operation is to set its result's `layout`, or its `refusal`: the error to raise if the result is
+needed. In a layout, `order` is the order of the rows, and `cycles` how often the row axis runs through the batch: 2 after
+`concatenate([x, y])`, and None for a broadcast. A result `is_cut` if it holds a chunk of the rows, which `chunks` checks
+later. A value's global form is that on the whole batch, and its local form that on the part alone.
+"""
 
 import math
 from collections.abc import Sequence
@@ -175,8 +182,10 @@ def _keeps_cycles(name: str, params: Params, x: Value, out: Value) -> bool:
 def _is_strided(params: Params, x: Value) -> bool:
     """Returns whether a slice takes every n-th row, or a padding undoes that. Neighbouring rows stay on one worker."""
     if "padding_config" in params:
+        # An axis is padded by (low, high, interior).
         return params["padding_config"][x.axis][2] > 0
     if not params.get("strides"):
         return False
     start, limit, stride = (params[key][x.axis] for key in ("start_indices", "limit_indices", "strides"))
+    # It must begin within the first stride of rows, and end within the last.
     return stride > max(1, start, x.length - limit)

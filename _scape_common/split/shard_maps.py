@@ -2,6 +2,12 @@
 
 If its specs split the rows over the workers, its body is what one device runs. That needs no second trace, since each of its
 reductions over rows ends in a collective over the workers.
+
+Rows are the examples of the batch, and a part is one worker's micro-batch. The graph merges two traces, of `sizes.base` and
+`sizes.twin` rows, and `twin` is an equation's or variable's counterpart in the second. A value has its rows along `axis`, or
+`is_per_device` if it differs between devices without such an axis. It `is_repeated` if it is stacked over the workers but
+equal on all, and its `refusal` is the error to raise if it is needed. `dim` is the dimension that a spec shards over the
+workers, or None. `builder.apply` adds a function of the worker's index and a value.
 """
 
 import math
@@ -34,6 +40,7 @@ def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[
     jaxpr = params["jaxpr"]
     twin_jaxpr = jaxpr if is_split else twin.params["jaxpr"]
 
+    # Add the body, on each worker's shard of the operands.
     first_inner = len(graph.values)
     body = builder.enter(ops=[], worker_sizes=workers, is_per_device=builder.is_per_device or is_split)
     body.has_varying_types = is_split and params["check_vma"] and not builder.is_per_device
@@ -49,6 +56,7 @@ def add_shard_map(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list[
         _output(builder, eqn, layout, *match)
         for match in zip(results, out_dims, eqn.outvars, twins, strict=True)
     ]
+    # Record the map without the workers' axes, since the evaluator already runs inside one worker.
     inner_axes = tuple(a for a in params["mesh"].axis_names if a in manual and a not in graph.axes)
     specs = ([drop_axes(x, graph.axes) for x in params[key]] for key in ("in_specs", "out_specs"))
     builder.append(
@@ -123,6 +131,7 @@ def _is_split(
             raise SplitError(
                 f"has a shard_map that does not split its rows over all of the axes {builder.graph.axes}"
             )
+        # With micro-batches, a literal that changes with the batch size is taken for the divisor of a mean.
         if sizes.base < sizes.whole and _float_literals(body) != _float_literals(twin_body):
             raise SplitError("takes a mean over rows inside a shard_map, which micro-batches cannot share")
         return True
@@ -162,6 +171,7 @@ def add_collective(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list
     crossed = [a for a in named_axes(eqn) if a in builder.graph.axes]
     kind = RULES[name].reduces if name in RULES else None
     is_in_shard_map = workers is not None and set(crossed) <= set(workers)
+    # Outside such a `shard_map`, or if it neither crosses workers nor reduces, it is an ordinary primitive.
     if workers is None or not is_in_shard_map or not (crossed or kind):
         builder.graph.communicates |= bool(crossed)
         return builder.add_primitive(eqn, twin, inputs)
@@ -173,6 +183,7 @@ def add_collective(builder: Builder, eqn: JaxprEqn, twin: JaxprEqn, inputs: list
     inner_axes = tuple(a for a in eqn.params["axes"] if a not in crossed)
 
     def reduce(x: Value) -> Value:
+        """Reduces over the axes inside a worker, and then over the workers."""
         x = builder.apply(eqn, lambda _, x: _COLLECTIVES[kind](x, inner_axes), x, name=name)
         if size > 1 and x.is_per_device:
             return builder.reduce(eqn, x, kind)

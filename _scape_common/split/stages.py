@@ -1,6 +1,9 @@
 """Runs a split loss on a worker in three stages: the counts, the forward and backward passes, and the results.
 
 The passes communicate only for statistics of the batch, so that an exchange can usually overlap them.
+
+A part is one worker's micro-batch. Counts are totals over the batch that the passes need, such as the number of targets, and
+pending values are the parts' results that the last stage combines. `ById` is a dict of arrays with integer keys.
 """
 
 import abc

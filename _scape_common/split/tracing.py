@@ -2,6 +2,9 @@
 
 Inside `shard_map` JAX refuses shardings that name the workers' axis, and arrays of an Explicit mesh that a function closes
 over. So the function is traced as on the global mesh, and the evaluator takes that axis out of its operations.
+
+Rows are the examples of the batch, and a part is one worker's micro-batch. A graph is built from two traces at different
+batch sizes, the base and its twin, whose shapes show which axes hold the rows.
 """
 
 import contextlib
@@ -145,7 +148,8 @@ class Tracing:
           SplitError: it has no two traces that correspond.
         """
         num_workers = math.prod(self._workers.values())
-        # The body of a shard_map comes from the first trace, so that has one micro-batch of each worker if it can.
+        # Pairs of sizes (base, twin) are tried in turn. The body of a shard_map comes from the base trace, so that has one
+        # micro-batch of each worker if it can.
         batch_sizes = [(whole // accumulate, whole)] if 1 < accumulate < whole else []
         # A smaller batch is tried first, since trainers cut a larger one to the size of their settings.
         batch_sizes += [(whole, whole // 2)] if whole > 2 and num_workers * accumulate % 2 == 0 else []
@@ -186,6 +190,7 @@ class Tracing:
             return jax.ShapeDtypeStruct(
                 shape, x.dtype, sharding=sharding, weak_type=aval.weak_type, manual_axis_type=varying
             )
+        # The workers' axes leave the sharding if they are manual, or if the rows do not divide among their devices.
         spec, divides = typed_spec(x), True
         if axis is not None:
             row_axes = axes_in(PartitionSpec(*spec[axis : axis + 1]))
