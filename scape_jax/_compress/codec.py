@@ -1,8 +1,9 @@
 """Encodes, reduces and decodes a stack of matrices of one shape, as two low-rank factors and a remainder.
 
-`scape_jax.plain.compress_step` has the equations and the letters. Each worker owns a shard of every array of a message,
-whose mean it requantizes. It puts W times the error of that into its residual, so that the workers' residuals average to
-exactly what the result lacks (DoubleSqueeze, arXiv 1905.05957).
+With bases V of the shorter and U of the longer side, a matrix X is sent as A V^T + U B^T plus a quantized remainder, as in
+`scape_jax.plain.compress_step`. Each of W workers owns a shard of every array of a message, whose mean it requantizes. It
+puts W times the error of that into its residual, so that the workers' residuals average to exactly what the result lacks
+(DoubleSqueeze, arXiv 1905.05957).
 """
 
 import dataclasses

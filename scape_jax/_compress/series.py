@@ -1,5 +1,6 @@
 """Lets groups of one shape share their traces and their compiled kernels.
 
+A group is a set of leaves whose matrices have one shape and form one stack, and a series is a list of equal groups.
 The small arrays of G such groups have a leading axis G, and their large ones are in lists. A loop would compile faster
 still, but stacking the large arrays for it makes the update a third slower, and a GPU's peak memory a fifth higher.
 """

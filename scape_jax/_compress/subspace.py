@@ -1,6 +1,7 @@
 """Tracks the dominant subspaces of each matrix by power iterations on the mean gradient, which cost no traffic.
 
-Arrays hold K matrices of one shape. Their memory, (K, n), has an EMA of a sketch for each side.
+Arrays hold K matrices of one shape. Their memory, (K, n), has an EMA of a sketch for each side: a thin matrix whose columns
+span the estimate of that side's dominant subspace.
 """
 
 import math

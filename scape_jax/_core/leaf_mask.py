@@ -1,7 +1,8 @@
 """Represents a leaf's sparsity mask as packed bits and indices, and gathers or scatters the values under it.
 
 Source: arXiv 2607.01678, Algorithm 1, M_{t-1}. Large arrays are computed sequentially (`in_turn`): indices are materialized
-before any gather uses them, and those of one leaf are freed before the next are computed.
+before any gather uses them, and those of one leaf are freed before the next are computed. `turn` is a flag that only orders
+work by data dependency. A mask's `at` are its entries' flat indices, and `starts` counts its entries before each word.
 """
 
 import dataclasses

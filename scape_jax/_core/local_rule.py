@@ -44,6 +44,7 @@ def make_local_rule(
         return fields | {name: add_leading_axis(fields[name]) for name in state_type.per_worker}
 
     def update(updates: Grads, state: OptState, params: Params = None, **extra_args: Unpack[StepArgs]) -> Any:
+        """Clips the local gradients and runs `step`. A skipped step keeps the old fields, and its updates are zero."""
         gradients = exchange.gradients(updates, state, init, extra_args)
         old = {name: getattr(state, name) for name in names}
         local = old | {name: drop_leading_axis(old[name]) for name in state_type.per_worker}

@@ -159,5 +159,6 @@ def _periodic_pattern(like: PyTree, rows: int) -> jax.Array:
     for axis, length in enumerate(like.shape):
         period = math.gcd(length, rows)
         fraction += lax.broadcasted_iota(jnp.int32, like.shape, axis) % period / period
+    # Floats lie in [0, 1), and random bits span the range of their unsigned type.
     scale = 1.0 if jnp.issubdtype(like.dtype, jnp.floating) else 2.0 ** (8 * like.dtype.itemsize)
     return (fraction % 1 * scale).astype(like.dtype)

@@ -1,4 +1,8 @@
-"""Differentiates a loss on every worker's shard of the batch, entering `shard_map` if necessary."""
+"""Differentiates a loss on every worker's shard of the batch, entering `shard_map` if necessary.
+
+`points` are look-ahead values: for each trained array None, or where each worker takes its gradient. A `SplitLoss` runs the
+loss on one worker's rows, and its `inputs` are the closed-over constants followed by the model's leaves.
+"""
 
 import functools
 from typing import Any
@@ -38,8 +42,10 @@ def differentiate_on_workers(
     axes, points = call.loss.axes, points or [None] * len(arrays.trained)
     if is_bound(axes):  # The caller is inside shard_map or pmap already.
         model = [mark_varying(x, axes) for x in arrays.trained], (arrays.overwritten, arrays.shared)
-        split = _split_loss(call, model, arrays.batch, {a: lax.axis_size(a) for a in axes}, None)
-        loss, grads, results = _on_worker(split, split.inputs(model), _for_workers(points, 1), arrays.batch)
+        split = _split_loss(call, model, arrays.batch, {a: lax.axis_size(a) for a in axes}, mesh=None)
+        loss, grads, results = _on_worker(
+            split, split.inputs(model), _for_workers(points, count=1), arrays.batch
+        )
         # An identity, which marks them in the trace.
         return loss, [checkpoint_name(g, SOURCE) for g in grads], split.unflatten(results)
     mesh = find_mesh(axes, arrays)
@@ -90,6 +96,7 @@ def _split_loss(
 def _on_worker(
     split: SplitLoss, inputs: list[Any], points: list[Any], batch: list[Any]
 ) -> tuple[jax.Array, list[Any], list[Any]]:
+    """Returns the workers' mean loss, this worker's gradients at its `points`, and the leaves of the other results."""
     local = split.at_point(inputs, with_points(split.trained(inputs), points))
     counts = split.sum_counts(local, batch)
     passes = split.differentiate(local, counts, batch)

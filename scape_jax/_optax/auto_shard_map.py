@@ -1,4 +1,9 @@
-"""Lets per-worker optax transformations run both inside `shard_map` and in a plain jitted step."""
+"""Lets per-worker optax transformations run both inside `shard_map` and in a plain jitted step.
+
+A `Placement` is the mesh with the parameters' PartitionSpecs, and `method` is "update" or "apply". A preprocessor, such as
+whitening, changes per-worker gradients without exchanging them. OVERWRITTEN is Linen's collection for the state of fp8
+layers.
+"""
 
 import contextvars
 import dataclasses
@@ -48,7 +53,7 @@ def auto_shard_map(
     """Wraps the per-worker transformation `tx` in `shard_map` whenever its `axis_name` is not already bound.
 
     Args:
-      learning_rate: None for a bare rule.
+      learning_rate: that of `tx`, for the checks, or None if `tx` has none.
       compresses: whether it sends fewer bytes than the all-reduce that jit would make.
       **attributes: further attributes of `Optimizer`.
     """
@@ -131,7 +136,7 @@ class ShardMapDispatcher:
         self, method: str, updates: Grads, state: OptState, params: Params = None, **extra: Unpack[StepArgs]
     ) -> Any:
         """Runs the transformation's `update` or `apply`, after checking for common mistakes in the user's step."""
-        if "probe" in extra:
+        if "probe" in extra:  # The look-ahead only asks how far the unsent entries will move the parameters.
             return self._answer(extra["probe"], updates, state), state
         step, returns_mean = extra.pop("in_step", None), _returns_mean(state)
         has_several = _has_several_workers(updates, self.workers)
@@ -195,6 +200,7 @@ class ShardMapDispatcher:
         with jax.named_scope(SCOPE):
             results, new_state = getattr(self.tx, method)(grads, state, params, **extra)
         new_state = diagnostics.check_state_may_grow(state, new_state)
+        # The arrays are tagged by identities, through which lowering finds mistakes in the rest of the user's step.
         if _returns_mean(state) and _has_several_workers(grads, self.workers):
             results = audit_exchange(jax.tree.leaves(grads), results, is_per_worker=False, returns_mean=True)
         return results, diagnostics.refuse_if_state_unmapped(new_state, self.workers)
@@ -316,8 +322,8 @@ class ShardMapDispatcher:
     ) -> Any:
         """Runs `tx.update` or `tx.apply` under `shard_map`, and returns its result and the new state.
 
-        If `is_per_worker`, the gradients have a leading worker axis. `level` is described in `StepArgs`, and `scalars` are
-        the extra arguments that are arrays.
+        If `is_per_worker`, the gradients have a leading worker axis. `level` is the step's stage of the density warm-up, if
+        that is known while tracing, and `scalars` are the extra arguments that are arrays.
         """
         params_like = params
         if params is None:
@@ -325,7 +331,8 @@ class ShardMapDispatcher:
             params_like = jax.tree.map(lambda g: jax.ShapeDtypeStruct(g.shape[worker_axes:], g.dtype), grads)
         layout, replica = self._state_layout(placement, params_like), placement.replica(params_like)
         state, callers_treedef = _conform_state(state, layout, has_loss="value" in scalars)
-        parts = None if replica is None else replica.parts  # of a worker that has several devices
+        # If a worker has several devices, `parts` tells the transformation how the leaves are sharded over them.
+        parts = None if replica is None else replica.parts
         stays_per_worker = is_per_worker and self.optimizer.preprocesses
 
         def on_device(grads: Grads, state: OptState, params: Params, scalars: Any) -> Any:

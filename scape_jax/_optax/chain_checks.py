@@ -1,4 +1,9 @@
-"""Refuses the chains around an exchange that are known to train wrongly, by following their gradients and updates."""
+"""Refuses the chains around an exchange that are known to train wrongly, by following their gradients and updates.
+
+The exchange is the transformation that communicates the workers' gradients. `trace_readers(x)` gives functions that return
+the equations traced so far, first those of the trace of `x`. `attach_check` puts an object into the trace by an identity
+operation, and `check_of` reads it from that equation.
+"""
 
 import dataclasses
 from typing import Any, NamedTuple
@@ -96,7 +101,8 @@ def check_before_exchange(
     # The loss, the parameters and the gradients of single examples may come from the same places.
     shapes, known = set(map(shape_of, inputs)) - {()}, set(map(tracer_variable, jax.tree.leaves(params)))
     sources = {x for x in sources if shape_of(x) in shapes and x not in known}
-    flow = GradientFlow(sources, bool(find_nodes(grads, is_per_worker_gradient)), {}, is_quantized=False)
+    has_worker_axis = bool(find_nodes(grads, is_per_worker_gradient))
+    flow = GradientFlow(sources, has_worker_axis, constants={}, is_quantized=False)
     for eqn in between:
         flow.visit(eqn, caller=eqn)
     # A test for overflow is right only if the step combines the verdicts of all workers.
@@ -154,7 +160,7 @@ class DescentCheck:
         # Outside jit, the next call shows whether the largest parameter has moved along the last update or against it.
         if self._last and self._last.state_leaf is jax.tree.leaves(state)[0]:
             along = (weights[self._last.position] - self._last.weights) * self._last.signs
-            if along.sum() < -0.9 * abs(along).sum():
+            if along.sum() < -0.9 * abs(along).sum():  # Over 95% of the movement went against the update.
                 raise ValueError(_REVERSED)
             self._has_passed = bool(along.any())  # a warm-up begins at a rate of 0
         i = max(range(len(weights)), key=lambda i: jnp.size(weights[i]))

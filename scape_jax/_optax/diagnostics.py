@@ -250,6 +250,7 @@ def warn_if_updates_underflow(params: Params, learning_rate: optax.ScalarOrSched
     rate = _peak_rate(learning_rate)
     for name, x in half_precision:
         typical_value = _typical_magnitude(name, x)
+        # Half an ulp of a value is at least eps / 4 times that value.
         if 0 < rate < typical_value * float(jnp.finfo(x.dtype).eps) / 4:
             warn(
                 f"{name!r} is stored in {x.dtype}, in which steps of {rate:g} are lost in the rounding of values near "

@@ -96,10 +96,11 @@ class _Audit:
         return {x for x in sources if shape_of(x) in shapes}
 
     def follow_gradients(self, eqns: list[JaxprEqn]) -> GradientFlow:
+        """Classifies a trace's values from the gradients on, skipping the exchange and our own transformations."""
         flow = GradientFlow(self.find_sources(eqns), self.is_per_worker, self.constants, self.returns_mean)
         for eqn in eqns if flow.sources else ():
             if SCOPE not in str(eqn.source_info.name_stack) and not _is_exchange(eqn):
-                flow.visit(eqn, eqn)
+                flow.visit(eqn, caller=eqn)
         return flow
 
     def report(self, used: tuple[int, ...]) -> None:

@@ -88,6 +88,7 @@ def check_exchange(
     differing: dict[str, list[str]] = {"updates": [], "state": []}
 
     def probe(params: Params, state: OptState) -> jax.Array:
+        """Traces an update on gradients that vary between workers, and records in `differing` what else then does."""
         leaves, treedef = jax.tree.flatten(params)
         # Zeros that are made like the gradient of a frozen parameter get its type, but are equal on all workers.
         local = [
@@ -109,10 +110,10 @@ def check_exchange(
         return shard_map_any_mesh(fn, mesh, (param_specs, specs), out_specs, check_vma=check_vma)
 
     try:
-        jax.eval_shape(shard_map(probe, PartitionSpec(), True), params, state)
+        jax.eval_shape(shard_map(probe, PartitionSpec(), check_vma=True), params, state)
     except Exception:
         # A correct transformation can still be badly typed; without types, look for the collective alone.
-        untyped = shard_map(lambda p, s: update(p, s, p), (param_specs, specs), False)
+        untyped = shard_map(lambda p, s: update(p, s, p), (param_specs, specs), check_vma=False)
         if not _reduces_over(jax.make_jaxpr(untyped)(params, state), axes):
             differing["updates"] = [name for name, _ in named_leaves(params)]
     if differing["updates"]:

@@ -35,6 +35,7 @@ def make_preprocessor(tx: optax.GradientTransformationExtraArgs, axis_name: Axis
         return dispatcher(axis_tuple(axis_name or _infer_axis_from_chain())).init(params)
 
     def update(updates: Grads, state: OptState, params: Params = None, **extra: Any) -> Any:
+        """Runs the transformation for the workers of `axis_name`, or else for those that the gradients name."""
         nodes = jax.tree.leaves(updates, is_leaf=is_per_worker_gradient)
         gradient = next(filter(is_per_worker_gradient, nodes), None)
         workers = axis_tuple(axis_name) or (gradient.axes if gradient else ())

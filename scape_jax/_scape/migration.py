@@ -1,4 +1,7 @@
-"""Restores the SCAPE states of options that version 0.6 had, and converts them to the compensated rule's."""
+"""Restores the SCAPE states of options that version 0.6 had, and converts them to the compensated rule's.
+
+Today's buffer h holds the moment where the last step sent an entry, and else the residual. Ages count steps since then.
+"""
 
 import math
 from collections.abc import Callable
@@ -75,7 +78,7 @@ def _template(new: Any, rule: StoredRule) -> Any:
     if rule == "compensated" and not has_masters:
         return new
     if rule == "paper" and not has_masters:
-        return ScaleByScapeState(*new[:-1])
+        return ScaleByScapeState(*new[:-1])  # without `rotation`
 
     def shards(dtype: Any, entries_per_element: int = 1) -> Any:
         """Returns the structs of an array for each sparse leaf, of which every worker has the rows that it owns."""
@@ -89,7 +92,7 @@ def _template(new: Any, rule: StoredRule) -> Any:
         return jax.tree.map(struct, like)
 
     fields |= {
-        "next_mask": shards(jnp.uint32, 32),
+        "next_mask": shards(jnp.uint32, entries_per_element=32),
         "moment": shards(jnp.float32),
         "age": shards(jnp.uint8),
         "second": None,

@@ -1,7 +1,8 @@
 """Converts SCAPE's state to a different number of workers, or of sparse leaves.
 
 Residuals keep their mean. On the mask all workers hold the same first moment, and keep it. The rows of the next mask, and
-all else that owners hold, go to their new owners.
+all else that owners hold, go to their new owners. The buffer h holds the moment where the last step sent an entry, and else
+the residual.
 """
 
 import math

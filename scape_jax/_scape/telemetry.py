@@ -62,7 +62,7 @@ def telemetry(
             continue
         if (mesh := find_mesh(workers, state)) is None:
             raise missing_mesh_error(axis_name)
-        placement = Placement.from_leaves(mesh, workers, jax.tree.leaves(state.h), 1)
+        placement = Placement.from_leaves(mesh, workers, jax.tree.leaves(state.h), lead=1)
         sums |= _sums_on_mesh(placement, axis_name, state)
     if per_leaf:
         return {name: _to_metrics([x]) for name, x in sums.items()}

@@ -46,7 +46,7 @@ def operand_bytes(layout: StepLayout, level: int | None, **extra: Any) -> dict[s
 
 def from_jaxpr(layout: StepLayout, num_workers: int) -> WireBytes:
     """Returns a worker's bytes per step for an optimizer without a formula, by counting the collectives in its jaxpr."""
-    operands = operand_bytes(layout, None)
+    operands = operand_bytes(layout, level=None)
     per_device = WireBytes(
         all_reduce_operand=operands["all_reduce"],
         all_gather_operand=operands["all_gather"],
@@ -79,7 +79,7 @@ def collective_operand_bytes(
       {"all_reduce": bytes, "num_all_reduce": count}, and the same for "all_gather" and "reduce_scatter". An all-to-all
       counts as the latter: it takes bfloat16 values to where they are added.
     """
-    levels = _count_jaxpr(jax.make_jaxpr(fn)(*args), 1, set(inner_axes))
+    levels = _count_jaxpr(jax.make_jaxpr(fn)(*args), times=1, inner=set(inner_axes))
     counts = levels[-1 if level is None else min(level, len(levels) - 1)]
     kinds = ("all_reduce", "all_gather", "reduce_scatter")
     return {f"{num}{kind}": counts[f"{num}{kind}"] for kind in kinds for num in ("", "num_")}
@@ -99,7 +99,7 @@ def _nbytes(atom: Any) -> int:
 
 
 def _count_jaxpr(jaxpr: Jaxpr, times: int, inner: set[str]) -> list[Counter[str]]:
-    """Counts a jaxpr's collectives and their bytes for each density level. The last entry covers later levels.
+    """Counts a jaxpr's collectives and their bytes for each level of the density warm-up. The last entry covers later ones.
 
     The jaxpr runs `times` times in a step. Collectives over the axes `inner` alone do not count.
     """

@@ -27,7 +27,7 @@ def jit_train_step(
 ) -> Any:
     """Builds the jitted step (params, opt_state, rest, batch) -> (params, opt_state, state changes, metrics).
 
-    It donates the first two arguments. `level` restricts the density levels, among which it selects by the step count.
+    It donates the first two arguments. `level` restricts the warm-up's densities, among which it selects by the step count.
     """
     replicated, state = PartitionSpec(), layout.state.specs
     telemetry_fn: Callable[..., Any] = functools.partial(

@@ -1,6 +1,8 @@
 """Keeps a sparse leaf's arrays during a step, and reads and writes the entries that an exchange sends.
 
 One array holds an entry's moment or its residual, since it never has both. The equations of `step.py` see them apart.
+That array is h, g is the local gradient, and tau counts the steps since an entry was sent. An exchange sends one entry of
+each window of consecutive ones, named by its offset there, and a slot is a window's place in the message.
 """
 
 from typing import NamedTuple
@@ -98,7 +100,10 @@ def finish(
     clip_factor: jax.Array,
     ok: jax.Array,
 ) -> tuple[jax.Array, ...]:
-    """Adds the gradients that were not sent to the residual. Returns u_t, and the state's new h, age and mask."""
+    """Adds the gradients that were not sent to the residual. Returns u_t, and the state's new h, age and mask.
+
+    u_t is the update's direction, which is 0 where nothing was sent. Unless the step is `ok`, the state stays as it was.
+    """
     u = jnp.where(leaf.tau.reshape(shape) == SENT, leaf.g.reshape(shape), 0.0)
     h = jnp.where(ok, _local_moment(opts, leaf.h, clip_factor * leaf.g, leaf.tau), leaf.h)
     age = jnp.where(ok, jnp.minimum(leaf.tau, _MAX_AGE), leaf.tau - 1)

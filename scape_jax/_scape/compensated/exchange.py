@@ -2,7 +2,8 @@
 
 That is one quantized all-reduce. Whole blocks are dealt to their owners across all leaves, and the offsets that a worker has
 selected travel in its all-gather, as does the agreement that it has found among the values. The first exchange of a step
-also carries the dense leaves and the control scalars.
+also carries the dense leaves and the control scalars. A window is a run of consecutive entries, of which the one at its
+offset is sent, and a slot is a window's place in the message. The agreement is |sum| / norm of the workers' values.
 """
 
 import functools

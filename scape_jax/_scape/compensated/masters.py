@@ -1,6 +1,7 @@
 """Applies an exchange's updates to sharded master weights, and all-gathers the new values of the working copy.
 
 With `sharded=True` only the master weights are sharded. A worker's residual has room for the whole moment anyway.
+An exchange updates one entry in each window of consecutive ones. `old_scale` is the accumulated weight decay factor.
 """
 
 from typing import Any, NamedTuple
@@ -67,6 +68,7 @@ def _step_shard(
     first = _first_window(layout, opts.window, worker)
     at = lax.dynamic_slice_in_dim(jnp.pad(at, (0, count), constant_values=layout.size), first, count)
     u = lax.dynamic_slice_in_dim(jnp.pad(u, (0, count)), first, count)
+    # Positions outside this worker's shard end up past its end, where writes are dropped.
     local = at - worker * layout.owned_entries
     local = jnp.where((local >= 0) & (at < layout.size), local, layout.owned_entries)
     phi = follow_copy(old.master.at[local].get(mode="clip"), old.copy.at[at].get(mode="clip"), old_scale)

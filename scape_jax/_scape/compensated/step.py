@@ -11,6 +11,7 @@ The rule is our change to arXiv 2607.01678, Algorithm 1. With tau the steps sinc
     m_t  <- k m_t                                          after the update; k(tau, t) forgets what is stale
 
 and selects the next entries, those with the largest tau |mt^n|, in a shard of the windows that rotates with every exchange.
+The state's array h holds m_{t-1} at the entries that the last step sent, and e^n elsewhere.
 `waits.py` has s and k, and the point at which a worker computes g^n. `buffers.py` selects, and adds up the residuals.
 
 During the density warm-up a step repeats its exchange, for entries that it has not sent yet. So one loop serves all
@@ -97,14 +98,14 @@ class _Step:
         """Exchanges as often as the density warm-up asks for. A skipped step stops after once, and changes nothing."""
         start = _Progress(jnp.zeros((), jnp.int32), jnp.ones((), bool), leaves, self.local.zeros(), weights)
         if self.is_steady:
-            return self._advance(1, start)
+            return self._advance(total=1, now=start)
         total = count_exchanges(self.opts.window, self.opts.density_warmup_steps, self.state.count)
         return lax.while_loop(
             lambda x: x.ok & (x.done < total), functools.partial(self._advance, total), start
         )
 
     def _advance(self, total: jax.Array | int, now: _Progress) -> _Progress:
-        """Sends one entry of each window, updates it, and agrees on the next."""
+        """Runs one of a step's `total` exchanges: sends one entry of each window, updates it, and agrees on the next."""
         opts, count = self.opts, self.state.count
         rotation = (self.state.rotation + now.done + 1) % self.num_workers
         selected = self._select(now.leaves, rotation, goes_on=now.done + 1 < total)
@@ -134,7 +135,7 @@ class _Step:
         at, h, g, tau = map(jnp.concatenate, zip(*by_leaf, strict=True))
         m_prev = assume_replicated(jnp.where(tau == 1, h, 0.0), self.opts.axis_name)
         e = jnp.where(tau == 1, 0.0, h)
-        return _Entries(at, tau != buffers.SENT, m_prev, e, g, jnp.maximum(tau, 1))
+        return _Entries(at, is_due=tau != buffers.SENT, m_prev=m_prev, e=e, g=g, tau=jnp.maximum(tau, 1))
 
     def _exchange(
         self, now: _Progress, values: jax.Array, selected: list[jax.Array], rotation: jax.Array

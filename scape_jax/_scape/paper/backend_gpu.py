@@ -3,6 +3,9 @@
 Source: arXiv 2607.01678, Algorithm 1; the equations are in pallas_kernels/moment_pass and pallas_kernels/apply_pass. Unlike
 in the XLA backend, masks stay packed, and the kept entries of all leaves are written directly into the all-reduce buffer and
 read back from it. The dense first step uses the XLA backend.
+
+`index` is the level of the density warm-up, of which 0 is dense. `masks` mark the entries that this step sends (keeps), and
+`selected` has this worker's rows of the next masks. `leaf.h` holds the moment on `leaf.mask`, and the residual elsewhere.
 """
 
 import functools
@@ -131,6 +134,7 @@ def make_passes(
         return backend_xla.make_fallback_passes(step, index, masks, selected)
 
     def write(means: tuple[jax.Array, list[jax.Array]], verdict: Decision) -> list[LeafResult]:
+        """Updates each leaf from the reduced payload: a sparse one by a kernel, and a dense one in plain JAX."""
         (sums, means_of_dense), ok = means, verdict.ok
         scalars = Scalars(
             ok=ok,

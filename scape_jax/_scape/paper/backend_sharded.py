@@ -10,6 +10,9 @@ Source: arXiv 2607.01678, Algorithm 2, on the mask M_{t-1}:
 
 c is what a moment leaves behind when its entry drops out of the mask, b1 m: the other backends add it to the residual of
 every worker, here the owner keeps it, in q. The results agree up to rounding.
+
+Kept entries are those on the mask. `leaf.h` is the residual e, `leaf.moment` is q, and `leaf.mask` is M_{t-2}. `index` is
+the level of the density warm-up, of which 0 is dense, and `scale` the accumulated weight decay factor.
 """
 
 import dataclasses

@@ -2,6 +2,9 @@
 
 Source: arXiv 2607.01678, Algorithm 1, as `step.py` writes it. Only the kept entries are computed with; the full-size
 work is one pass over h and, in the caller's `emit`, one over the parameters.
+
+Kept entries are those on the mask, which are sent. `leaf.h` holds the moment m on `leaf.mask`, and the residual e elsewhere.
+`index` is the level of the density warm-up, of which 0 is dense. `turn` is a flag that only orders work by data dependency.
 """
 
 import dataclasses

@@ -1,6 +1,7 @@
 """All-gathers the current mask M_{t-1} at the start of a step, from the rows that their owners selected.
 
-It is sent as a bitmap with 1 bit per entry, or as indices with 16 or 32 bits per kept entry.
+It is sent as a bitmap with 1 bit per entry, or as indices with 16 or 32 bits per kept entry. The density warm-up
+has levels, counted by `index` from the dense first step. `leaf.next_mask` has the rows that this worker selected.
 """
 
 from collections.abc import Callable, Sequence
