@@ -4,7 +4,7 @@ In a round of graph r each worker replaces x_i by sum_j W_r[i, j] x_j. W_r is do
 stays, and what matters is the squared distance from it: the disagreement.
 
 A rule with momentum holds n values per parameter, including the parameter, and without local steps it is linear:
-s <- C s + M (s - mix(s)). With L = I - W, so that s - mix(s) = L s:
+s <- C s + M (s - mix(s)), where C is `carried` and M is `mixed`. With L = I - W, so that s - mix(s) = L s:
 
 Cyclic graphs (one graph too): the values of all workers change by A_r = C (x) I + M (x) L_r in the round of graph r. The
 largest eigenvalue of the product of all A_r, without what is equal on all workers, is the factor of a cycle of R rounds,

@@ -100,6 +100,7 @@ class GroupMixer(Mixer):
         return False
 
     def pseudo_gradient(self, local: Proposal) -> tuple[Any, Any]:
+        """Returns theta - z of the rule above, which is zero for leaves that nobody has moved, and the new residual."""
         pool = self.pool()
         size, buckets = pool.group_size, self.bucketing(pool)
         index = self.graph_index(local.round, local.turn)
@@ -115,7 +116,9 @@ class GroupMixer(Mixer):
             if not pool.graphs[0].messages:
                 return means, moved
             proposals = [anchor - mean for anchor, mean in zip(anchors, means, strict=True)]
-            moves, of_peers = self.modulo_gossip(proposals, index, local.round, None, digests | moved)
+            moves, of_peers = self.modulo_gossip(
+                proposals, index, local.round, island_axis=None, extra=digests | moved
+            )
             weights = pool.receive_table[index, :, lax.axis_index(self.axis_name)]
             for weight, peer in zip(weights, of_peers, strict=True):
                 moved |= (peer != digests) & (weight != 0)
@@ -129,6 +132,7 @@ class GroupMixer(Mixer):
         return treedef.unflatten(kept), residual
 
     def bytes_per_round(self, tree: PyTree, pool: Pool) -> int:
+        """Returns a worker's bytes in its group's all-to-all and all-gather, plus those to its peers in other groups."""
         size, peers = pool.group_size, int(pool.graphs[0].sends().max(initial=0))
         shards = [-(-n // (size * _BLOCK)) * _BLOCK for n in bucket_sizes(tree)]
         flags = 4 * -(-len(jax.tree.leaves(tree)) // size)
@@ -139,6 +143,7 @@ class GroupMixer(Mixer):
         return pool.group_size
 
     def _all_to_all(self, tree: PyTree) -> Any:
+        """Sends row s of each array to member s of this worker's group, and receives a row from each member."""
         pool = self.pool()
         if is_simulated(self.axis_name):
             member = lax.axis_index(self.axis_name) % pool.group_size
@@ -149,6 +154,7 @@ class GroupMixer(Mixer):
         return self._run_collective(tree, in_groups, in_groups)
 
     def _all_gather(self, tree: PyTree) -> Any:
+        """Stacks each array over the members of this worker's group."""
         pool = self.pool()
 
         def in_groups(x: jax.Array, axis: str) -> jax.Array:

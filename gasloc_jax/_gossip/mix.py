@@ -7,6 +7,9 @@ the residual, which starts at 0:
 
 The sum of z_i is that of y_i, since W is doubly stochastic, and the quantization error is sent in later rounds.
 Parameters in int4 take the rule of `modulo.py` instead, which has no residual.
+
+A payload is the codec of the messages, a pool holds a topology's graphs, and a bucket is a large leaf or all small ones
+concatenated. In a quantized all-reduce, a shard's owner is the worker that averages it.
 """
 
 import dataclasses
@@ -271,6 +274,7 @@ class Mixer:
         payload, owners = self.payload, self._num_owners(self.pool())
         owner = lax.axis_index(self.axis_name) % owners
         encode, decode = jax.vmap(payload.encode), jax.vmap(payload.decode)
+        # Reduce-scatter: add the residual, cut each bucket into a row per owner, and send each owner its quantized row.
         stacking = Stacking(buckets)
         corrected = [(x + error[0]).reshape(owners, -1) for x, error in zip(buckets, residual, strict=True)]
         shards = stacking.stack(corrected)
@@ -284,6 +288,7 @@ class Mixer:
         if on_owner:
             means, flags = on_owner(stacking.unstack(means), flags)
             means = stacking.stack(means)
+        # All-gather the quantized means, and keep the quantization errors as the new residual.
         encoded_means, errors = list(map(payload.encode, means)), []
         for shard, encoded_shard, mean, encoded_mean in zip(shards, sent, means, encoded_means, strict=True):
             # The error of quantizing the mean enters the owner's residual W times, so that later means compensate for it.
@@ -346,7 +351,7 @@ class Mixer:
         return send_shards(functools.partial(low_latency.psum, axis_name=self.axis_name), tree)
 
     def _send(self, messages: Any, graphs: Sequence[Graph], index: jax.Array) -> tuple[Any, ...]:
-        return send_replicated(messages, graphs, index, self.axis_name, None)
+        return send_replicated(messages, graphs, index, self.axis_name, island_axis=None)
 
     def _all_to_all(self, tree: PyTree) -> Any:
         """Sends row i of each array (W, ...) to worker i, and receives a row from each."""

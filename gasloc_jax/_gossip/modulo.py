@@ -140,6 +140,7 @@ def quantize(rotated: Rotated, peer_sample: jax.Array) -> Message:
     steps = jnp.where(jnp.isfinite(steps) & (distance > _RESOLUTION * magnitude), steps, 0.0)
     symbols = []
     for x, step in zip(rotated.chunks, _by_bundle(steps, rotated), strict=True):
+        # Each chunk is cut into eight planes, and plane i fills bits 4i to 4i + 3 of the words.
         planes = (_low_bits(plane, step) << 4 * i for i, plane in enumerate(jnp.split(x, _PER_WORD, axis=1)))
         symbols.append(functools.reduce(jnp.bitwise_or, planes))
     return Message(steps, symbols, rotated.small)

@@ -74,6 +74,7 @@ class Fragments:
 
         def put(path, leaf, new):
             rows, new = _at_least_1d(leaf), new.astype(leaf.dtype)
+            # `offset` counts the rows of `new` that precede the next run.
             offset, runs = self._select_rows(path_name(path), leaf, number, stack)
             if offset:
                 groups = lax.dynamic_update_index_in_dim(self._group(rows), new[:offset], number, 1)

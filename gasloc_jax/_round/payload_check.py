@@ -60,6 +60,7 @@ class PayloadCheck:
         with jax.set_mesh(None):
             local = jax.tree.map(lambda x: x.addressable_data(0), (leaves, state.round))
             blocks, (count,) = jax.device_get(_middle_blocks(local, block_size))
+        # It is too early, or time for the first sample, or time for the second, which is compared with the first.
         if (round := int(count)) < self.rounds.start:
             self._before = None
             self._wait = self.rounds.start - round

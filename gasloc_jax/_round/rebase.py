@@ -1,6 +1,8 @@
 """Moves the anchor with weights that the user has restored or edited between rounds.
 
 Otherwise the change would count as a pseudo-gradient, and the outer momentum would extrapolate it.
+
+The anchor is the parameters as last exchanged, from which the pseudo-gradient is measured.
 """
 
 import functools
@@ -37,6 +39,7 @@ class EditTracker:
         """Returns the state, rebased if only its parameters were replaced."""
         if not self._returned:
             return state
+        # A state is recognized by the identity of one array of its anchor, or of the weights in its outer state.
         remembered_weight, old = self._returned
         is_the_returned_state = remembered_weight() is _first_remembered_weight(state)
         if not is_the_returned_state:

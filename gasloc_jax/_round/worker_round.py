@@ -2,6 +2,7 @@
 
 Without a delay the local half comes first. With a delay of D steps the exchange comes first, on the values that the last
 round left, and its result is applied after D local steps: theta <- theta_now + (theta_outer - theta_sent).
+The anchor is the parameters as last exchanged, and a fragment is the share of the model that one round exchanges.
 """
 
 import dataclasses
@@ -124,7 +125,7 @@ class WorkerRound:
 
         # The first D steps do not know the result of the exchange, which is then added to what they have reached.
         if self.delay:
-            params, *rest = self._run_steps(carry, batches, weights, 0, self.delay)
+            params, *rest = self._run_steps(carry, batches, weights, start=0, stop=self.delay)
             index = self._fragment_index(state)
             corrected = jax.tree.map(jnp.add, self.fragments.take(params, index), state.arrival)
             carry = (self.fragments.put(params, corrected, index), *rest)
@@ -139,7 +140,7 @@ class WorkerRound:
 
         params, inner, dropped = reset_if_nonfinite(params, inner, anchor, select_backups(state.inner))
 
-        if self.drift_weight == "steps":
+        if self.drift_weight == "steps":  # The pseudo-gradient is scaled by this worker's number of steps.
             weight = steps.astype(jnp.float32) / self.reference_steps
             params = jax.tree.map(lambda a, p: (a + weight * (p - a)).astype(p.dtype), anchor, params)
 

@@ -88,6 +88,7 @@ def batch_specs(
         )
 
     def specs(whole: Collection[int]) -> list[PartitionSpec]:
+        """Shards the rows of all arrays over the workers, except for those at the indices `whole`."""
         chosen = [PartitionSpec()] * len(values)
         for i in arrays:
             chosen[i] = (

@@ -3,6 +3,10 @@
 JAX marks the equations of a differentiated function with "jvp" in their name stack, and those of its backward pass with
 "transpose". An array is trained if the former read it and its new value comes from the latter. Moments are not read, and
 statistics and frozen weights get no gradient.
+
+Arrays of the state go by their index, and `new[i]` describes the new value of array i. A value's origin is an id that it
+shares with its casts, its sources are the arrays from which it is computed, and it `trains` those for which it counts as a
+gradient or an update.
 """
 
 import dataclasses
@@ -16,7 +20,7 @@ from _scape_common.jaxpr_interpreter import interpret
 
 Indices = frozenset[int]  # of the state's arrays
 _DATA = -1  # stands among them for the batch and the model's outputs
-_ANY = -2
+_ANY = -2  # marks a gradient that is not yet attributed to one array
 
 _COPIES = (
     "convert_element_type",
@@ -175,7 +179,10 @@ def _is_flag(aval: Any) -> bool:
 
 
 def find_roles(jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]) -> Roles:
-    """Returns the roles of a step's state arrays, which are its jaxpr's inputs from `first` on, and its first outputs."""
+    """Returns the roles of a step's state arrays, which are its jaxpr's inputs from `first` on, and its first outputs.
+
+    `like` has the types of these arrays, and `floats` the indices of the floating-point ones.
+    """
     step = _Step(jaxpr, first, like, floats)
     trained = step.trained_by_gradients()
     ahead = step.trained_ahead(trained)
@@ -196,7 +203,7 @@ class _Step:
     """Interprets a step twice: first to find the weights, and then to tell which of them each update belongs to."""
 
     def __init__(self, jaxpr: Jaxpr, first: int, like: Sequence[Any], floats: set[int]):
-        flow = _Flow(jaxpr, first, len(like), {})
+        flow = _Flow(jaxpr, first, len(like), owners={})
         self._like, self.new, self.differentiates = like, flow.new, flow.differentiates
         self.changed = {i for i in floats if self.new[i].origin != i}
         # Weights that the step has updated already, as in a GAN, would make their moments count as read.
@@ -207,6 +214,7 @@ class _Step:
         updated = [i for i in self.changed & self._read if self.new[i].origin not in flow.gradients]
         self._weights = {self.copies.get(i, i) for i in updated}
 
+        # The second run learns which arrays each updated value belongs to, and so can attribute the gradients.
         owners = {x.origin: x.sources | {_DATA} for x in flow.reads if x.trains}
         # A target network that is set to the weights now and then has their origin, under more conditions.
         for i in sorted(self._weights, key=lambda i: -len(self.new[i].conditions)):
@@ -225,6 +233,7 @@ class _Step:
         """Returns pairs of a weight and a trained array, such as Nesterov's velocity, at whose sum the gradient is taken."""
 
         def leads(j: int, i: int) -> bool:
+            """Returns whether the loss reads i and j together, and j enters the update of i, but i not that of j."""
             are_read_together = any({i, j} <= x for x in self._reads)
             enters_only_its_own_update = i in self.new[i].sources and i not in self.new[j].sources
             return are_read_together and j in self._peers(i) and enters_only_its_own_update

@@ -15,6 +15,8 @@ def guard_divisions(graph: Graph, batch: list[Value], state: list[Value], backwa
 
     A count is a single number that follows from the batch or from random draws, and from weights only by a comparison.
     Divisions that the new state does not need are left alone, since a 0 among the results would pass for a loss.
+    `batch` and `state` are the graph's arguments, and `backward` the values of its backward passes. A value's readers are
+    computed directly from it, and its followers in any number of steps.
     """
     liveness = Liveness(graph)
     from_model = reachable(filter(is_float, state), lambda x: filter(is_float, liveness.readers[x]))

@@ -1,7 +1,7 @@
 """Runs the exchange of a `Round` on those slots of a gossip state that are in use.
 
 A gossip state is made before the step is traced, so it has a slot (an anchor and outer state) for every array that might
-be trained. Those that turn out to be frozen are not exchanged.
+be trained. Those that turn out to be frozen are not exchanged. An array's anchor is its value after the last exchange.
 """
 
 import functools

@@ -1,6 +1,11 @@
 """Jits one call of a step with gossip, in which each worker runs the user's step on its state and batch shard.
 
 The mesh's other axes keep their types, so that XLA partitions the step over them as before.
+
+`Rows` is the analysis of what the step does with the batch's rows. `rows.whole` is the step traced on the global batch, or
+the error that prevented that, and `rows.part` is the step traced on one worker's rows. A statistic is a result that is
+reduced over the workers, not concatenated. It is pooled if it is computed from totals over the workers, to which each adds
+its terms. W is the number of workers.
 """
 
 import functools
@@ -143,6 +148,7 @@ class LocalProgram:
         guarded = program._replace(graph=rows.guarded(program.graph))
 
         def take(*args: Any) -> Any:
+            """Evaluates the traced step for this worker, with random numbers of its own and guarded divisions."""
             try:
                 outputs = guarded.run_alone(jax.tree.leaves(args), lax.axis_index(self._axis_name), draws)
             except SplitError as error:
@@ -193,6 +199,7 @@ class LocalProgram:
         per_worker, groups = PartitionSpec(name), workers_by_process(self._mesh, name)
 
         def on_worker(consts: list[Any], leaves: Any, steps: jax.Array, values: Any) -> Any:
+            """Takes one worker's step, and combines its statistics with those of the other workers of its process."""
             # A CPU would not update the state in place if these reshapes were fused into the optimizer.
             leaves = materialize_on_cpu(drop_leading_axis(leaves))
             worker = lax.axis_index(name)

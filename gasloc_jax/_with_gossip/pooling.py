@@ -1,4 +1,8 @@
-"""Completes the statistics of `Totals`: among a process's workers in the step, and among all of them on request."""
+"""Computes a step's statistics from totals: over a process's workers in the step, and over all workers on request.
+
+`terms` are one worker's results of the reductions over the batch, and `finish(terms, total)` computes the statistics, given
+a function that completes one reduction. `groups` lists the workers of each process, and is None for all workers together.
+"""
 
 import functools
 from collections.abc import Callable
@@ -33,6 +37,7 @@ class Pooling:
         def pool(groups: Groups, terms: Any) -> list[Any]:
             def total(op: Reduction, term: jax.Array) -> jax.Array:
                 (x,) = combine([term], [op.kind], self._axis_name, groups)
+                # One process's sum is scaled up to an estimate for all processes.
                 return x * len(groups) if groups and op.kind == "sum" else x
 
             return finish(terms, total)

@@ -1,4 +1,9 @@
-"""Combines the workers' results of a step by their kind, within each process and, on request, across processes."""
+"""Combines the workers' results of a step by their kind, within each process and, on request, across processes.
+
+A kind, of which `how` has one for each result, is "sum", "mean", "max", "min", "first" (the first worker's value), or the
+axis along which the workers' rows are concatenated. `pool_all()` computes the results at the positions `pooled` from totals
+over all processes.
+"""
 
 import functools
 import weakref

@@ -1,4 +1,9 @@
-"""Finds what a step's results and random draws have to do with the batch's rows, by the rule that splits a loss."""
+"""Finds what a step's results and random draws have to do with the batch's rows, by the rule that splits a loss.
+
+The step is traced into a `Graph` of `Value`s, on the global batch (`whole`) or on one worker's rows (`part`). A value's
+followers are all that are computed from it, by default only as long as they have no rows. A result's kind says how the
+workers' values are combined: "sum", "mean", "max", "min", "first", or the axis along which they are concatenated.
+"""
 
 import contextlib
 import functools
@@ -138,10 +143,10 @@ class Rows:
         arguments, liveness = _arguments(graph), Liveness(graph)
         per_worker = self._batch(graph) + [x for x in arguments if is_key(x.aval) or is_raw_key(x.aval)]
         # The same draws in the global batch's graph show which of them have rows.
-        twins = self.whole.graph.draws if isinstance(self.whole, Program) else []
+        global_draws = self.whole.graph.draws if isinstance(self.whole, Program) else []
         for_rows = set()
-        if len(twins) == len(graph.draws):
-            for_rows = {x for x, twin in zip(graph.draws, twins, strict=True) if twin.has_rows}
+        if len(global_draws) == len(graph.draws):
+            for_rows = {x for x, y in zip(graph.draws, global_draws, strict=True) if y.has_rows}
         changing = liveness.followers(arguments, through_rows=True) & set(graph.draws)
         return (for_rows | changing) - liveness.followers(per_worker, through_rows=True)
 

@@ -1,4 +1,9 @@
-"""Selects the arrays that gossip exchanges, from `wrt` or else from what the step's programs train."""
+"""Selects the arrays that gossip exchanges, from `wrt` or else from what the step's programs train.
+
+Arrays go by their index in the flattened state. A slot is the room in the gossip state for one array's anchor and outer
+momentum, and has the index of the array for which `init` made it. A program is one trace of the step, and its `Roles` say
+what it does with each array. Flags are the step's static arguments. `ask` raises an error that suggests a `wrt`.
+"""
 
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, NoReturn
@@ -31,6 +36,8 @@ def select(
     slots: Slots, programs: Sequence[Roles], is_explicit: bool, has_flags: bool, before: Selection
 ) -> Selection:
     """Returns which arrays to exchange, given all programs so far. With `has_flags`, later ones may train other arrays.
+
+    `is_explicit` says that the user gave a `wrt`, and `before` is the previous selection.
 
     Raises:
       AmbiguousStep: the step is ambiguous, or trains arrays without a slot. The message gives a `wrt`.

@@ -1,6 +1,9 @@
 """Refuses a step that loops over the axis along which its batch is split, if a worker's share of that loop is wrong.
 
 A batch of shape (micro-batches, rows, ...) is the usual cause. JAX would clamp an index that runs past a worker's entries.
+
+`rows.whole` is the step's graph on the global batch, or the error that prevented it, and `rows.part` that on one worker's
+shard. A value's `axis` is its split axis, if it has one, and a scan's `length` is that on one worker.
 """
 
 import collections
@@ -32,6 +35,7 @@ def _needs_all_entries(rows: Rows) -> bool:
     graph = rows.whole.graph
     used = reachable(graph.outputs[: rows.num_state], lambda x: x.inputs)
     scans = [op for op in graph.ops if isinstance(op, Scan) and op.length != op.eqn.params["length"]]
+    # Of the scans over the split axis, a carry `is_cut` if it neither stays constant nor only accumulates.
     carries = [x for op in scans for x in op.carries if x in used and x.axis is None]
     if any(x.is_cut and is_float(x) for x in carries) or _reads_past_end(graph, used):
         return True

@@ -1,4 +1,9 @@
-"""Manages the per-worker state of a step with gossip: it initializes, validates and exchanges it."""
+"""Manages the per-worker state of a step with gossip: it initializes, validates and exchanges it.
+
+`leaves` are the arrays of the user's state, with a leading axis of workers, and go by their index. The gossip state has a
+slot for each array that may be trained: its anchor, which is its value after the last exchange, and its outer optimizer's
+state. A program is one trace of the step. To rebase is to make the current weights the anchors.
+"""
 
 import weakref
 from collections.abc import Sequence
@@ -256,6 +261,7 @@ class StateManager:
         self.wait(gossip.steps)
         self.has_exchanged = True
         trained, local = self._exchange.indices, sorted(self._selection.changing)
+        # A worker whose weights are not finite first returns to its anchors, and its local state to the backups.
         params, local_state, skipped = self.ops.reset_nonfinite(
             [leaves[i] for i in trained],
             [leaves[i] for i in local],

@@ -2,6 +2,10 @@
 
 Each worker runs the graph of the global batch, and takes all others to have its rows. That gives its local update, and its
 terms of each reduction. These are added over the workers, and the few operations that follow them are run again.
+
+A pass is the set of values that some outputs need. A value's readers are computed directly from it, and its followers in any
+number of steps, by default without passing through rows. Its degree is the power of the batch size with which it grows, so
+that a sum has 1 and a mean 0. An output is pooled if it is computed from the totals. W is the number of workers.
 """
 
 import functools

@@ -271,6 +271,7 @@ class GossipStep:
 
     def _add_program(self, step: FlatStep, trace: _Trace, key: Any) -> None:
         """Traces the step and caches its program. If it is ambiguous, other orders of its results are tried."""
+        # Flags are static arguments, other values of which may make the step train other arrays.
         manager, has_flags = self._require_manager(), bool(step.batch_structure.static)
         program, roles = trace(step)
         try:
@@ -294,7 +295,10 @@ class GossipStep:
     def _check_order(
         self, step: FlatStep, first: Roles, origins: tuple[int, ...] | None, trace: _Trace, key: Any
     ) -> None:
-        """Retraces the step if the user's loop passes the first call's results back in another order, given by `origins`."""
+        """Retraces the step if the user's loop passes the first call's results back in another order, given by `origins`.
+
+        `first` are the roles in the first program. The order that computes more arrays from their own old values is kept.
+        """
         manager = self._require_manager()
         order = step.order if origins is None else tuple(step.order[q] for q in origins)
         if order != step.order:
@@ -326,6 +330,7 @@ class GossipStep:
             _, _, results, _ = program.jitted.trace(*program.arguments(leaves, steps, values)).out_info
             return local, program, results
 
+        # Trace with the first sharding of the batch that the step accepts. State that it only reads is not donated.
         choices = batch_specs(values, names, placed, mesh, manager.axes)
         local, program, results = trace_first_that_fits(trace, choices, names)
         if constant := unreturned_arrays(step.structure, results):

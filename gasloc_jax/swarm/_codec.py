@@ -1,6 +1,6 @@
 """Encodes a swarm member's proposals as messages, and computes the correction from its peers' messages.
 
-With q the decoded messages, the pull on member i is
+A proposal is a member's parameters after its local steps. With q the decoded messages, the correction or pull on member i is
 
     sum_j w_j (q_j - q_i)
 
@@ -54,7 +54,9 @@ class Codec:
 
     def __init__(self, params: Params, payload: Payload, fragments: Fragments):
         self._params, self._payload, self._fragments = params, payload, fragments
-        self._bucketing = Bucketing(None, 1, payload.granularity, flat=not payload.lossless)
+        self._bucketing = Bucketing(
+            island_axis=None, num_devices=1, multiple=payload.granularity, flat=not payload.lossless
+        )
         self._fragment = jax.eval_shape(fragments.take, params, np.int32(0))
         self._buckets = jax.eval_shape(self._bucketing.cut, self._fragment)
         # A compiled program would copy the arrays that are sent unchanged.
@@ -123,7 +125,8 @@ class Codec:
         if residual is not None:
             errors = [x - payload.decode(m) for x, m in zip(buckets, message, strict=True)]
             residual = jax.tree.map(functools.partial(jnp.where, sends), errors, residual)
-        return Offer(message, None, None, residual)  # XLA would copy a message that is returned twice
+        # `offer` fills in `own`, since XLA would copy a message that is returned twice.
+        return Offer(message, own=None, shift=None, residual=residual)
 
     def _compute_correction(
         self, own: Params, shift: PyTree, messages: list[Any], weights: jax.Array, fragment: Scalar

@@ -1,4 +1,8 @@
-"""Monitors a member's rounds and its peers' proposals over time, and warns the user about faulty ones."""
+"""Monitors a member's rounds and its peers' proposals over time, and warns the user about faulty ones.
+
+A proposal is a member's parameters after its local steps, and `Drift` has statistics of those steps. An objection tells a
+peer that its proposal got only a `share` of its weight in the mix.
+"""
 
 import collections
 import statistics

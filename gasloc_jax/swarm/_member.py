@@ -1,4 +1,9 @@
-"""Runs the host side of a swarm member's rounds: it exchanges proposals, catches up and finishes."""
+"""Runs the host side of a swarm member's rounds: it exchanges proposals, catches up and finishes.
+
+A proposal is a member's parameters after its local steps, and `Drift` has statistics of those steps. A model's origin is a
+hash of the parameters from which it descends, and its work the rounds of all members that have gone into it. A member copies
+a donor's whole model, but as a guest takes over its hosts' proposals. Peers are in sync within `_lead` rounds.
+"""
 
 import collections
 import dataclasses
@@ -159,8 +164,8 @@ class Member:
         return self._arrivals.rounds()
 
     def _peer_round_stats(self) -> list[Drift]:
-        level = _roster.in_sync_peers(self.membership.me, self._unrejected_peers(), self._lead)
-        return [x.drift for x in level if x.drift is not None]
+        in_sync = _roster.in_sync_peers(self.membership.me, self._unrejected_peers(), self._lead)
+        return [x.drift for x in in_sync if x.drift is not None]
 
     def needs_test(self, drift: Drift) -> bool:
         """Returns whether this round's loss increase has to be measured before `record_steps`."""
@@ -287,7 +292,7 @@ class Member:
         self._fetches += 1
         self.membership.update_status(phase="joining")
         self._arrivals.forget()
-        self.membership.server.offer(self.membership.me.round, None, 0)
+        self.membership.server.offer(self.membership.me.round, message=None, keep_rounds=0)
         reply = self._await_reply(self.membership.ask(donor, "state", form))
         if reply is None:
             self._swarm.note(f"{donor.name} did not hand over its model")
@@ -317,13 +322,13 @@ class Member:
         """Advances to at least the next round and returns it. Requests for the skipped rounds get no proposal."""
         round = max(round, self.membership.me.round + 1)  # checkpoints and schedules never go back
         self.membership.update_status(round=round, **fields)
-        self.membership.server.offer(round - 1, None, 0)
+        self.membership.server.offer(round - 1, message=None, keep_rounds=0)
         return round
 
     def finish(self, round: int, own: Message, form: MessageSpec) -> list[Message]:
         """Offers this member's final parameters, and returns those to average: its partners', and its own unless joining."""
         self._arrivals.forget()
-        self.membership.server.offer(round, None, self._lead + 1)
+        self.membership.server.offer(round, message=None, keep_rounds=self._lead + 1)
         self._check_peer_objections()
         is_healthy = self.is_offering
         if is_healthy:

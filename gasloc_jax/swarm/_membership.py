@@ -1,4 +1,8 @@
-"""Joins and leaves a swarm, publishes the member's status, and tracks its peers."""
+"""Joins and leaves a swarm, publishes the member's status, and tracks its peers.
+
+Terms are the settings that all members must share, and a slot is a member's place in the gossip graph. A model's origin is a
+hash of the parameters from which it descends, and `frozen` is a hash of its frozen weights.
+"""
 
 import atexit
 import collections
@@ -119,7 +123,7 @@ class Membership:
         self._company = peers
         # A member with other settings is asked for them once, so that the log can say what differs.
         self._strangers = {
-            other.id: self._strangers.get(other.id) or self.ask(other, "about", None)
+            other.id: self._strangers.get(other.id) or self.ask(other, "about", form=None)
             for other in self._network.others()
             if other.terms != self.me.terms
         }
@@ -137,7 +141,7 @@ class Membership:
 
     def ask_for_sample(self, form: MessageSpec, id: str, round: int) -> Request:
         """Requests the sample of a member that has asked for a proposal, and whose status may not have arrived yet."""
-        peer = next((x for x in self._network.others() if x.id == id), Status(id, id, 0.0))
+        peer = next((x for x in self._network.others() if x.id == id), Status(id, name=id, since=0.0))
         return self.ask(peer, "sample", form, round)
 
     def settle(self, request: Request) -> None:

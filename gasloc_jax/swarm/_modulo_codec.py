@@ -47,7 +47,7 @@ class ModuloCodec:
     def offer(self, proposal: Params, anchor: None, residual: None, round: int, sends: Scalar) -> Offer:
         """Rotates a proposal. The leaves of the offer's message are what `modulo.quantize_on_host` takes."""
         own, sample = self._offer(proposal, np.int32(round))
-        return Offer((sample, own), own, None, None)
+        return Offer(message=(sample, own), own=own, shift=None, residual=None)
 
     def pull(
         self,

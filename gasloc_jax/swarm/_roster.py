@@ -2,6 +2,9 @@
 
 Members with the same statuses reach the same graph, so nobody coordinates. While they have not, as just after a death, a
 member may mix a peer's proposal without that peer mixing its own. That moves the mean a little, and costs no round.
+
+A slot is a member's place in the graph. A model's origin is a hash of the parameters from which it descends, and its work
+the rounds of all members that have gone into it. Members are in sync (`level`) if at most `lead` rounds apart.
 """
 
 import itertools

@@ -5,6 +5,7 @@
     the exchange   the member's own, which ends with the outer step
     late pulls     are added to the result
 
+A proposal is that mean, and a pull is the weighted sum of the peers' proposals' differences from it.
 The outer step is linear in the proposals, so a member of one worker takes GASLoC's step. Late pulls go past the outer
 momentum, through which a delayed feedback would let the members swing apart, and are damped by `late_gain`.
 """
@@ -97,6 +98,7 @@ class SwarmRound(Round):
         self._frozen = PENDING if candidate_weights(state.inner) else ""
 
         def enter() -> int:
+            """Connects the leading process to the swarm, and returns this member's slot."""
             self._check_stability(swarm.wait_for)
             origin = hashlib.blake2b(digest_size=8)
             for leaf in jax.tree.leaves(params):
@@ -312,7 +314,7 @@ class SwarmRound(Round):
     def _late_correction(self, arrival: Arrival) -> Any:
         """Returns the damped correction for a late proposal, against this member's own proposal of that round."""
         round = arrival.message.round
-        # A guest takes the proposal over.
+        # Only a member that is catching up gives a proposal the weight 1, and it takes that over undamped.
         gain = 1.0 if arrival.weight == 1 else late_gain(self.swarm.round - round, self._member.peers_weight)
         message, weight = arrival.message.arrays, gain * arrival.share * arrival.weight
         return self._codec.pull(self._own_by_round[round], None, [message], [weight], round)
