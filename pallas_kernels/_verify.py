@@ -132,7 +132,7 @@ def _mismatch(results: dict[str, np.ndarray], expected: dict[str, np.ndarray]) -
             tolerance = max(_TOLERANCE, float(jnp.finfo(want.dtype).eps))
             got, want = got.astype(np.float32), want.astype(np.float32)
             mean = np.abs(want[np.isfinite(want)]).sum() / max(want.size, 1)
-            is_right = np.isclose(got, want, tolerance, tolerance * mean, equal_nan=True)
+            is_right = np.isclose(got, want, rtol=tolerance, atol=tolerance * mean, equal_nan=True)
         else:
             is_right = got == want
         if not is_right.all():

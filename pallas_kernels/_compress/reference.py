@@ -3,6 +3,7 @@
 Gradients, residuals, their sum `x` and the mean are float32 (K, long, short), or transposed if `blocks.is_wide`. Their
 low-rank part is left right^T, with `left` (K, long, r) and `right` (K, short, r), and the rest is the remainder.
 `row_flags` and `column_flags` are uint8 (K, long, 1) and (K, 1, short). An entry has the flags that both of them have.
+A row or column (a line) is active unless it is zero, or so weak that the quantization error would swamp it.
 """
 
 import jax

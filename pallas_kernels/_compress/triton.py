@@ -264,17 +264,17 @@ def project(
     blocks: Blocks,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """Computes `reference.project` in place of the residual."""
+    """Adds the gradients to the residual in place, and returns the sum x, x v, x^T u, squared norms and non-finite flags."""
     r, s = max(v.shape[2], 1), u.shape[2]  # a kernel takes no empty array
     rows, strips = (len(u), blocks.long), (len(u), triton.cdiv(blocks.long, STRIP), blocks.short)
-    floats = grads.shape, (*rows, r), (*strips, s), (*rows, 1)
+    floats = grads.shape, (*rows, r), (*strips, s), (*rows, 1)  # the shapes of x, xv, xu and squares
     x, xv, xu, squares, bad_columns = _launch(
         project_strips,
         blocks._replace(per_matrix=1, workers=1),
         [grads, codes.pad_axis(v, 2, r), u],
         [*((shape, jnp.float32) for shape in floats), (strips, jnp.int8)],
         interpret,
-        residual,
+        into=residual,
         r=r,
         s=s,
         padded_r=max(16, triton.next_power_of_2(r)),
@@ -293,9 +293,10 @@ def encode(
     blocks: Blocks,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """Computes `reference.encode` in two passes, which recompute the remainder instead of storing it."""
+    """Quantizes the remainder x - left right^T like `reference.encode`, recomputing it in each of two passes."""
     count, strips = blocks.workers * blocks.num_owned, triton.cdiv(blocks.rows, STRIP)
     owned_shape = blocks.stored_shape(blocks.num_owned, blocks.rows, blocks.short)
+    # The first pass stores this worker's blocks, and the squared norms of the rows and columns of x and the remainder.
     floats = owned_shape, (count, 2, blocks.rows, 1), (count, strips, 2, 1, blocks.short)
     owned, rows, columns = _launch(
         measure_strips,
@@ -319,7 +320,7 @@ def _launch_decode(operands: list[Any], x: jax.Array | None, blocks: Blocks, int
     """Launches `decode_strips`, which decodes into a new array, or subtracts from `x` in place if that is given."""
     output = blocks.stored_shape(blocks.matrices, blocks.long, blocks.short), jnp.float32
     options: dict[str, Any] = {
-        "rank": operands[3].shape[2],
+        "rank": operands[3].shape[2],  # of the left factor
         "bits": blocks.bits,
         "row_bytes": blocks.row_bytes,
     }

@@ -147,7 +147,11 @@ def update(
     dtype: jnp.dtype,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """Updates one leaf like `reference.update`, and writes h, the last mask and theta in place."""
+    """Applies AdamS to one leaf in place, like `reference.update`, and returns (parameters or update, h, mask).
+
+    `packed` has the step's scalars, `last` and `words` are the last and the current mask, and `total[first:]` has the sums
+    of the sent entries. `h` holds the moment on `last`, and the residual elsewhere.
+    """
     part, num_warps = _cut(rows, settings)
     constants: dict[str, Any] = {
         "bias_correction": settings.bias_correction,

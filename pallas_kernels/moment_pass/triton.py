@@ -1,6 +1,7 @@
 """Implements two Triton kernels that run before SCAPE's exchange, for the payload and for the next mask.
 
 Source: arXiv 2607.01678, Algorithm 1. Neither writes into h: only after the exchange is it known whether the step is taken.
+h holds the moment m on the last step's packed mask `last`, and the residual e elsewhere. `words` is this step's mask.
 """
 
 from typing import Any
@@ -82,7 +83,7 @@ def payload(
     squares: bool,
     interpret: bool = False,
 ) -> tuple[jax.Array, ...]:
-    """Gathers the payload like `reference.payload`, by the Triton kernel."""
+    """Gathers g + e / (1-b1) on the mask into a buffer from `first` on, like `reference.payload`. `rest` is 1 - b1."""
     constants: dict[str, Any] = {
         "squares": squares,
         "size": rows.size,
@@ -146,7 +147,7 @@ def select(
     finite: bool,
     interpret: bool = False,
 ) -> jax.Array:
-    """Selects the next mask like `reference.select`, without materializing mt."""
+    """Returns the packed mask of the k largest |b1 m + (1-b1) g + e| in each of `num_rows` rows from `first_row` on."""
     (out,) = _triton.call(
         select_moment,
         "select_moment",

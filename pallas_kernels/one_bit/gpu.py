@@ -1,6 +1,7 @@
 """Dispatches the passes of `onebit` to Triton kernels, or to `reference`, which has the details.
 
 `implementation` and `interpret` are those of `_dispatch.run`. With `finite`, a gradient that is not finite counts as zero.
+Each step sends k entries of every row, chosen by the step number `count`, and changes no buffer unless it is `ok`.
 """
 
 import functools
@@ -122,7 +123,7 @@ def decode(message: jax.Array, count: Scalar, *, row: int, **choice: Any) -> jax
         to_top = 30 - 2 * jnp.arange(SIGNS_A_WORD, dtype=jnp.int32)
         return (words[:, None] << to_top[None, :] >> 30).astype(jnp.int8).reshape(-1, row)
 
-    arrays = [jnp.asarray(message, jnp.uint32), _step_scalars(count, True, row // k)]
+    arrays = [jnp.asarray(message, jnp.uint32), _step_scalars(count, ok=True, turns=row // k)]
     return _dispatch_pass("decode", plain, by_kernel, arrays, no_kernel(row, rows * row, k), choice, row=row)
 
 

@@ -178,7 +178,7 @@ def _finish_search(
     remaining = _Interval(
         interval.low, interval.high, interval.reached - interval.above, jnp.zeros_like(interval.above)
     )
-    remaining = _narrow(candidates, need - interval.above, remaining, 0)
+    remaining = _narrow(candidates, need - interval.above, remaining, few=0)
     return remaining.low, remaining.reached + interval.above
 
 
