@@ -72,7 +72,7 @@ class Builder:
     Attributes:
       ops: the list that gets the operations.
       names, calls, predicates: the name stack, the jitted calls and the branch conditions around these operations.
-      is_backward, in_while: whether they belong to a backward pass, and whether they stand in a while loop.
+      is_backward, in_while: whether they stand in a scan of a backward pass, and whether in a while loop.
       is_per_device: whether they run on one device's or one iteration's rows, so that they reduce nothing.
       worker_sizes: inside a `shard_map`, the sizes of the workers' axes that it maps.
       has_varying_types: whether that `shard_map` says in its values' types which of them differ between devices.

@@ -158,7 +158,10 @@ class _Chunks:
         return self._follow_totals(x, chunked) if share.kind else self._follow_rows(x, chunked)
 
     def _take_chunk(self, x: Value, axis: int) -> Share | None:
-        """Returns the share of a slice, which must be one of several equal chunks of the rows, or an entry of a stack."""
+        """Returns the share of a slice, which must be one of several equal chunks of the rows, or an entry of a stack.
+
+        A loop over the rows needs no share, so its slices get None.
+        """
         operand, op, sizes = x.inputs[0], self._ops[x], self._graph.sizes
         assert isinstance(op, Bind)
         chunk = chunk_of(x, op, axis, self._loops, sizes)
@@ -268,7 +271,7 @@ class _Chunks:
         """Refuses custom gradients that take statistics of a chunk, or that only some of the chunks have."""
 
         def has_one_chunk(x: Value) -> bool:
-            """Returns whether the row axis holds a fraction of the batch."""
+            """Returns whether the row axis holds no whole number of cycles through the batch."""
             return x.axis is not None and (x.layout.cycles or 1) % 1 != 0
 
         def rows_after(chunks: list[Value]) -> set[Value]:

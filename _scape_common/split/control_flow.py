@@ -45,7 +45,7 @@ def fill_graph(graph: Graph, base: Any, twin: Any, part_traces: Callable[[], Any
     `part_traces()` yields the function's jaxprs at the size of a part, from which kernels take their parameters.
 
     Raises:
-      SplitError: the two do not have the same operations.
+      SplitError: the two do not have the same operations, or a loop or a `shard_map` cannot be split.
     """
     nested = {
         "scan": _scan,

@@ -181,7 +181,7 @@ class Evaluator:
         self._write(keys, lax.optimization_barrier(self._inputs(keys)))
 
     def _reduction(self, op: Reduction) -> ById:
-        """Stores a reduction's total if it is known, or else its local result or estimate. Returns what is collected."""
+        """Stores each needed form of a reduction: its total, local result or estimate. Returns what is collected."""
         (total,) = op.outputs
         for _, form in self._live_keys(op.outputs):
             known_total = on_context_mesh(self.totals[total.id]) if total.id in self.totals else None

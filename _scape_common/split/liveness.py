@@ -33,11 +33,13 @@ class Liveness:
     """Knows which forms each value has, and which forms of its inputs each of them needs."""
 
     def __init__(self, graph: Graph):
+        """Finds each value's readers, and the values that have a local form. Nothing is estimated yet."""
         self.graph = graph
         self.readers: dict[Value, list[Value]] = collections.defaultdict(list)
         for value in graph.values:
             for x in value.inputs:
                 self.readers[x].append(value)
+        # What depends on the batch's size or on a reduction has another value on a part alone.
         sized = [x for x in graph.values if _depends_on_size(x)]
         self._with_form = {Form.LOCAL: reachable([*sized, *graph.reductions], self._readers_of_local_form)}
         self._estimates: set[Value] = set()
@@ -105,7 +107,7 @@ class Liveness:
         return reachable(start, lambda x: [y for y in self.readers[x] if through_rows or not y.has_rows])
 
     def _readers_of_local_form(self, x: Value) -> Iterator[Value]:
-        """Yields the readers that have a local form if `x` has one. Floats with rows never have one."""
+        """Yields the readers that have a local form if `x` has one. A float with rows never inherits one."""
         for y in self.readers[x]:
             takes_own_form = any(z is x and i not in y.forms for i, z in enumerate(y.inputs))
             if takes_own_form and not (y.has_rows and is_float(y)):

@@ -154,7 +154,7 @@ class Plan:
         def is_number(y: Value) -> bool:
             return not y.has_rows and (is_float(y) or is_integer(y))
 
-        # A number that follows from an estimate is one too. A boolean, such as a branch's condition, stays exact.
+        # A number that follows from an estimate is one too. A boolean does not count as one.
         estimates = reachable(statistics, lambda x: list(filter(is_number, readers[x])))
 
         def is_curved(y: Value) -> bool:

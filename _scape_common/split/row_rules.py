@@ -3,8 +3,8 @@
 Rows are the examples of the batch, and a part is one worker's micro-batch. A value has its rows along `axis`, of `length`
 entries. To follow an operation is to set its result's `layout`, or its `refusal`: the error to raise if the result is
 needed. In a layout, `order` is the order of the rows, and `cycles` how often the row axis runs through the batch: 2 after
-`concatenate([x, y])`, and None for a broadcast. A result `is_cut` if it holds a chunk of the rows, which `chunks` checks
-later. A value's global form is that on the whole batch, and its local form that on the part alone.
+`concatenate([x, y])`, and None for a broadcast. A result `is_cut` if it cuts or pads the rows unevenly, which `chunks`
+checks later. A value's global form is that on the whole batch, and its local form that on the part alone.
 """
 
 import math

@@ -4,10 +4,10 @@ If its specs split the rows over the workers, its body is what one device runs. 
 reductions over rows ends in a collective over the workers.
 
 Rows are the examples of the batch, and a part is one worker's micro-batch. The graph merges two traces, of `sizes.base` and
-`sizes.twin` rows, and `twin` is an equation's or variable's counterpart in the second. A value has its rows along `axis`, or
-`is_per_device` if it differs between devices without such an axis. It `is_repeated` if it is stacked over the workers but
-equal on all, and its `refusal` is the error to raise if it is needed. `dim` is the dimension that a spec shards over the
-workers, or None. `builder.apply` adds a function of the worker's index and a value.
+`sizes.twin` rows, and `twin` is an equation's or variable's counterpart in the second. A value has its rows along `axis`,
+and `is_per_device` if it differs between devices. Its layout `is_repeated` if it is stacked over the workers but equal on
+all, and its `refusal` is the error to raise if it is needed. `dim` is the dimension that a spec shards over the workers, or
+None. `builder.apply` adds a function of the worker's index and a value.
 """
 
 import math

@@ -3,7 +3,7 @@
 The number of local steps differs between workers (a loop with a trip count of its own on each), and the graph of a round is
 chosen on the device: one compile serves the whole run.
 
-The anchor is the parameters as last exchanged. With a delay, the arrival is what the exchange adds to the parameters after
+The anchor is the last outer step's result. With a delay, the arrival is what the exchange adds to the parameters after
 the first local steps. An island is the devices of one worker, and on a `SharedMesh` several workers share a device.
 """
 

@@ -2,7 +2,7 @@
 
 Otherwise the change would count as a pseudo-gradient, and the outer momentum would extrapolate it.
 
-The anchor is the parameters as last exchanged, from which the pseudo-gradient is measured.
+The anchor is the last outer step's result, from which the pseudo-gradient is measured.
 """
 
 import functools

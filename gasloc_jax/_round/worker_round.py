@@ -2,7 +2,7 @@
 
 Without a delay the local half comes first. With a delay of D steps the exchange comes first, on the values that the last
 round left, and its result is applied after D local steps: theta <- theta_now + (theta_outer - theta_sent).
-The anchor is the parameters as last exchanged, and a fragment is the share of the model that one round exchanges.
+The anchor is the last outer step's result, and a fragment is the share of the model that one round exchanges.
 """
 
 import dataclasses

@@ -5,8 +5,8 @@ JAX marks the equations of a differentiated function with "jvp" in their name st
 statistics and frozen weights get no gradient.
 
 Arrays of the state go by their index, and `new[i]` describes the new value of array i. A value's origin is an id that it
-shares with its casts, its sources are the arrays from which it is computed, and it `trains` those for which it counts as a
-gradient or an update.
+shares with its casts, its sources are the arrays from which it is computed outside of differentiated functions, and it
+`trains` those for which it counts as a gradient or an update.
 """
 
 import dataclasses

@@ -1,7 +1,7 @@
 """Wraps a user's step as a function of flat lists of arrays, however it takes and returns its state.
 
 The state is the step's leading arguments, and `leaves` are its arrays. `values` are the arrays and numbers of the other
-arguments. `holder` is the position of the argument that carries the gossip state, and a result's parts are its items.
+arguments. `holder` is the position of the argument that carries the gossip state.
 """
 
 import dataclasses

@@ -261,7 +261,7 @@ class StateManager:
         self.wait(gossip.steps)
         self.has_exchanged = True
         trained, local = self._exchange.indices, sorted(self._selection.changing)
-        # A worker whose weights are not finite first returns to its anchors, and its local state to the backups.
+        # A worker whose weights are not finite first returns to its anchors, and to the backups that it has.
         params, local_state, skipped = self.ops.reset_nonfinite(
             [leaves[i] for i in trained],
             [leaves[i] for i in local],

@@ -106,6 +106,7 @@ def _estimate_one_worker(config: Config, on_gpu: bool) -> MemoryEstimate:
     model, optimizer, parameters = config.model.build(), config.optimizer, _local_size(config)
     state, offloaded = _state_bytes_per_parameter(config, on_gpu)
     outer, outer_offloaded = _outer_bytes_per_parameter(config, on_gpu)
+    # XLA keeps these arrays of zeros from the backward pass to the update, so they count in both.
     zeros = _kept_zeros_bytes(config) if on_gpu else 0
     # Some methods take the gradient at a look-ahead point, a further copy of the parameters.
     point = int(parameters * optimizer._method.point_bytes)

@@ -1,7 +1,7 @@
 """Runs one exchange of `compress` on a worker's flattened gradients.
 
-A leaf is viewed as a stack of matrices. Leaves whose matrices have one shape form a group, which is encoded at once, and
-equal groups form a series, which shares its compiled code. Sketches are the running estimates of the dominant subspaces.
+A leaf is viewed as a stack of matrices. A group has leaves with matrices of one shape, and is encoded at once.
+Equal groups form a series, which shares its compiled code. Sketches are the running estimates of the dominant subspaces.
 """
 
 import functools

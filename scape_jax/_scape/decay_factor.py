@@ -47,6 +47,7 @@ def _shift_on_grid(x: jax.Array, ticks: jax.Array) -> jax.Array:
     """Multiplies bfloat16 values by 2^(ticks/88), after rounding them to the grid."""
     bits = lax.bitcast_convert_type(x, jnp.uint16).astype(jnp.int32)
     magnitude = bits & ~_SIGN
+    # The exponent and the mantissa give the logarithm in ticks. After the shift, it is split into these two again.
     power = magnitude // _MANTISSAS * _TICKS + jnp.asarray(_TICK_OF_MANTISSA)[magnitude % _MANTISSAS] + ticks
     moved = power // _TICKS * _MANTISSAS + jnp.asarray(_MANTISSA_OF_TICK)[power % _TICKS]
     moved = jnp.where((power < _TICKS) | (magnitude == 0), 0, moved)  # subnormal numbers are flushed to zero

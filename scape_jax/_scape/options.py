@@ -185,6 +185,7 @@ class ScapeOptions(Exchange):
 
     def layouts(self, tree: PyTree, num_workers: int | None = None) -> tuple[list[LeafLayout], Any]:
         """Returns the row layouts of a pytree for `num_workers`, by default the size of the worker axis."""
+        # The compensated rule sends one entry of each window, so its density is rounded to that.
         return leaf_layouts(
             tree,
             density=1 / self.window if self.compensates else self.density,

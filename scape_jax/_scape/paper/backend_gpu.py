@@ -5,7 +5,8 @@ in the XLA backend, masks stay packed, and the kept entries of all leaves are wr
 read back from it. The dense first step uses the XLA backend.
 
 `index` is the level of the density warm-up, of which 0 is dense. `masks` mark the entries that this step sends (keeps), and
-`selected` has this worker's rows of the next masks. `leaf.h` holds the moment on `leaf.mask`, and the residual elsewhere.
+`selected` has this worker's rows of the next masks, or with `fuse_select` the entries to keep in each row. `leaf.h` holds
+the moment on `leaf.mask`, and the residual elsewhere.
 """
 
 import functools
