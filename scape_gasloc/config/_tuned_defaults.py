@@ -45,7 +45,7 @@ def outer_step(config: Config, chosen: Collection[str] = ()) -> dict[str, float]
     if outer.name not in (*PICKED_FOR, "noloco"):
         return {}
     optimizer = make_outer(config)
-    # The members of a swarm must all pick the same step without knowing their number, so they assume many.
+    # Runs that train together must all pick the same step without knowing their number, so they assume many.
     workers = _MANY if config._has_other_runs else min(config.mesh.worker, _MANY * group_size)
     # NoLoCo keeps its rate, and only gets a lower momentum where its own would be unstable.
     if outer.name == "noloco" and (stability := stability_of(optimizer)):

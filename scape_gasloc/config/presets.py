@@ -76,7 +76,7 @@ def gasloc_demo() -> Config:
 def gossip_defaults(config: Config, chosen: Collection[str]) -> dict[str, Any]:
     """Returns the tuned settings for `gasloc-demo`, leaving out those that would conflict with the user's `chosen` ones.
 
-    The schedule and the rounds do not depend on the inner optimizer, since the members of a swarm may each choose their
+    The schedule and the rounds do not depend on the inner optimizer, since runs that train together may each choose their
     own.
     """
     outer = config.outer

@@ -308,7 +308,7 @@ def check_tokens(folder: Place, tokens: TokenFile) -> None:
         found = get_tokenizer(files)
     except ValueError, FileNotFoundError:
         return  # A tokenizer that cannot be read is as good as none.
-    # Chats end their turns as their template says, so their tokenizer may have another end-of-text token.
+    # Prompted data ends its turns as its template says, so its tokenizer may have another end-of-text token.
     if difference := tokenizer_mismatch(tokens, found, any_end=has_prompts(tokens)):
         raise ValueError(
             f"the data were tokenized by {tokens.tokenizer_name!r}, but the model in {folder} was trained with "

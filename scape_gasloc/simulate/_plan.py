@@ -91,7 +91,7 @@ class Plan:
         return self._predict_step(method, machine, workers or self.workers)
 
     def predict_configured(self) -> Prediction:
-        """Predicts a step of the run as configured, with whitening and with what a delay or overlap hides."""
+        """Predicts a step of the run as configured, with all its stages and with what a delay or overlap hides."""
         config = self.config
         machine = self.machine(config.optimizer.name, self.tokens())
         if self.device is not None:  # The time of `compress` depends on the workers, and is added with them.

@@ -217,7 +217,7 @@ def _pick_steps(config: Config, inputs: _Inputs) -> dict[str, Any]:
     data, chosen, gpu = inputs
     if "run.steps" in chosen:
         steps = config.run.steps
-    elif config._has_other_runs:  # The members of a swarm must agree on the steps, whatever their texts.
+    elif config._has_other_runs:  # Runs that train together must agree on the steps, whatever their texts.
         steps = _STEPS
     else:
         steps = math.ceil(_token_budget(config, data) / config.tokens_per_step)

@@ -117,7 +117,7 @@ class Loop:
                 save_is_due = not was_saved
             if state.step < total and not self._run.stop.should_stop():
                 before = state.step
-                self._catch_up()  # A member of a swarm may jump to a later step here.
+                self._catch_up()  # A run that trains with others may jump to their step here.
                 save_is_due |= _is_due(config.checkpoint.every, before, state.step)
         self._log.flush()
         return self._skip_streak()
@@ -169,7 +169,7 @@ class Loop:
         state.totals["bytes_sent"] += sent.total_bytes
         state.totals["dense_bytes"] += sent.dense_bytes
         is_last = state.step == self._config.run.steps
-        # A member of a swarm may jump to the run's end after its first round, so that round is always logged.
+        # A run that catches up may jump to the end after its first round, so that round is always logged.
         may_be_only_line = method.may_jump and before == self._first_step
         if _is_due(self._config.log.every, before, state.step) or is_last or may_be_only_line:
             telemetry = method.telemetry(state.opt_state) if self._config.log.telemetry else {}

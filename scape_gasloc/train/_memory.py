@@ -82,7 +82,7 @@ def estimate_memory(
         gaps += memory.parameters_bytes / 2
     return dataclasses.replace(
         memory,
-        # A member of a swarm also holds buffers of the model's size for the other members.
+        # A run that trains with other runs also holds buffers of the model's size for them.
         peers_bytes=config._models_of_other_runs * _F32 * models.num_params(config.model.build()),
         other_bytes=int(gaps + _WORKSPACE_BYTES) if on_gpu else 0,
         # Overlap holds the predicted parameters, and the exchange's buffers while the activations are live.
@@ -321,7 +321,7 @@ def _scratch_bytes(config: Config, on_gpu: bool) -> int:
 def _state_bytes_per_parameter(config: Config, on_gpu: bool) -> tuple[float, float]:
     """Returns the optimizer state's bytes per parameter: those on the device, and those that are offloaded."""
     optimizer, workers, method = config.optimizer, config.mesh.data, config.optimizer._method
-    # `per_worker` is the state that differs between the workers. Stages, such as whitening, precede the optimizer.
+    # `per_worker` is the state that differs between the workers. Stages precede the optimizer.
     per_worker = method.state_bytes - method.replicated_bytes + method.sharded_bytes / workers
     of_stages = sum(cost.state_bytes for cost in _stage_costs(config)) / _local_size(config)
     total = per_worker + method.replicated_bytes + of_stages

@@ -23,7 +23,7 @@ def make_round(
 ) -> tuple[scape_jax.Optimizer, gasloc_jax.Round]:
     """Builds the inner optimizer, and the round of local steps and one outer step that applies it.
 
-    `workers` replaces the mesh as the group that exchanges, as in a swarm. The learning rate of a worker that
+    `workers` replaces the mesh as the group that exchanges. The learning rate of a worker that
     joins late warms up for `settling_steps`.
     """
     replica = replica_of(config, mesh)

@@ -158,8 +158,8 @@ def summarise(
     """Returns the results of a finished run. The training loss is the mean over the last 5 % of the steps."""
     config = setup.config
     last, logged = _training_columns(records)
-    # A log that ends early says nothing about the run's end: another host was rank 0 then, and has the rest. A member of
-    # a swarm may have such a gap because it jumped ahead.
+    # A log that ends early says nothing about the run's end: another host was rank 0 then, and has the rest. A run that
+    # trains with others may have such a gap because it jumped ahead.
     if last and last["step"] < state.step - config.log.every and not state.method.may_jump:
         last = {}
     losses = zip(logged["step"], logged["loss_mean"], strict=True)
