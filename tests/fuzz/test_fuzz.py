@@ -5,8 +5,10 @@ import pytest
 from tests.fuzz.programs import compose
 from tests.fuzz.run import try_seed
 
+QUICK = [*range(8), 2147, 6349]  # The last two have a penalty, and draws, under gossip.
 
-@pytest.mark.parametrize("seed", [*range(30), 2147, 6349])  # with a penalty, and with draws, under gossip
+
+@pytest.mark.parametrize("seed", [*QUICK, *(pytest.param(x, marks=pytest.mark.long) for x in range(8, 30))])
 def test_a_random_program_is_right_or_mixes_rows_and_is_refused(seed):
     outcome = try_seed(seed)
     allowed = ("right",) if outcome.is_independent else ("right", "refused")

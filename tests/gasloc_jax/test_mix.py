@@ -355,6 +355,7 @@ def test_bytes_of_the_complete_graph_match_the_closed_form(name, payload):
     assert 0 <= closed - sent <= (2 * 3 * 4 * 6 if payload == "float32" else 0)
 
 
+@pytest.mark.long
 def test_equal_buckets_share_their_codec_and_keep_their_bits(monkeypatch):
     rng = np.random.default_rng(0)
     tree = [rng.standard_normal((3, size), np.float32) for size in (100, 40, 100, 100, 7)]

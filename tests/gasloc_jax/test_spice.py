@@ -112,6 +112,7 @@ def test_bytes_match_the_program_and_of_the_paper(dtype, value_bytes):
     assert tx.bytes_per_round(tree(0), 8) == pytest.approx(4 * (4 * KEEP * (value_bytes + 1.5) + 1))
 
 
+@pytest.mark.long
 def test_quantized_values_are_close_and_leave_frozen_parameters_alone():
     def params(dtype):
         round = gj.make_round(MOVE, spice(gj.ring(), payload_dtype=dtype), shared(3))

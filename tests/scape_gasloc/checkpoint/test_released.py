@@ -141,6 +141,7 @@ def test_a_run_of_a_removed_layout_keeps_its_moments_residuals_and_ages(commit, 
         np.testing.assert_array_equal(x, 0 if path.endswith("rotation") else wanted, path)
 
 
+@pytest.mark.long
 def test_a_run_on_separate_disks_continues_from_one_of_them(tmp_path, monkeypatch):
     """Two hosts of commit 0f28764 wrote the disks a and b, with top-k. It restarted both residuals, and we keep b's."""
     monkeypatch.chdir(unpacked("separate-disks-0f28764", tmp_path) / "b")
