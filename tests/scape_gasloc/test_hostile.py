@@ -65,8 +65,9 @@ EXCEPTIONS = {
     ("scripts/bench/_speed/torch_rank.py", "torch"),
     *(
         ("scripts/bench/_race/torch_worker.py", name)
-        for name in ("torch", "torch.distributed", f"{_HOOKS}.default_hooks", f"{_HOOKS}.powerSGD_hook")
+        for name in ("torch", "torch.distributed", f"{_HOOKS}.default_hooks")
     ),
+    *(("scripts/bench/_peers/torch_ddp.py", name) for name in ("torch", f"{_HOOKS}.powerSGD_hook")),
     *(
         ("scripts/bench/_peers/torch_hooks.py", name)
         for name in ("torch", "torch.distributed", "torch.utils._python_dispatch.TorchDispatchMode")

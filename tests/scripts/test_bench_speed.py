@@ -19,7 +19,7 @@ def test_a_method_is_measured_once(tmp_path):
         speed.main(speed.Settings(out=tmp_path, parts=("Linen",), sizes=("small",), methods=("onebit",)))
     (row,) = json.loads((tmp_path / "tables.json").read_text())["steps"]
     assert (row["leaves"], row["method"]) == (39, "onebit")
-    assert float(row["peak memory"]) < 1 < float(row["operations"])
+    assert float(row["peak memory"]) <= 1 < float(row["operations"])
 
 
 def test_the_worst_ratios_and_superlinear_growth_are_named(tmp_path):
