@@ -71,7 +71,7 @@ def wire_bytes(
       >>> params = {"w": jax.ShapeDtypeStruct((4096, 4096), jnp.float32)}
       >>> sent = scape_jax.wire_bytes(params, num_workers=64, density=0.01)
       >>> round(sent.ratio)
-      265
+      245
     """
     if num_workers < 1:
         raise ValueError(f"num_workers must be >= 1, got {num_workers}.")

@@ -96,6 +96,7 @@ def apply_pass(
       NotImplementedError: the named implementation is not for this call or this device.
 
     Example:
+      >>> from _scape_common.adams import coefficients
       >>> theta, h, g = jnp.ones(3), jnp.array([1.0, 2.0, 4.0]), jnp.ones(3)
       >>> last, words = jnp.array([0b001], jnp.uint32), jnp.array([0b101], jnp.uint32)
       >>> rule = coefficients(jnp.float32(1), b1=0.5, b2=0.5, eps=0.0)
